@@ -42,8 +42,7 @@ fuzz: setup
 
 image: setup
 	cargo build --release --locked --package hactl
-	tar -c -C $(CURDIR)/deploy Dockerfile.prebuilt -C $(dir $(HACTL)) hactl | $(ROOT) docker build -t hactl -f Dockerfile.prebuilt \
-		--build-arg BASE=$$(. /etc/os-release && echo $$ID:$${VERSION_ID:-latest}) -
+	sh deploy/image $(HACTL) | $(ROOT) docker import --change 'ENTRYPOINT ["hactl"]' - hactl
 
 clean:
 	@[ ! -x $(HACTL) ] || $(ROOT) $(HACTL) local down --delete --dir $(DIR)

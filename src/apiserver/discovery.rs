@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::served::{self, Served};
 use crate::status::{Failure, Result};
-use crate::usage;
+use crate::{traffic, usage};
 
 const V2: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 const V2BETA1: &str = "application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList";
@@ -97,10 +97,13 @@ impl Discovery {
                 "serverAddressByClientCIDRs": [{"clientCIDR": "0.0.0.0/0", "serverAddress": ""}],
             }),
         );
-        let entries: Vec<Value> = groups.iter().map(|group| group_entry(group)).collect();
-        let every: Vec<Value> = entries.iter().cloned().chain([usage::group_entry()]).collect();
-        put("/apis".into(), &json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": every}));
-        for (group, entry) in groups.iter().zip(&entries) {
+        let measured =
+            [(usage::GROUP, usage::VERSION)].into_iter().chain(traffic::GROUPS.map(|one| (one.name, one.version)));
+        let measured = Vec::from_iter(measured.map(|(name, version)| Group { name, versions: vec![version] }));
+        let every = || groups.iter().copied().chain(&measured);
+        let entries: Vec<Value> = every().map(group_entry).collect();
+        put("/apis".into(), &json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": entries}));
+        for (group, entry) in every().zip(&entries) {
             let mut entry = entry.clone();
             entry["kind"] = "APIGroup".into();
             entry["apiVersion"] = "v1".into();
@@ -111,7 +114,9 @@ impl Discovery {
                 put(format!("/{}", served::root(group.name, version)), &resource_list(&served, group.name, version));
             }
         }
-        put(format!("/apis/{}", usage::GROUP), &usage::group());
+        for group in traffic::GROUPS {
+            put(format!("/apis/{}/{}", group.name, group.version), &group.resource_list());
+        }
         put(format!("/apis/{}/{}", usage::GROUP, usage::VERSION), &usage::resource_list());
         let mut aggregated = BTreeMap::new();
         for (version, media) in [("v2", V2), ("v2beta1", V2BETA1)] {
@@ -119,6 +124,7 @@ impl Discovery {
                 let mut items: Vec<Value> = groups.iter().map(|group| aggregated_group(&served, group)).collect();
                 if path == "/apis" {
                     items.push(usage::aggregated_group());
+                    items.extend(traffic::GROUPS.map(|group| group.aggregated()));
                 }
                 let list = json!({
                     "kind": "APIGroupDiscoveryList",

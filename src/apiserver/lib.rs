@@ -45,6 +45,7 @@ mod spdy;
 mod status;
 mod streams;
 mod swagger;
+mod traffic;
 mod usage;
 mod verbs;
 mod warnings;

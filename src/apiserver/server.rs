@@ -31,7 +31,7 @@ use crate::route::{Resource, Route};
 use crate::status::{Failure, Result};
 use crate::warnings::Warnings;
 use crate::watch::SharedFrames;
-use crate::{audit, authn, health, measure, reviews, usage, verbs};
+use crate::{audit, authn, health, measure, reviews, traffic, usage, verbs};
 
 /// What all requests share.
 pub struct Server {
@@ -219,6 +219,9 @@ impl Server {
     ) -> Result<Response> {
         if resource.group == usage::GROUP {
             return verbs::usage(self, resource, query, request.headers()).await;
+        }
+        if let Some(group) = traffic::GROUPS.iter().find(|group| group.name == resource.group) {
+            return group.answer(self, resource, query, request.headers()).await;
         }
         let binding = resource.as_binding();
         let resource = binding.as_ref().unwrap_or(resource);

@@ -54,6 +54,11 @@ pub struct UsageQuery {
 pub trait Usages: Send + Sync + 'static {
     /// Of every node that told something lately, in any order. Never waits for long: what is not known then is left out.
     async fn usages(&self, query: &UsageQuery) -> Vec<NodeUsage>;
+
+    /// What went lately to the Services of a namespace ("": of all). `None`: no proxy has told.
+    async fn traffic(&self, _namespace: &str) -> Option<Vec<control::traffic::Flow>> {
+        None
+    }
 }
 
 /// Where there are no nodes, nothing is known of any.
@@ -91,19 +96,6 @@ impl Resource {
     pub fn namespaced(self) -> bool {
         self == Self::Pods
     }
-}
-
-/// As `/apis` lists it.
-pub fn group_entry() -> Value {
-    let version = json!({"groupVersion": format!("{GROUP}/{VERSION}"), "version": VERSION});
-    json!({"name": GROUP, "versions": [version], "preferredVersion": version})
-}
-
-pub fn group() -> Value {
-    let mut group = group_entry();
-    group["kind"] = "APIGroup".into();
-    group["apiVersion"] = "v1".into();
-    group
 }
 
 pub fn resource_list() -> Value {

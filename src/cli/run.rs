@@ -62,13 +62,25 @@ pub async fn roles(data_dir: &Path, installation: &Installation, flags: &Flags) 
     let mut roles = tokio::task::JoinSet::new();
     if let Some(role) = &installation.master {
         let config = master_config(data_dir, installation, role, &settings)?;
+        if let Some((address, api)) = virtual_api(&settings).zip(settings.parsed("listen-api")) {
+            let (cluster, ready, shutdown) = (config.cluster_id.clone(), config.ready.subscribe(), shutdown.clone());
+            roles.spawn(async move {
+                proxy::hold_virtual_ip(&cluster, address, api, ready, shutdown)
+                    .await
+                    .context("virtual-ip cannot be held")
+            });
+        }
         let shutdown = shutdown.clone();
         roles.spawn(async move { master::run(config, shutdown).await.context("the master stopped") });
     }
     if let Some(role) = &installation.node {
-        let config = node_config(data_dir, installation, role, &settings);
+        let link = std::sync::Arc::<rpc::link::Link>::default();
+        let config =
+            kubelet::Config { proxy: Some(link.clone()), ..node_config(data_dir, installation, role, &settings) };
         // From now on it is recorded.
         master::recorded();
+        let proxy = proxy::run(proxy_config(data_dir, installation, role), link, shutdown.clone());
+        roles.spawn(async move { proxy.await.context("the proxy stopped") });
         let shutdown = shutdown.clone();
         roles.spawn(async move { kubelet::run(config, shutdown).await.context("the node stopped") });
     }
@@ -355,7 +367,8 @@ fn node_config(data_dir: &Path, installation: &Installation, role: &NodeRole, se
         node_uid: role.uid.clone(),
         docker_host: settings.text("docker-host").unwrap_or_default().to_owned(),
         masters,
-        node_ip: None,
+        node_ip: settings.parsed("node-ip"),
+        proxy: None,
         capacity: kubelet::Capacity {
             cpu_millis: settings.cpu("node-cpu"),
             memory_bytes: settings.size("node-memory"),
@@ -383,6 +396,52 @@ fn node_config(data_dir: &Path, installation: &Installation, role: &NodeRole, se
     }
 }
 
+fn proxy_config(data_dir: &Path, installation: &Installation, role: &NodeRole) -> proxy::Config {
+    proxy::Config {
+        data_dir: data_dir.to_owned(),
+        cluster_id: installation.cluster_id.clone(),
+        node_name: role.name.clone(),
+        bridge: kubelet::bridge_interface(&installation.cluster_id, &role.uid),
+    }
+}
+
+/// Takes the rules and routes of a node that has stopped off this machine.
+pub async fn remove_network(data_dir: &Path, installation: &Installation, role: &NodeRole) -> Result<()> {
+    let pods =
+        Flags::default().resolve(&installation.settings)?.parsed("cluster-cidr").context("cluster-cidr is no range")?;
+    proxy::teardown(&proxy_config(data_dir, installation, role), pods)
+        .await
+        .context("cannot remove the node's rules and routes")
+}
+
+/// Where whichever master lives serves the API.
+pub fn virtual_api(settings: &Settings) -> Option<std::net::SocketAddrV4> {
+    Some(std::net::SocketAddrV4::new(settings.parsed("virtual-ip")?, 6443))
+}
+
+fn network_settings(settings: &Settings) -> Result<control::network::Settings> {
+    let ranges = |name| settings.parsed::<control::network::Ranges>(name).unwrap_or_default();
+    for (name, other) in ["load-balancer-pool", "virtual-ip"]
+        .into_iter()
+        .flat_map(|name| [(name, "cluster-cidr"), (name, "service-cidr")])
+    {
+        if let Some(range) = settings.parsed(other).filter(|range| ranges(name).overlaps(*range)) {
+            bail!("{name} and {other} {range} overlap: choose free addresses of the machines' own link");
+        }
+    }
+    let pool = ranges("load-balancer-pool");
+    if let Some(address) = settings.text("virtual-ip").filter(|address| pool.contains(address)) {
+        bail!("virtual-ip {address} is in load-balancer-pool: take it out there");
+    }
+    Ok(control::network::Settings {
+        mode: settings.text("pod-network").unwrap_or_default().to_owned(),
+        pool,
+        external_ips: ranges("external-ips"),
+        virtual_ip: settings.parsed("virtual-ip"),
+        forwardings: settings.parsed("dns-forward").unwrap_or_default(),
+    })
+}
+
 fn node_labels(settings: &Settings) -> std::collections::BTreeMap<String, String> {
     let mut labels = settings.labels("node-labels");
     for place in ["zone", "region"] {
@@ -404,6 +463,7 @@ pub fn control_settings(settings: &Settings) -> Result<control::Settings> {
         toleration_s: i64::try_from(settings.duration("eviction-after").as_secs()).unwrap_or(i64::MAX),
         cluster_cidr: range("cluster-cidr")?,
         service_cidr: range("service-cidr")?,
+        network: network_settings(settings)?,
         ..control::Settings::default()
     })
 }

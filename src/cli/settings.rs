@@ -23,11 +23,22 @@ pub use units::Unit;
 pub const FILE: &str = "/etc/hactl/hactl.yaml";
 
 /// Settings that `init` fixes for the whole cluster, so that each machine keeps the value it was told.
-pub const FIXED: [&str; 2] = ["cluster-cidr", "service-cidr"];
+pub const FIXED: [&str; 3] = ["cluster-cidr", "service-cidr", "pod-network"];
 
 /// The settings that `--help` shows; the others are flags too, but nobody wants to read past fifty of them.
-const EVERYDAY: [&str; 8] =
-    ["cluster-cidr", "service-cidr", "docker-host", "node-cpu", "node-memory", "snapshot-dir", "snapshot-every", "log"];
+const EVERYDAY: [&str; 11] = [
+    "cluster-cidr",
+    "service-cidr",
+    "pod-network",
+    "load-balancer-pool",
+    "virtual-ip",
+    "docker-host",
+    "node-cpu",
+    "node-memory",
+    "snapshot-dir",
+    "snapshot-every",
+    "log",
+];
 /// The place of a value that nobody set.
 const DEFAULT: &str = "the default";
 /// Where the others are.
@@ -79,6 +90,41 @@ pub const ALL: &[Setting] = &[
         Unit::Cidr,
         "10.96.0.0/16",
         "The range Service addresses come from. Fixed by `init`",
+    ),
+    row(
+        Group::Cluster,
+        "pod-network",
+        Unit::OneOf(&["auto", "routes", "vxlan", "wireguard", "none"]),
+        "auto",
+        "How pods reach those of other machines: `routes` on one link, `vxlan`, `auto` for whichever fits, `wireguard` encrypted, `none` where you route. Fixed by `init`",
+    ),
+    row(
+        Group::Cluster,
+        "load-balancer-pool",
+        Unit::Ranges,
+        "",
+        "Free addresses of the nodes' link for Services of type LoadBalancer, as `192.0.2.10-20`; each is held by one living node",
+    ),
+    row(
+        Group::Cluster,
+        "virtual-ip",
+        Unit::Ip,
+        "",
+        "A free address of the masters' link at whose port 6443 a living master serves the API",
+    ),
+    row(
+        Group::Cluster,
+        "external-ips",
+        Unit::Ranges,
+        "",
+        "The addresses that Services may name in `externalIPs`; without it none",
+    ),
+    row(
+        Group::Cluster,
+        "dns-forward",
+        Unit::Forwardings,
+        "",
+        "Name servers for other names than the cluster's, with `domain=` before those of a stub domain; without any for the rest, each node's own",
     ),
     row(Group::Cluster, "node-silence", Unit::Duration, "5s", "Silence after which a node's readiness becomes Unknown"),
     row(
@@ -305,6 +351,13 @@ pub const ALL: &[Setting] = &[
         "A connection whose client takes nothing of an answer for so long is closed; watches and followed logs may pause",
     ),
     row(Group::Node, "docker-host", Unit::Text, "unix:///var/run/docker.sock", "The Docker engine that runs the pods"),
+    row(
+        Group::Node,
+        "node-ip",
+        Unit::Ip,
+        "",
+        "The address at which other nodes reach this one; without it that towards the masters",
+    ),
     row(Group::Node, "node-cpu", Unit::Cpu, "", "Cores offered to pods; without it those of the machine"),
     row(Group::Node, "node-memory", Unit::Size, "", "Memory offered to pods; without it that of the machine"),
     row(Group::Node, "node-pods", Unit::Count, "110", "Most pods on the node"),
@@ -541,8 +594,12 @@ impl Settings {
         self.text(name).and_then(|text| units::size(text).ok())
     }
 
-    pub fn count(&self, name: &str) -> Option<u64> {
+    pub fn parsed<T: std::str::FromStr>(&self, name: &str) -> Option<T> {
         self.text(name).and_then(|text| text.parse().ok())
+    }
+
+    pub fn count(&self, name: &str) -> Option<u64> {
+        self.parsed(name)
     }
 
     /// 0 to 100; 0 where it is not set.

@@ -196,6 +196,11 @@ pub fn field<'a>(record: &'a Record, name: &str) -> &'a str {
     record.header.fields.get(name).unwrap_or("")
 }
 
+/// Whether the object came or went, or this part of it changed.
+pub fn changes<'a, T: PartialEq>(event: &'a state::Event, part: impl Fn(&'a Record) -> T) -> bool {
+    event.old.as_deref().map(&part) != event.new.as_deref().map(&part)
+}
+
 /// Whether the object's labels are selected.
 pub fn is_selected(selector: &LabelSelector, record: &Record) -> bool {
     selector.selects(|label| record.header.labels.get(label))
@@ -254,6 +259,17 @@ pub struct Notice<'a> {
     pub kind: &'a str,
     pub reason: &'a str,
     pub message: &'a str,
+}
+
+/// A warning of this component and reason, unless it has been given.
+pub fn warn_once(
+    root: &State,
+    object: &Value,
+    (component, reason): (&str, &str),
+    message: &str,
+    cx: &mut Context,
+) -> Option<Command> {
+    first_notice(root, object, &Notice { component, kind: "Warning", reason, message }, cx)
 }
 
 /// The same as [`notice`], unless it has been said.

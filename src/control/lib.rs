@@ -61,8 +61,9 @@ pub mod grants;
 #[cfg(test)]
 mod harness;
 pub mod invariants;
-mod json;
+pub mod json;
 mod lease;
+pub mod network;
 pub mod nodelife;
 pub mod rbac;
 pub mod record;
@@ -71,6 +72,7 @@ pub mod seal;
 pub mod storage;
 pub mod tokens;
 pub mod tokensecrets;
+pub mod traffic;
 
 /// What the cluster's operator chose, and what the leader knows of the masters. Cheap to share.
 #[derive(Clone, Debug)]
@@ -83,6 +85,7 @@ pub struct Settings {
     pub cluster_cidr: Ipv4Net,
     /// Addresses of Services; the first one is the API's.
     pub service_cidr: Ipv4Net,
+    pub network: network::Settings,
     /// How long Event objects live.
     pub event_ttl: Duration,
     /// The API addresses of all masters, for the endpoints of the Service `kubernetes`.
@@ -104,6 +107,7 @@ impl Default for Settings {
             toleration_s: 5,
             cluster_cidr: Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 244, 0, 0), 16),
             service_cidr: Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 96, 0, 0), 16),
+            network: network::Settings::default(),
             event_ttl: Duration::from_secs(3600),
             masters: Vec::new(),
             root_ca_pem: String::new(),
@@ -194,6 +198,15 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// Whether this time, in milliseconds since 1970, has come. Else looks again then.
+    pub(crate) fn is_due(&mut self, at_ms: i64, cx: &Context) -> bool {
+        let left_ms = at_ms.saturating_sub(cx.now_ms());
+        if left_ms > 0 {
+            self.look_again(Duration::from_millis(left_ms.unsigned_abs()));
+        }
+        left_ms <= 0
+    }
+
     /// The earlier of the present time to look again and `after`; at least once a day, however far off that is.
     pub(crate) fn look_again(&mut self, after: Duration) {
         let after = after.min(Duration::from_secs(24 * 3600));

@@ -77,7 +77,7 @@ async fn answer(shared: &Shared, path: &str) -> Answer {
             metrics::gauge!("hactl_kubelet_streams").set(shared.streams.taken() as f64);
             let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
             metrics::gauge!("hactl_tasks").set(tasks as f64);
-            (TEXT, shared.sources.metrics.map(|render| render()).unwrap_or_default())
+            (TEXT, shared.sources.metrics.map(|render| render()).unwrap_or_default() + &shared.proxy.metrics())
         }
         "/metrics/cadvisor" => (TEXT, look(shared).await?.containers()),
         "/metrics/resource" => (TEXT, look(shared).await?.resources()),

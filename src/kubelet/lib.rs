@@ -35,6 +35,7 @@ mod podspec;
 mod pressure;
 mod probe;
 mod projected;
+mod proxy;
 mod pull;
 mod pulled;
 mod recorder;
@@ -62,6 +63,7 @@ mod volumes;
 mod worker;
 
 pub use host::{Figures, Host, Identity};
+pub use network::bridge_interface;
 pub use pressure::Thresholds;
 pub use run::{Ways, kill_containers, known_masters_of, release_volumes, run, run_over, teardown};
 pub use sweep::Bounds as ImageBounds;
@@ -82,6 +84,8 @@ pub struct Config {
     pub masters: Vec<String>,
     /// The address that the Node object shows as InternalIP; found out when absent.
     pub node_ip: Option<std::net::IpAddr>,
+    /// The way to this node's proxy; without one pods have no Services, policies or cluster DNS.
+    pub proxy: Option<std::sync::Arc<rpc::link::Link>>,
     pub capacity: Capacity,
     /// What of it is kept for the machine's own programs.
     pub reserved: Reserved,

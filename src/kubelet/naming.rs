@@ -1,7 +1,7 @@
 //! How a pod is called, and how its programs find others by name: hostname, /etc/hosts and /etc/resolv.conf. Pure.
 //!
-//! As long as a cluster has no DNS, `ClusterFirst` means the node's resolver, which is what Kubernetes falls back to. In a network of
-//! its own a pod asks it through the engine, so that one on the node's loopback answers too.
+//! `Default` means the node's resolver. In a network of its own a pod asks it through the engine, so that one on the node's
+//! loopback answers too.
 
 use std::net::Ipv4Addr;
 
@@ -128,17 +128,26 @@ impl Resolver {
     }
 }
 
-/// The pod's own /etc/resolv.conf, where it says anything of it, and what was too much for one. `of_node`: the node's.
-pub fn resolver(pod: &core::Pod, of_node: &str) -> Option<(String, Option<String>)> {
+/// The pod's own /etc/resolv.conf, where it needs one, and what was too much for one. `of_node`: the node's.
+pub fn resolver(pod: &core::Pod, of_node: &str, cluster: Option<std::net::IpAddr>) -> Option<(String, Option<String>)> {
     let spec = pod.spec.as_ref()?;
     let stated = spec.dns_config.clone();
     let alone = spec.dns_policy.as_deref() == Some("None");
     let says = stated.as_ref().is_some_and(|config| *config != core::PodDNSConfig::default());
-    if !alone && !says {
+    let cluster = cluster.filter(|_| match spec.dns_policy.as_deref() {
+        Some("ClusterFirst") | None => !host_network(pod),
+        Some(other) => other == "ClusterFirstWithHostNet",
+    });
+    if !alone && !says && cluster.is_none() {
         return None;
     }
     let mut resolver = if alone { Resolver::default() } else { Resolver::read(of_node) };
-    if !alone && !host_network(pod) {
+    if let Some(server) = cluster {
+        let own = [&format!("{}.svc.", namespace(pod)), "svc.", ""].map(|below| format!("{below}{CLUSTER_DOMAIN}"));
+        resolver.searches.retain(|search| search != "." && !own.contains(search));
+        resolver.searches.splice(..0, own);
+        (resolver.servers, resolver.options) = (vec![server.to_string()], vec!["ndots:5".to_owned()]);
+    } else if !alone && !host_network(pod) {
         resolver.servers = vec![ENGINE_RESOLVER.to_owned()];
     }
     resolver.add(&stated.unwrap_or_default());
@@ -216,13 +225,19 @@ mod tests {
         let node = "# a comment\nnameserver 10.0.0.53\nsearch example.com\noptions ndots:2 rotate\n";
         let config = json!({"nameservers": ["192.0.2.1"], "searches": ["shop.example", "example.com"], "options": [{"name": "ndots", "value": "5"}, {"name": "edns0"}]});
         for (spec, expected) in [
-            (json!({"dnsPolicy": "ClusterFirst", "dnsConfig": {}}), None),
+            (json!({"dnsPolicy": "ClusterFirst", "hostNetwork": true, "dnsConfig": {}}), None),
+            (
+                json!({"dnsPolicy": "ClusterFirstWithHostNet", "hostNetwork": true}),
+                Some(
+                    "search shop.svc.cluster.local svc.cluster.local cluster.local example.com\nnameserver 10.96.0.10\noptions ndots:5\n",
+                ),
+            ),
             (
                 json!({"dnsPolicy": "None", "dnsConfig": config}),
                 Some("search shop.example example.com\nnameserver 192.0.2.1\noptions ndots:5 edns0\n"),
             ),
             (
-                json!({"dnsPolicy": "ClusterFirst", "dnsConfig": config}),
+                json!({"dnsPolicy": "Default", "dnsConfig": config}),
                 Some(
                     "search example.com shop.example\nnameserver 127.0.0.11\nnameserver 192.0.2.1\noptions rotate ndots:5 edns0\n",
                 ),
@@ -232,12 +247,12 @@ mod tests {
                 Some("search example.com\nnameserver 10.0.0.53\noptions ndots:2 rotate edns0\n"),
             ),
         ] {
-            let made = resolver(&pod(spec.clone()), node);
+            let made = resolver(&pod(spec.clone()), node, Some([10, 96, 0, 10].into()));
             assert_eq!(made.as_ref().map(|(text, _)| text.as_str()), expected, "{spec}");
             assert!(made.is_none_or(|(_, left_out)| left_out.is_none()));
         }
         let many = json!({"dnsConfig": {"nameservers": ["192.0.2.1", "192.0.2.2", "192.0.2.3"]}});
-        let (text, left_out) = resolver(&pod(many), node).expect("a file");
+        let (text, left_out) = resolver(&pod(many), node, None).expect("a file");
         assert!(
             !text.contains("192.0.2.3")
                 && left_out.is_some_and(|said| said.ends_with("127.0.0.11 192.0.2.1 192.0.2.2"))

@@ -1,21 +1,24 @@
-//! The node's pod network: addresses for pods, the bridge, and the way between bridges of one cluster on one engine.
+//! The node's pod network: addresses for pods, and the bridge.
 //!
-//! Not here: routes between machines, Services, policies (the proxy). Invariants: an address is held by one pod at a time and stays
-//! with it over restarts; firewall rules name only this cluster's own interfaces.
+//! Not here: routes between machines, Services, policies (the proxy). Invariant: an address is held by one pod at a time and stays
+//! with it over restarts.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
-use tokio::process::Command;
+use rpc::link::interface_prefix;
 
 use crate::runtime::Bridge;
 
-/// All bridges of a cluster begin alike, so that one rule opens them to each other.
-fn interface_prefix(cluster_id: &str) -> String {
-    let digest = ring::digest::digest(&ring::digest::SHA256, cluster_id.as_bytes());
-    format!("h{}n", hex::encode(&digest.as_ref()[..3]))
+fn interface(cluster_id: &str, hash: &str) -> String {
+    format!("{}n{}", interface_prefix(cluster_id), &hash[..hash.len().min(7)])
+}
+
+/// The name that the kernel knows this node's bridge by.
+pub fn bridge_interface(cluster_id: &str, node_uid: &str) -> String {
+    interface(cluster_id, &crate::podspec::short_hash(cluster_id, node_uid))
 }
 
 /// The node's bridge on its pod CIDR; the first address is the host's.
@@ -23,7 +26,8 @@ pub fn bridge(cluster_id: &str, hash: &str, subnet: Ipv4Net) -> Bridge {
     let subnet = subnet.trunc();
     Bridge {
         name: format!("{hash}-pods"),
-        interface: format!("{}{}", interface_prefix(cluster_id), &hash[..hash.len().min(7)]),
+        interface: interface(cluster_id, hash),
+        mtu: None,
         subnet,
         gateway: Ipv4Addr::from(u32::from(subnet.network()).saturating_add(1)),
     }
@@ -100,40 +104,6 @@ pub fn check_overlap(cluster_id: &str, subnet: Ipv4Net) -> Result<(), String> {
         )),
         None => Ok(()),
     }
-}
-
-fn rule(cluster_id: &str) -> Vec<String> {
-    let bridges = format!("{}+", interface_prefix(cluster_id));
-    ["-i", &bridges, "-o", &bridges, "-j", "ACCEPT"].map(str::to_owned).to_vec()
-}
-
-async fn iptables(operation: &str, cluster_id: &str) -> Result<bool, String> {
-    let mut arguments = vec!["-w".to_owned(), operation.to_owned(), "DOCKER-USER".to_owned()];
-    arguments.extend(rule(cluster_id));
-    let output =
-        Command::new("iptables").args(&arguments).output().await.map_err(|e| format!("starting iptables: {e}"))?;
-    if output.status.success() {
-        return Ok(true);
-    }
-    let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    // An engine that leaves the firewall alone has no such chain, and drops nothing between bridges.
-    let no_chain = said.contains("No chain") || said.contains("does not exist") || said.contains("incompatible");
-    let no_rule = said.contains("Bad rule") || said.contains("matching rule");
-    if no_chain || no_rule { Ok(false) } else { Err(format!("iptables {}: {said}", arguments.join(" "))) }
-}
-
-/// Lets pods of this cluster's nodes on this engine reach each other. Does nothing when it is so already.
-pub async fn open(cluster_id: &str) -> Result<(), String> {
-    if iptables("-C", cluster_id).await? {
-        return Ok(());
-    }
-    iptables("-I", cluster_id).await.map(|_| ())
-}
-
-/// Takes the rule back.
-pub async fn close(cluster_id: &str) -> Result<(), String> {
-    while iptables("-D", cluster_id).await? {}
-    Ok(())
 }
 
 /// The address of this machine towards `peer` (host:port), as other machines see it.

@@ -61,6 +61,8 @@ pub struct Failure {
 /// What looking at the engine cannot tell.
 #[derive(Debug, Clone, Default)]
 pub struct Memory {
+    /// Once it is to stop: whether proxies may still send to it.
+    pub drains: Option<bool>,
     /// By container name.
     pub images: BTreeMap<String, ImageState>,
     /// By container name; the sandbox's under `label::SANDBOX`, that of a resize under the container's id.

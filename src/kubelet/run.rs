@@ -118,7 +118,9 @@ async fn run_known(
         saved,
     });
     shared.tokens = Tokens::new(uplink.dialler());
+    shared.proxy.0.clone_from(&config.proxy);
     let shared = Arc::new(shared);
+    crate::proxy::begin(&shared, uplink.dialler());
     let recorder = &shared.recorder;
     recorder.node(&config.node_uid, "Normal", "Starting", "Starting kubelet.");
     if rebooted {
@@ -222,20 +224,25 @@ async fn keep_network(
     made: watch::Sender<Result<Bridge, String>>,
     shutdown: CancellationToken,
 ) {
+    let mut offers = shared.proxy.offers();
     loop {
         let wanted = cidr.borrow_and_update().clone();
+        let offer = offers.borrow_and_update().clone().unwrap_or_else(|| Err(BRIDGE_STARTING.to_owned()));
         let up = engine.borrow_and_update().is_empty();
         let result = if wanted.is_empty() {
             Err("the masters have not allotted a pod network to this node yet".to_owned())
         } else if !up {
             Err("no Docker Engine answers".to_owned())
         } else {
-            make_network(&config, &shared, &wanted).await
+            make_network(&config, &shared, &wanted, offer).await
         };
         let retry = !wanted.is_empty() && up && result.is_err();
         made.send_if_modified(|present| {
             let changed = *present != result;
-            if changed && let Err(why) = &result {
+            if changed
+                && let Err(why) = &result
+                && why != BRIDGE_STARTING
+            {
                 tracing::warn!("pod network: {why}");
             }
             *present = result;
@@ -252,15 +259,21 @@ async fn keep_network(
             () = shutdown.cancelled() => return,
             changed = cidr.changed() => if changed.is_err() { return },
             changed = engine.changed() => if changed.is_err() { return },
+            Ok(()) = offers.changed() => {}
             () = shared.bridge_missed.notified() => {}
             () = pause => {}
         }
     }
 }
 
-async fn make_network(config: &Config, shared: &Shared, cidr: &str) -> Result<Bridge, String> {
+async fn make_network(
+    config: &Config,
+    shared: &Shared,
+    cidr: &str,
+    offer: Result<rpc::link::Offer, String>,
+) -> Result<Bridge, String> {
     let subnet = cidr.parse().map_err(|error| format!("the pod CIDR {cidr:?} of this node is none: {error}"))?;
-    let bridge = network::bridge(&config.cluster_id, &shared.hash, subnet);
+    let bridge = Bridge { mtu: offer?.mtu, ..network::bridge(&config.cluster_id, &shared.hash, subnet) };
     shared.runtime.ensure_bridge(&bridge).await.map_err(|error| error.to_string())?;
     Ok(bridge)
 }
@@ -307,7 +320,7 @@ pub async fn kill_containers(docker_host: &str, cluster_id: &str, node_uid: &str
     Ok(containers.len())
 }
 
-/// Removes everything of this node from the machine: containers, network, volumes, firewall rules (`hactl cluster leave`).
+/// Removes everything of this node from the machine: containers, network, volumes (`hactl cluster leave`).
 ///
 /// # Errors
 /// When the engine does not answer or refuses, or a volume cannot be unmounted.

@@ -34,6 +34,9 @@ pub struct Object {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct PodRecord {
     pub address: Option<std::net::Ipv4Addr>,
+    /// The policies that are older than it have been enforced here.
+    #[serde(default)]
+    pub policed: bool,
     /// It has ended for good and never starts again.
     pub finished: bool,
     /// It did so because its time was over.
@@ -99,16 +102,7 @@ pub struct Store {
 impl Store {
     pub fn open(data_dir: &Path) -> Result<Store, Error> {
         let dir = data_dir.join("kubelet");
-        let key_path = dir.join("key");
-        let key = match std::fs::read_to_string(&key_path) {
-            Ok(text) => SealKey::parse(&text).map_err(|e| Error::Invalid(format!("{}: {e}", key_path.display())))?,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                let key = SealKey::generate().map_err(|e| Error::Invalid(e.to_string()))?;
-                write_private(&key_path, key.to_hex().as_bytes()).map_err(|e| Error::Invalid(e.to_string()))?;
-                key
-            }
-            Err(source) => return Err(Error::Io { path: key_path, source }),
-        };
+        let key = SealKey::kept_in(&dir.join("key")).map_err(|error| Error::Invalid(error.to_string()))?;
         Ok(Store { path: dir.join("saved"), key })
     }
 

@@ -98,7 +98,7 @@ fn signed(sign: impl FnOnce(&str) -> Result<String, rpc::pki::Error>) -> Credent
 }
 
 async fn master(issuers: &Issuers) -> Master {
-    let name = ApiName { member: 1, hosts: vec!["127.0.0.1".into()], service_ip: None };
+    let name = ApiName { member: 1, hosts: vec!["127.0.0.1".into()], shared_ips: Vec::new() };
     let credential = signed(|csr| issuers.issue_api(csr, &name, LIFE, unix_now()));
     let certificate = tls::Certificate::new(&credential, "api").expect("a pair");
     let acceptor = TlsAcceptor::from(tls::api_server(&certificate, &issuers.bundles(), LIFE).expect("a server"));

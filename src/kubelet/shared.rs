@@ -57,6 +57,7 @@ pub struct Shared {
     pub unpacking: tokio::sync::Mutex<()>,
     pub streams: Places,
     pub tokens: Tokens,
+    pub proxy: crate::proxy::Proxy,
     /// What the node is short of.
     pub pressures: watch::Sender<BTreeSet<Short>>,
     /// The bridge once it stands, or why it does not.
@@ -125,6 +126,7 @@ impl Shared {
             unpacking: tokio::sync::Mutex::default(),
             streams: Places::default(),
             tokens: Tokens::default(),
+            proxy: Default::default(),
             pressures: watch::Sender::new(BTreeSet::new()),
             bridge: parts.bridge,
             bridge_missed: Notify::new(),
@@ -263,6 +265,7 @@ impl Shared {
     }
 
     pub fn release(&self, uid: &str) {
+        self.proxy.withdraw(uid);
         {
             let mut state = self.state();
             state.addresses.release(uid);

@@ -146,6 +146,12 @@ impl Worker {
 
     /// One look and what follows from it; how long to sleep, unless woken.
     async fn step(&mut self, wanted: &Wanted) -> Option<Duration> {
+        if let Some(pod) = &wanted.pod {
+            self.shared.proxy.announce(pod, self.record.address);
+            if wanted.order != Order::Run && self.memory.drains.is_none() {
+                self.memory.drains = Some(crate::proxy::is_behind_service(&self.shared, pod));
+            }
+        }
         let mut containers = match self.shared.runtime.list(Some(&self.uid)).await {
             Ok(containers) => containers,
             Err(error) => {

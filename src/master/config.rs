@@ -61,6 +61,8 @@ pub struct Config {
     pub port_limits: PortLimits,
     /// Further names and addresses of the API's certificate.
     pub api_names: Vec<String>,
+    /// What `/readyz` says, for whoever holds the virtual address; kept current only where there is one.
+    pub ready: tokio::sync::watch::Sender<bool>,
     pub version: String,
     pub commit: String,
 }
@@ -90,6 +92,7 @@ impl Config {
             api_limits: apiserver::Limits::default(),
             port_limits: PortLimits::default(),
             api_names: Vec::new(),
+            ready: Default::default(),
             version: env!("CARGO_PKG_VERSION").into(),
             commit: String::new(),
         }
@@ -186,9 +189,24 @@ pub fn host(address: &str) -> &str {
     }
 }
 
-/// The first address of the Service range, that of the Service `kubernetes`.
-pub fn first_service_ip(settings: &control::Settings) -> Option<IpAddr> {
-    settings.service_cidr.hosts().next().map(IpAddr::V4)
+/// The addresses that stand for all masters: that of the Service `kubernetes`, and the virtual one.
+pub fn shared_ips(settings: &control::Settings) -> Vec<IpAddr> {
+    settings.service_cidr.hosts().take(1).chain(settings.network.virtual_ip).map(IpAddr::V4).collect()
+}
+
+/// How the cluster's network is laid out, by the names of docs/settings.md: what joiners are told and snapshots keep.
+pub fn network_settings(settings: &control::Settings) -> impl Iterator<Item = (String, String)> {
+    let network = &settings.network;
+    let all = [
+        ("cluster-cidr", settings.cluster_cidr.to_string()),
+        ("service-cidr", settings.service_cidr.to_string()),
+        ("pod-network", network.mode.clone()),
+        ("load-balancer-pool", network.pool.to_string()),
+        ("external-ips", network.external_ips.to_string()),
+        ("virtual-ip", network.virtual_ip.map(|address| address.to_string()).unwrap_or_default()),
+        ("dns-forward", network.forwardings.to_string()),
+    ];
+    all.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name.to_owned(), value))
 }
 
 #[cfg(test)]

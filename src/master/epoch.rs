@@ -17,7 +17,7 @@ use rpc::pki::{ApiName, Bundles, DataKeys, Dir, Issuers, Lifetimes, NodeName, Pe
 use serde::{Deserialize, Serialize};
 use state::{Command, EntryId, Key, Revision, State};
 
-use crate::config::{MasterFile, first_service_ip};
+use crate::config::{MasterFile, shared_ips};
 use crate::records::{self, MemberRecord};
 use crate::setup::{api_hosts, write_kubeconfig};
 use crate::snapshot::Opened;
@@ -111,7 +111,7 @@ pub fn restore(options: &Restore, opened: Opened) -> Result<Begun, Error> {
     let api = ApiName {
         member: member_id,
         hosts: api_hosts(&options.advertise_api, &options.api_names),
-        service_ip: first_service_ip(&options.settings),
+        shared_ips: shared_ips(&options.settings),
     };
     dir.write_credential(files::API, &own::api(&issuers, &api, &options.lifetimes, seconds)?)?;
     if let (Some(name), Some(uid)) = (&options.node, &node_uid) {

@@ -10,6 +10,18 @@ pub struct MasterHealth {
     pub shared: Arc<Shared>,
 }
 
+const LOOK_EVERY: std::time::Duration = std::time::Duration::from_millis(200);
+
+impl MasterHealth {
+    /// Keeps [`crate::Config::ready`] current.
+    pub async fn publish(self) {
+        loop {
+            self.shared.config.ready.send_replace(self.ready().iter().all(|check| check.result.is_ok()));
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+}
+
 impl Health for MasterHealth {
     fn live(&self) -> Vec<Check> {
         Vec::new()

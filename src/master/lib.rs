@@ -34,6 +34,7 @@ mod keys;
 mod latency;
 pub mod leader;
 mod metrics;
+mod network;
 mod own;
 mod peers;
 mod ports;

@@ -155,6 +155,21 @@ const ALL: &[Metric] = &[
         "Logs, commands and connections that masters have open on this node, the one that asks for this included",
     ),
     row("hactl_kubelet_probe_failures_total", Counter, "kind", "Probes that failed"),
+    row("hactl_proxy_sync_seconds", Seconds, "", "Time to bring a change into the kernel's table"),
+    row(
+        "hactl_proxy_repairs_total",
+        Counter,
+        "",
+        "Times that the table was written anew after another program changed it",
+    ),
+    row(
+        "hactl_proxy_floating_addresses",
+        Gauge,
+        "",
+        "Addresses of LoadBalancers that this node holds; traffic is in network.md",
+    ),
+    row("hactl_dns_queries_total", Counter, "", "Questions to this node's name server"),
+    row("hactl_dns_upstream_failures_total", Counter, "", "Those that no other name server answered"),
 ];
 
 /// `None` when another recorder was installed before.

@@ -24,6 +24,7 @@ use crate::config::{Config, MasterFile};
 use crate::health::MasterHealth;
 use crate::keys::{self, Keyring};
 use crate::leader::{Heard, Leader};
+use crate::network::NetworkService;
 use crate::peers::Wire;
 use crate::ports::{self, Admitted, Handlers, Port, Revoked};
 use crate::rotate::Rotations;
@@ -193,7 +194,7 @@ pub(crate) async fn run_with(
     let tasks = TaskTracker::new();
     let admitted = admitted(&shared);
     let revoked = revoked(&shared, admitted.clone());
-    let mut grpc = api_grpc(&shared);
+    let mut grpc = api_grpc(&shared, &stop);
     if let Some(audit) = audit.clone() {
         grpc = acts::audited(grpc, audit, now.clone());
     }
@@ -213,6 +214,9 @@ pub(crate) async fn run_with(
     tasks.spawn(disk::step_aside(shared.clone(), stop.clone()));
     tasks.spawn(upkeep::follow(shared.clone(), settings, stop.clone()));
     tasks.spawn(upkeep::take_part(shared.clone(), file, stop.clone()));
+    if config.settings.network.virtual_ip.is_some() {
+        tasks.spawn(stop.clone().run_until_cancelled_owned(MasterHealth { shared: shared.clone() }.publish()));
+    }
     tasks.spawn(keys::keep(shared.clone(), stop.clone()));
     tasks.spawn(signing::keep(shared.clone(), stop.clone()));
     tasks.spawn(tokensecrets::keep(shared.clone(), signer, stop.clone()));
@@ -336,13 +340,14 @@ fn consensus_config(config: &Config) -> consensus::Config {
     }
 }
 
-fn api_grpc(shared: &Arc<Shared>) -> axum::Router {
+fn api_grpc(shared: &Arc<Shared>, stop: &CancellationToken) -> axum::Router {
+    let network = pb::network_server::NetworkServer::new(NetworkService::new(shared.clone(), stop.clone()));
     let cluster = pb::cluster_server::ClusterServer::new(ClusterService(shared.clone()));
     let node = pb::node_session_server::NodeSessionServer::new(NodeService(shared.clone()))
         .max_decoding_message_size(MESSAGE_MAX)
         .max_encoding_message_size(MESSAGE_MAX);
     let bench = pb::bench_server::BenchServer::new(BenchService(shared.clone()));
-    Routes::new(cluster).add_service(node).add_service(bench).prepare().into_axum_router()
+    Routes::new(cluster).add_service(node).add_service(network).add_service(bench).prepare().into_axum_router()
 }
 
 fn peer_grpc(shared: &Arc<Shared>) -> axum::Router {

@@ -11,7 +11,7 @@ use rpc::pki::{
 };
 use rpc::token::Token;
 
-use crate::config::{MasterFile, first_service_ip, host};
+use crate::config::{MasterFile, host, shared_ips};
 use crate::{Error, own};
 
 /// The epoch of a cluster that was never restored.
@@ -63,7 +63,7 @@ pub fn create(options: &Create) -> Result<Created, Error> {
         &ApiName {
             member: FIRST_MEMBER,
             hosts: api_hosts(&options.advertise_api, &options.api_names),
-            service_ip: first_service_ip(&options.settings),
+            shared_ips: shared_ips(&options.settings),
         },
         &options.lifetimes,
         now,

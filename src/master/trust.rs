@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::Config;
-use crate::config::first_service_ip;
+use crate::config::shared_ips;
 use crate::setup::api_hosts;
 
 /// How often the ends are looked at, at most and at least: a clock may be set.
@@ -353,7 +353,7 @@ fn renew(dir: &Dir, issuers: &Issuers, config: &Config, which: &str, now: i64) -
         let name = ApiName {
             member: config.member_id,
             hosts: api_hosts(&config.advertise_api, &config.api_names),
-            service_ip: first_service_ip(&config.settings),
+            shared_ips: shared_ips(&config.settings),
         };
         issuers.issue_api(&csr, &name, config.lifetimes.api, now)?
     };

@@ -102,7 +102,8 @@ pub async fn resolve(addresses: &[String]) -> Vec<SocketAddr> {
 async fn report(shared: &Shared) -> bool {
     let connected = shared.sessions.nodes();
     let leadership = shared.replica.leadership().borrow().clone();
-    if connected.is_empty() || leadership.leading.is_some() {
+    // A proxy may be here whose kubelet is elsewhere.
+    if connected.is_empty() && !shared.sessions.feeds_any() || leadership.leading.is_some() {
         return true;
     }
     let leader = shared.addresses.member(leadership.leader).filter(|leader| leader.id != shared.config.member_id);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apiserver::{NodeUsage, PodUsage, UsageQuery, Usages, Used};
+use control::traffic::Flow;
 use futures::StreamExt;
 use rpc::pb;
 use rpc::peer::{Lane, PeerClients};
@@ -29,7 +30,21 @@ pub struct NodeUsages {
 #[async_trait::async_trait]
 impl Usages for NodeUsages {
     async fn usages(&self, query: &UsageQuery) -> Vec<NodeUsage> {
-        let asked = pb::UsagesRequest { pods: query.pods, namespace: query.namespace.clone() };
+        let asked = pb::UsagesRequest { pods: query.pods, namespace: query.namespace.clone(), traffic: false };
+        let (all, now) = (self.gather(asked).await, (self.now)());
+        all.into_values().filter_map(|held| node(held, now)).collect()
+    }
+
+    async fn traffic(&self, namespace: &str) -> Option<Vec<Flow>> {
+        let all = self.gather(pb::UsagesRequest { pods: false, namespace: namespace.to_owned(), traffic: true }).await;
+        let told = Vec::from_iter(all.into_values().filter_map(|held| held.traffic));
+        (!told.is_empty()).then(|| told.into_iter().flat_map(flows).collect())
+    }
+}
+
+impl NodeUsages {
+    /// By node.
+    async fn gather(&self, asked: pb::UsagesRequest) -> BTreeMap<String, pb::HeldUsage> {
         let others = self.addresses.members().into_iter().filter(|member| member.id != self.me);
         let told = futures::future::join_all(others.map(|member| self.of(member, asked.clone()))).await;
         let mut newest: BTreeMap<String, pb::HeldUsage> = BTreeMap::new();
@@ -39,12 +54,9 @@ impl Usages for NodeUsages {
                 newest.insert(held.node.clone(), held);
             }
         }
-        let now = (self.now)();
-        newest.into_values().filter_map(|held| node(held, now)).collect()
+        newest
     }
-}
 
-impl NodeUsages {
     async fn of(&self, member: pb::MemberInfo, asked: pb::UsagesRequest) -> Vec<pb::HeldUsage> {
         // Long lists: on the way of all that is bulky.
         let mut client = self.peers.client(member.id, &member.peer_address, Lane::Relay);
@@ -84,6 +96,16 @@ fn node(held: pb::HeldUsage, now: jiff::Timestamp) -> Option<NodeUsage> {
         window: Duration::from_millis(usage.window_ms.into()),
         used: used(usage.node),
         pods: usage.pods.into_iter().map(pod).collect(),
+    })
+}
+
+fn flows(traffic: pb::Traffic) -> impl Iterator<Item = Flow> {
+    let seconds = f64::from(traffic.window_ms.max(1)) / 1e3;
+    traffic.flows.into_iter().map(move |flow| {
+        let counts = [flow.requests, flow.connections, flow.received_bytes, flow.sent_bytes, flow.latency_us];
+        let mut rates = counts.map(|count| count as f64 / seconds);
+        rates[4] /= 1e6;
+        Flow { namespace: flow.namespace, service: flow.service, pod: flow.pod, rates }
     })
 }
 

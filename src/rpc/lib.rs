@@ -22,6 +22,7 @@ pub mod channel;
 pub mod client;
 pub mod identity;
 pub mod join;
+pub mod link;
 pub mod peer;
 pub mod pki;
 pub mod streams;

@@ -52,7 +52,7 @@ impl World {
     }
 
     fn api(&self) -> Credential {
-        let name = ApiName { member: 1, hosts: vec!["10.1.2.3".into()], service_ip: "10.96.0.1".parse().ok() };
+        let name = ApiName { member: 1, hosts: vec!["10.1.2.3".into()], shared_ips: vec![[10, 96, 0, 1].into()] };
         self.made(|issuers, csr| issuers.issue_api(csr, &name, LIFE, self.now))
     }
 }

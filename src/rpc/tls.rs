@@ -135,6 +135,20 @@ fn server(
     Ok(Arc::new(config))
 }
 
+/// Of a site behind an Ingress: TLS 1.2 too, which browsers and devices still need.
+///
+/// # Errors
+/// As [`Certificate::new`].
+pub fn web_server(credential: &Credential) -> Result<Arc<ServerConfig>, Error> {
+    let mut config = ServerConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .map_err(|cause| Error::Issue(cause.to_string()))?
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(Certificate::new(credential, "site's")?));
+    config.alpn_protocols = vec![H2.to_vec(), HTTP1.to_vec()];
+    Ok(Arc::new(config))
+}
+
 /// Of port 6443: node and client certificates are welcome, none is required. A node's certificate opens it for as long as
 /// `grace` after its end, and before it begins, as [`Identity::LateNode`].
 ///

@@ -2,6 +2,7 @@
 
 mod certificates;
 mod claims;
+mod compose;
 mod day;
 mod disasters;
 mod failures;
@@ -9,6 +10,7 @@ mod hostile;
 mod lives;
 mod machine;
 mod machines;
+mod network;
 mod node;
 mod once;
 mod pods;

@@ -61,6 +61,13 @@ impl Kubectl {
         self.try_create(objects).expect("created");
     }
 
+    #[track_caller]
+    pub fn apply(&self, yaml: &str) {
+        let file = self.0.with_extension("yaml");
+        std::fs::write(&file, yaml).expect("written");
+        self.run("apply -f", &[file.to_str().expect("a path")]);
+    }
+
     pub fn get(&self, what: &str, template: &str) -> String {
         self.attempt(&format!("get {what} -o"), &[&format!("jsonpath={template}")]).unwrap_or_else(|why| why)
     }

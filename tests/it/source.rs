@@ -37,6 +37,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("apiserver", &["control", "objects", "replica", "state"]),
     ("master", &["apiserver", "consensus", "control", "objects", "replica", "rpc", "state"]),
     ("kubelet", &["objects", "rpc"]),
+    ("proxy", &["objects", "rpc"]),
 ];
 
 /// Heavy dependencies and the only crates that may name them.

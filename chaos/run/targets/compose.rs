@@ -10,7 +10,7 @@ use super::{Ability, Machine, Signal, Target, run, verb};
 
 /// As docker-compose.yml has them.
 const MASTERS: [(&str, u16); 3] = [("master-1", 16443), ("master-2", 17443), ("master-3", 18443)];
-const NODE: &str = "node-1";
+const NODES: [&str; 2] = ["node-1", "node-2"];
 const DATA_DIR: &str = "/var/lib/hactl";
 const NODE_DATA_DIR: &str = "/var/lib/hactl-compose";
 
@@ -87,8 +87,13 @@ impl Target for Compose {
     }
 
     fn nodes(&self) -> Vec<Machine> {
-        let (api, peer) = (String::new(), String::new());
-        vec![Machine { name: NODE.to_owned(), api, peer, address: "127.0.0.1".to_owned() }]
+        let node = |name: &str| Machine {
+            name: name.into(),
+            api: String::new(),
+            peer: String::new(),
+            address: "127.0.0.1".into(),
+        };
+        NODES.map(node).to_vec()
     }
 
     fn kubeconfig(&self) -> PathBuf {
@@ -100,7 +105,7 @@ impl Target for Compose {
     }
 
     fn data_dir(&self, machine: &str) -> String {
-        if machine == NODE { NODE_DATA_DIR.to_owned() } else { DATA_DIR.to_owned() }
+        if NODES.contains(&machine) { format!("{NODE_DATA_DIR}/{machine}") } else { DATA_DIR.to_owned() }
     }
 
     async fn signal(&self, machine: &str, signal: Signal) -> Result<()> {

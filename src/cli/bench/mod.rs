@@ -18,6 +18,7 @@ mod load;
 mod nodes;
 mod options;
 mod pods;
+mod proxy;
 mod report;
 mod session;
 mod watch;
@@ -34,6 +35,7 @@ pub enum Verb {
     Api(api::Api),
     Nodes(nodes::Nodes),
     Pods(pods::Pods),
+    Proxy(proxy::Proxy),
     Failover(failover::Failover),
     EtcdPut(etcd::Put),
     EtcdGet(etcd::Get),
@@ -49,6 +51,7 @@ impl Verb {
             Verb::Api(verb) => verb.run().await,
             Verb::Nodes(verb) => verb.run().await,
             Verb::Pods(verb) => verb.run().await,
+            Verb::Proxy(verb) => verb.run().await,
             Verb::Failover(verb) => verb.run().await,
             Verb::EtcdPut(verb) => verb.run().await,
             Verb::EtcdGet(verb) => verb.run().await,

@@ -57,7 +57,14 @@ impl Init {
         })
         .await?;
         progress.done("made");
-        serve(&data_dir, &installation, self.foreground, &self.flags, announce_first(&data_dir)).await
+        serve(
+            &data_dir,
+            &installation,
+            self.foreground,
+            &self.flags,
+            announce_first(&data_dir, run::virtual_api(&settings)),
+        )
+        .await
     }
 }
 
@@ -101,7 +108,7 @@ pub async fn serve(
 }
 
 /// Waits until the first master leads, then prints the kubeconfig's path and the join commands.
-async fn announce_first(data_dir: &Path) -> Result<()> {
+async fn announce_first(data_dir: &Path, virtual_api: Option<std::net::SocketAddrV4>) -> Result<()> {
     let kubeconfig = data_dir.join(FILE);
     let access = Access::of(&kubeconfig);
     let mut progress = Progress::start("waiting until this master leads");
@@ -123,6 +130,9 @@ async fn announce_first(data_dir: &Path) -> Result<()> {
     let info =
         status.members.first().and_then(|member| member.member.as_ref()).context("the status names no master")?;
     println!("kubeconfig: {}", kubeconfig.display());
+    if let Some(address) = virtual_api {
+        println!("It names this master. One for whichever lives, at {address}: hactl cluster kubeconfig -o FILE");
+    }
     println!("\nThe tokens in these commands are secret and valid for 24 hours.");
     println!("On two further machines that shall be masters (add --node to run pods there too):");
     println!("  hactl cluster join {} --master --token {master}", info.api_address);

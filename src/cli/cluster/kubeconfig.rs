@@ -16,7 +16,7 @@ pub struct Write {
     /// On a master: write a new one, with a new certificate, to this file (mode 0600)
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// The server it names [default: this master], such as a name with several addresses
+    /// The server it names [default: virtual-ip, or this master], such as a name with several addresses
     #[arg(long, value_name = "URL", requires = "output")]
     server: Option<String>,
     #[command(flatten)]
@@ -34,14 +34,16 @@ impl Write {
         let data_dir = &self.access.data_dir();
         let installation = Installation::load(data_dir)?;
         let master = installation.master.context("this machine is no master; run this on a master")?;
-        let url = self.server.unwrap_or_else(|| format!("https://{}", master.advertise_api));
+        let settings = Flags::default().resolve(&installation.settings)?;
+        let address = run::virtual_api(&settings).map_or(master.advertise_api, |address| address.to_string());
+        let url = self.server.unwrap_or_else(|| format!("https://{address}"));
         let server = rpc::pki::kubeconfig::Server {
             context: "hactl".to_owned(),
             url,
             // Every master's certificate carries this name, whatever address a user reaches it by.
             tls_name: Some(rpc::tls::API_NAME.to_owned()),
         };
-        let lifetimes = run::lifetimes(&Flags::default().resolve(&installation.settings)?)?;
+        let lifetimes = run::lifetimes(&settings)?;
         master::write_kubeconfig(data_dir, output, &[server], &lifetimes)?;
         println!("{}", std::path::absolute(output)?.display());
         Ok(())

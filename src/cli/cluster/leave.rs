@@ -47,6 +47,7 @@ impl Leave {
             let progress = Progress::start("removing the pods of this machine");
             let settings = Flags::default().resolve(&installation.settings)?;
             let docker = settings.text("docker-host").unwrap_or_default();
+            run::remove_network(&data_dir, &installation, node).await?;
             match kubelet::teardown(docker, &installation.cluster_id, &node.uid, &data_dir).await {
                 Ok(()) => progress.done("removed"),
                 Err(error) if self.force => {

@@ -13,7 +13,8 @@ use super::super::run;
 use super::super::settings::{FIXED, Flags, Settings};
 
 /// Settings that a joiner takes over unless it was given its own.
-const SHARED: [&str; 2] = ["node-silence", "eviction-after"];
+const SHARED: [&str; 6] =
+    ["node-silence", "eviction-after", "load-balancer-pool", "virtual-ip", "external-ips", "dns-forward"];
 
 /// What the first master is made of.
 pub struct Init {
@@ -170,7 +171,7 @@ fn check_port(address: &str, setting: &str) -> Result<()> {
 /// # Errors
 /// When the ranges of pods and Services overlap each other or a network of this host.
 fn check_ranges(settings: &Settings) -> Result<()> {
-    let [pods, services] = FIXED.map(|name| settings.text(name).unwrap_or_default());
+    let [pods, services, _] = FIXED.map(|name| settings.text(name).unwrap_or_default());
     if let (Some(of_pods), Some(of_services)) = (parse(pods), parse(services))
         && overlap(of_pods, of_services)
     {

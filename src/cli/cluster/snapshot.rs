@@ -333,6 +333,7 @@ fn fix_settings(flags: &mut Flags, opened: &Opened) -> Result<()> {
     for (name, value) in &opened.manifest.settings {
         let Some(setting) = super::super::settings::find(name) else { continue };
         match flags.given().get(name) {
+            Some(_) if !super::super::settings::FIXED.contains(&setting.name) => {}
             Some(given) if given != value => {
                 bail!("--{name} {given}: the snapshot's cluster has {value}, which cannot be changed; leave it out")
             }

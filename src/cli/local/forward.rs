@@ -136,15 +136,12 @@ async fn is_ready(kubeconfig: &Path, port: u16, known: Option<kube::Client>) -> 
     }
 }
 
-async fn serve(mut client: TcpStream, masters: Arc<Masters>) {
-    let Some(mut master) = connect(&masters).await else {
+async fn serve(client: TcpStream, masters: Arc<Masters>) {
+    let Some(master) = connect(&masters).await else {
         tracing::warn!("no master accepts connections");
         return;
     };
-    // Neither side's errors matter here: either way both connections end.
-    let _ = client.set_nodelay(true);
-    let _ = master.set_nodelay(true);
-    let _ = tokio::io::copy_bidirectional(&mut client, &mut master).await;
+    proxy::forward::join(client, master).await;
 }
 
 async fn connect(masters: &Masters) -> Option<TcpStream> {

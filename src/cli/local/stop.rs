@@ -105,6 +105,7 @@ async fn teardown(layout: &Layout, name: &str) -> Result<()> {
     let installation = Installation::load(&data_dir)?;
     let Some(node) = &installation.node else { return Ok(()) };
     let docker = docker_host(&installation)?;
+    crate::cli::run::remove_network(&data_dir, &installation, node).await?;
     kubelet::teardown(&docker, &installation.cluster_id, &node.uid, &data_dir)
         .await
         .with_context(|| format!("cannot remove the pods of {name}; is Docker running?"))

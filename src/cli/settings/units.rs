@@ -23,6 +23,12 @@ pub enum Unit {
     Address,
     /// `10.244.0.0/16`.
     Cidr,
+    /// `192.0.2.5`.
+    Ip,
+    /// `192.0.2.10-20,192.0.2.64/28`.
+    Ranges,
+    /// `corp.example=10.0.0.53,9.9.9.9`.
+    Forwardings,
     /// `disk=ssd,rack=7`.
     Labels,
     LabelValue,
@@ -41,6 +47,9 @@ impl Unit {
             Unit::Cpu => "CORES",
             Unit::Address => "ADDRESS",
             Unit::Cidr => "CIDR",
+            Unit::Ip => "IP",
+            Unit::Ranges => "RANGES",
+            Unit::Forwardings => "SERVERS",
             Unit::Labels => "LABELS",
             Unit::LabelValue => "NAME",
         }
@@ -57,6 +66,9 @@ impl Unit {
             Unit::Cpu => "1.5",
             Unit::Address => "0.0.0.0:6443",
             Unit::Cidr => "10.244.0.0/16",
+            Unit::Ip => "192.0.2.5",
+            Unit::Ranges => "192.0.2.10-20",
+            Unit::Forwardings => "corp.example=10.0.0.53,9.9.9.9",
             Unit::Labels => "disk=ssd,rack=7",
             Unit::LabelValue => "west-1",
         }
@@ -77,6 +89,11 @@ impl Unit {
                 text.parse::<SocketAddr>().map(drop).map_err(|_| "it must be an address and a port".to_owned())
             }
             Unit::Cidr => cidr(text),
+            Unit::Ip => {
+                text.parse::<std::net::Ipv4Addr>().map(drop).map_err(|_| "it must be an IPv4 address".to_owned())
+            }
+            Unit::Ranges => text.parse::<control::network::Ranges>().map(drop),
+            Unit::Forwardings => text.parse::<control::network::Forwardings>().map(drop),
             Unit::Labels => labels(text).map(drop),
             Unit::LabelValue => names::label_value(text).pop().map_or(Ok(()), Err),
         }

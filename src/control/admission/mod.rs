@@ -192,6 +192,12 @@ static ROWS: &[Row] = &[
         operations: &[Create, Update],
         rule: Rule::Validate(priorities::one_default),
     },
+    Row {
+        name: "external addresses",
+        resources: &[("", "services")],
+        operations: &[Create, Update],
+        rule: Rule::Validate(services::external_ips),
+    },
     Row { name: "claims in use", resources: &[PODS], operations: &[Create], rule: Rule::Validate(storage::judge) },
     Row { name: "overhead", resources: &[PODS], operations: &[Create], rule: Rule::Validate(runtimes::judge) },
     Row {

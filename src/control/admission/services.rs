@@ -25,6 +25,19 @@ pub(super) fn allocate(request: &mut Request<'_>, root: &State) -> Result<(), De
     node_ports(request, &taken)
 }
 
+/// Whoever names an external address gets all that the cluster sends there (CVE-2020-8554), so the operator says which may be named.
+pub(super) fn external_ips(request: &Request<'_>, _: &State) -> Result<(), Denied> {
+    let before = request.old.map(|old| meta::list(old, &["spec", "externalIPs"])).unwrap_or_default();
+    for (i, address) in meta::list(request.object, &["spec", "externalIPs"]).iter().enumerate() {
+        if !before.contains(address) && !request.settings.network.external_ips.contains(address.as_str().unwrap_or(""))
+        {
+            let why = "is not among the addresses that the masters' setting external-ips allows";
+            return Err(invalid(&format!("spec.externalIPs[{i}]"), address.clone(), why));
+        }
+    }
+    Ok(())
+}
+
 fn kind_of(service: &Value) -> &str {
     match meta::text(service, &["spec", "type"]) {
         "" => "ClusterIP",

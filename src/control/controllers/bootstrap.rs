@@ -1,4 +1,5 @@
-//! What every cluster has: four namespaces, two PriorityClasses, the Service `kubernetes` with the masters behind it, and in every namespace
+//! What every cluster has: four namespaces, two PriorityClasses, an IngressClass, the Service of DNS,
+//! the Service `kubernetes` with the masters behind it, and in every namespace
 //! the ServiceAccount `default` and the ConfigMap `kube-root-ca.crt`. Made when missing, the last two mended when edited.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +12,7 @@ use state::{Command, Event, Key, State};
 
 use super::endpointslice::{MANAGED_BY, SERVICE_NAME};
 use super::endpointslicemirroring::SKIP;
-use crate::{Context, Plan, Row, emit, json, record};
+use crate::{Context, Plan, Row, emit, json, network, record};
 
 const NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
 const ROOT_CA: &str = "kube-root-ca.crt";
@@ -30,6 +31,7 @@ pub const ROW: Row = Row {
         ("", "endpoints"),
         ("discovery.k8s.io", "endpointslices"),
         PRIORITIES,
+        (network::GROUP, "ingressclasses"),
     ],
     keys,
     plan,
@@ -44,7 +46,8 @@ fn keys(_root: &State, event: &Event) -> Vec<Key> {
     let key = &event.key;
     match key.resource.as_str() {
         "namespaces" if event.new.is_none() && NAMESPACES.contains(&key.name.as_str()) => vec![Key::namespace("")],
-        "priorityclasses" if event.new.is_none() => vec![Key::namespace("")],
+        "services" if key.name == network::DNS_SERVICE => vec![Key::namespace(network::SYSTEM)],
+        "priorityclasses" | "ingressclasses" if event.new.is_none() => vec![Key::namespace("")],
         "namespaces" => vec![key.clone()],
         "serviceaccounts" if key.name == "default" => vec![Key::namespace(&key.namespace)],
         "configmaps" if key.name == ROOT_CA => vec![Key::namespace(&key.namespace)],
@@ -63,11 +66,15 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
             plan.commands.extend(emit::create(root, "", "namespaces", namespace, cx));
         }
         priority_classes(root, cx, &mut plan.commands);
+        ingress_class(root, cx, &mut plan.commands);
         return plan;
     }
     let Some(_) = root.get(key).filter(|namespace| namespace.header.deletion_ms == 0) else { return plan };
     service_account(root, &key.name, cx, &mut plan.commands);
     root_ca(root, &key.name, cx, &mut plan.commands);
+    if key.name == network::SYSTEM {
+        dns_service(root, cx, &mut plan.commands);
+    }
     if key.name == "default" {
         api_service(root, cx, &mut plan.commands);
         api_endpoints(root, cx, &mut plan.commands);
@@ -97,6 +104,34 @@ fn priority_classes(root: &State, cx: &mut Context, out: &mut Vec<Command>) {
         });
         out.extend(emit::create(root, PRIORITIES.0, PRIORITIES.1, class, cx));
     }
+}
+
+/// The default, unless there was another before it.
+fn ingress_class(root: &State, cx: &mut Context, out: &mut Vec<Command>) {
+    if root.get(&Key::new(network::GROUP, "ingressclasses", "", "hactl")).is_none() {
+        let first = root.list(network::GROUP, "ingressclasses", None).next().is_none().to_string();
+        let class = json!({
+            "metadata": { "name": "hactl", "annotations": { "ingressclass.kubernetes.io/is-default-class": first } },
+            "spec": { "controller": network::INGRESS_CONTROLLER },
+        });
+        out.extend(emit::create(root, network::GROUP, "ingressclasses", class, cx));
+    }
+}
+
+/// At the tenth address, as is the custom, or at any.
+fn dns_service(root: &State, cx: &mut Context, out: &mut Vec<Command>) {
+    if root.get(&Key::new("", "services", network::SYSTEM, network::DNS_SERVICE)).is_some() {
+        return;
+    }
+    let tenth = cx.settings.service_cidr.hosts().nth(9).map(|address| address.to_string());
+    let service = json!({
+        "metadata": { "name": network::DNS_SERVICE, "namespace": network::SYSTEM, "labels": { "k8s-app": "kube-dns" } },
+        "spec": {
+            "clusterIP": tenth.filter(|address| root.claimed(&format!("clusterip/{address}")).is_none()),
+            "ports": [{ "name": "dns", "protocol": "UDP", "port": 53 }, { "name": "dns-tcp", "port": 53 }],
+        },
+    });
+    out.extend(emit::create(root, "", "services", service, cx));
 }
 
 fn service_account(root: &State, namespace: &str, cx: &mut Context, out: &mut Vec<Command>) {

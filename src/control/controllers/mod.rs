@@ -11,7 +11,10 @@ mod endpointslice;
 mod endpointslicemirroring;
 mod eventttl;
 pub(crate) mod gc;
+mod ingress;
+pub mod loadbalancer;
 mod namespace;
+mod networkpolicy;
 pub(crate) mod node;
 mod nodecidr;
 mod persistentvolume;
@@ -47,6 +50,9 @@ pub const ALL: &[Row] = &[
     benchttl::ROW,
     disruption::ROW,
     persistentvolume::ROW,
+    loadbalancer::ROW,
+    ingress::ROW,
+    networkpolicy::ROW,
 ];
 
 /// Every key of a resource.

@@ -251,7 +251,11 @@ static ROLES: &[Role] = &[
     Role {
         name: "system:aggregated-metrics-reader",
         part_of: "view",
-        rules: &[on("metrics.k8s.io", &["nodes", "pods"], READ)],
+        rules: &[
+            on("metrics.k8s.io", &["nodes", "pods"], READ),
+            on("custom.metrics.k8s.io", &["*"], READ),
+            on("external.metrics.k8s.io", &["*"], READ),
+        ],
         ..Role::BASE
     },
 ];

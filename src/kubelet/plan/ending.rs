@@ -83,12 +83,20 @@ impl Why {
     }
 }
 
+/// A pod behind a Service gets its signal so much later, when every proxy has heard that it goes.
+const DRAIN_SECONDS: i64 = 1;
+
 /// Ends all containers but sandboxes, each in its turn; whether none runs any more.
 pub(super) fn all(given: &Given<'_>, since: Timestamp, grace_seconds: i64, plan: &mut Plan) -> bool {
     let running: Vec<&Container> =
         given.containers.iter().filter(|c| c.state == State::Running && !c.is_sandbox()).collect();
+    let drained = after(since, DRAIN_SECONDS);
+    let drains = given.memory.drains == Some(true) && given.now < drained && !running.is_empty();
+    if drains {
+        plan.look_at(drained);
+    }
     for container in &running {
-        let waits = running.iter().any(|other| goes_before(other.role(), container.role()));
+        let waits = drains || running.iter().any(|other| goes_before(other.role(), container.role()));
         let message = || format!("Stopping container {}", container.label(label::CONTAINER));
         one(given, container, Ending::new(since, grace_seconds), message, waits, plan);
     }

@@ -234,12 +234,22 @@ impl Docker {
             gateway: Some(bridge.gateway.to_string()),
             ..Default::default()
         };
-        let interface = ("com.docker.network.bridge.name".to_owned(), bridge.interface.clone());
+        let options = [
+            ("bridge.name", Some(bridge.interface.clone())),
+            ("driver.mtu", bridge.mtu.map(|mtu| mtu.to_string())),
+            // From 28 on, the engine drops what is routed to a container from outside of its bridge.
+            (
+                "bridge.gateway_mode_ipv4",
+                (client.client_version().minor_version >= 48).then(|| "nat-unprotected".into()),
+            ),
+        ];
+        let options =
+            options.into_iter().filter_map(|(name, value)| Some((format!("com.docker.network.{name}"), value?)));
         let request = NetworkCreateRequest {
             name: bridge.name.clone(),
             driver: Some("bridge".to_owned()),
             ipam: Some(Ipam { config: Some(vec![config]), ..Default::default() }),
-            options: Some(HashMap::from([interface])),
+            options: Some(options.collect()),
             labels: Some(self.own_labels()),
             ..Default::default()
         };
@@ -704,12 +714,7 @@ impl Runtime for Docker {
     }
 
     async fn ensure_bridge(&self, bridge: &Bridge) -> Result<()> {
-        self.make_bridge(self.client().await?, bridge).await?;
-        if let Err(error) = network::open(&self.cluster_id).await {
-            // Pods of this node work all the same.
-            tracing::warn!(%error, "pods of other nodes on this engine cannot be reached");
-        }
-        Ok(())
+        self.make_bridge(self.client().await?, bridge).await
     }
 
     async fn free_address(&self, bridge: &str, address: Ipv4Addr) -> Result<bool> {
@@ -758,14 +763,7 @@ impl Runtime for Docker {
                 Err(error) => return Err(error),
             }
         }
-        let cluster = vec![format!("{}={}", label::CLUSTER, self.cluster_id)];
-        let options = query::ListNetworksOptions { filters: Some(HashMap::from([("label".to_owned(), cluster)])) };
-        let others = client.list_networks(Some(options)).await.map_err(|e| self.error(e))?;
-        if others.is_empty()
-            && let Err(error) = network::close(&self.cluster_id).await
-        {
-            tracing::warn!(%error, "the firewall rule of this cluster stays");
-        }
+
         Ok(())
     }
 }

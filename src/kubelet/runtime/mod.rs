@@ -278,6 +278,8 @@ pub struct Bridge {
     pub interface: String,
     pub subnet: ipnet::Ipv4Net,
     pub gateway: Ipv4Addr,
+    /// Of a bridge that is made; one that is there keeps its own.
+    pub mtu: Option<u32>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -52,7 +52,7 @@ impl Worker {
             let mut own = Vec::new();
             let of_host = |name: &str| std::fs::read_to_string(Path::new("/etc").join(name)).unwrap_or_default();
             own.extend(naming::hosts_file(&pod_in, address, &of_host("hosts")).map(|text| ("hosts", text)));
-            let resolver = naming::resolver(&pod_in, &of_host("resolv.conf"));
+            let resolver = naming::resolver(&pod_in, &of_host("resolv.conf"), shared.proxy.dns());
             let (resolver, left_out) = resolver.map_or((None, None), |(text, left_out)| (Some(text), left_out));
             own.extend(resolver.map(|text| ("resolv.conf", text)));
             let home = volumes::home(&shared.data_dir, &pod_in);

@@ -15,7 +15,7 @@ use tonic::Status;
 
 use super::cluster::{ClusterService, malformed};
 use super::{Shared, status};
-use crate::config::first_service_ip;
+use crate::config::shared_ips;
 use crate::{records, sessions, setup};
 
 impl ClusterService {
@@ -200,7 +200,7 @@ impl ClusterService {
         let api = ApiName {
             member: id,
             hosts: setup::api_hosts(&request.api_address, &[]),
-            service_ip: first_service_ip(&config.settings),
+            shared_ips: shared_ips(&config.settings),
         };
         let issuers = self.0.trust.issuers();
         let lifetimes = &config.lifetimes;
@@ -243,15 +243,11 @@ fn node_uid(cluster_id: &str, request: &pb::JoinRequest) -> String {
 fn shared_settings(settings: &control::Settings) -> std::collections::HashMap<String, String> {
     let text = |time: Duration| format!("{}ms", time.as_millis());
     let toleration = Duration::from_secs(u64::try_from(settings.toleration_s).unwrap_or(0));
-    BTreeMap::from([
-        ("cluster-cidr", settings.cluster_cidr.to_string()),
-        ("service-cidr", settings.service_cidr.to_string()),
-        ("node-silence", text(settings.node_grace)),
-        ("eviction-after", text(toleration)),
-    ])
-    .into_iter()
-    .map(|(name, value)| (name.to_owned(), value))
-    .collect()
+    BTreeMap::from([("node-silence", text(settings.node_grace)), ("eviction-after", text(toleration))])
+        .into_iter()
+        .map(|(name, value)| (name.to_owned(), value))
+        .chain(crate::config::network_settings(settings))
+        .collect()
 }
 
 fn another_machine(name: &str) -> Status {

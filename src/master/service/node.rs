@@ -18,7 +18,7 @@ const STREAM: &str = "hactl-stream";
 pub struct NodeService(pub Arc<Shared>);
 
 impl NodeService {
-    fn node<T>(&self, request: &Request<T>) -> Result<(String, String), Status> {
+    pub fn node<T>(&self, request: &Request<T>) -> Result<(String, String), Status> {
         match caller(request) {
             Identity::Node { cluster_id, name, uid } if cluster_id == self.0.config.cluster_id => Ok((name, uid)),
             Identity::Node { cluster_id, .. } => Err(Status::permission_denied(format!(

@@ -47,10 +47,6 @@ impl Material {
         let config = &shared.config;
         let header = content::header(&state, &config.cluster_id, config.epoch, shared.unix(), &recipient);
         let internal = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
-        let settings = [
-            ("cluster-cidr", config.settings.cluster_cidr.to_string()),
-            ("service-cidr", config.settings.service_cidr.to_string()),
-        ];
         let bundles = shared.trust.issuers().bundles();
         let manifest = Manifest {
             peer_issuer_pem: bundles.peer,
@@ -58,7 +54,7 @@ impl Material {
             client_issuer_pem: bundles.client,
             master_secrets: serde_json::to_vec(&shared.trust.issuers().keys_pem()).map_err(|error| internal(&error))?,
             data_keys: shared.keys.to_json().map_err(|error| internal(&error))?,
-            settings: settings.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
+            settings: crate::config::network_settings(&config.settings).collect(),
             ..Manifest::default()
         };
         Ok(Self { header, state, manifest, _turn: turn })

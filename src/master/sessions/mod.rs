@@ -87,6 +87,8 @@ struct Inner {
     connected: Mutex<BTreeMap<String, Connected>>,
     waiting: streams::Waiting,
     usages: usage::Held,
+    traffic: usage::Held,
+    dismissal: Mutex<CancellationToken>,
     serial: AtomicU64,
 }
 
@@ -102,7 +104,9 @@ struct Connected {
 impl Sessions {
     pub fn new(parts: Parts) -> Self {
         Self(Arc::new(Inner {
+            dismissal: Mutex::new(parts.shutdown.child_token()),
             parts,
+            traffic: usage::Held::default(),
             connected: Mutex::default(),
             waiting: streams::Waiting::default(),
             usages: usage::Held::default(),
@@ -117,9 +121,13 @@ impl Sessions {
 
     /// Ends every session: each node dials the next master.
     pub fn end_all(&self) {
-        for connected in self.connected().values() {
-            connected.ended.cancel();
-        }
+        let mut dismissal = self.0.dismissal.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut *dismissal, self.0.parts.shutdown.child_token()).cancel();
+    }
+
+    /// Cancelled when the nodes are sent to another master, or this one stops.
+    pub fn dismissal(&self) -> CancellationToken {
+        self.0.dismissal.lock().unwrap_or_else(PoisonError::into_inner).child_token()
     }
 
     fn connected(&self) -> MutexGuard<'_, BTreeMap<String, Connected>> {
@@ -142,7 +150,7 @@ impl Sessions {
         self.context().uid()
     }
 
-    fn context(&self) -> Context {
+    pub(crate) fn context(&self) -> Context {
         Context::new(self.now(), self.0.parts.seeds.draw(), Arc::default())
     }
 
@@ -190,7 +198,7 @@ impl Sessions {
         let connected = Connected {
             serial: self.0.serial.fetch_add(1, Ordering::Relaxed),
             down: down.clone(),
-            ended: self.0.parts.shutdown.child_token(),
+            ended: self.dismissal(),
         };
         if let Some(older) = self.connected().insert(name.clone(), connected.clone()) {
             older.ended.cancel();

@@ -18,56 +18,70 @@ const AGE_MAX: Duration = Duration::from_secs(60);
 /// Of one node's message; some thousand containers.
 const BYTES_MAX: usize = 1 << 20;
 
-#[derive(Default)]
-pub(super) struct Held(Mutex<BTreeMap<String, Told>>);
+/// A proxy tells every 3 s.
+const TRAFFIC_AGE_MAX: Duration = Duration::from_secs(10);
 
-struct Told {
-    uid: String,
-    at: Instant,
-    usage: pb::NodeUsage,
-}
+/// By node, with when it came.
+#[derive(Default)]
+pub(super) struct Held(Mutex<BTreeMap<String, (Instant, pb::HeldUsage)>>);
 
 impl Held {
     /// In the place of what the node told before.
     pub fn keep(&self, node: &str, uid: &str, usage: pb::NodeUsage) {
-        if usage.encoded_len() > BYTES_MAX {
-            tracing::debug!(node, bytes = usage.encoded_len(), "what the node uses is left out: too long");
+        self.put(pb::HeldUsage { node: node.into(), uid: uid.into(), usage: Some(usage), ..Default::default() });
+    }
+
+    fn put(&self, told: pb::HeldUsage) {
+        if told.encoded_len() > BYTES_MAX {
+            tracing::debug!(node = told.node, bytes = told.encoded_len(), "what the node tells is left out: too long");
             return;
         }
         let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        held.retain(|_, told| told.at.elapsed() <= AGE_MAX);
-        held.insert(node.to_owned(), Told { uid: uid.to_owned(), at: Instant::now(), usage });
+        if held.insert(told.node.clone(), (Instant::now(), told)).is_none() {
+            held.retain(|_, (at, _)| at.elapsed() <= AGE_MAX);
+        }
     }
 
     fn tell(&self, asked: &pb::UsagesRequest) -> Vec<pb::HeldUsage> {
         let held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let fresh = held.iter().filter(|(_, told)| told.at.elapsed() <= AGE_MAX);
-        fresh
-            .map(|(node, told)| {
-                let pods = told
-                    .usage
-                    .pods
-                    .iter()
-                    .filter(|pod| asked.pods && (asked.namespace.is_empty() || asked.namespace == pod.namespace));
-                pb::HeldUsage {
-                    node: node.clone(),
-                    uid: told.uid.clone(),
-                    age_ms: u64::try_from(told.at.elapsed().as_millis()).unwrap_or(u64::MAX),
-                    usage: Some(pb::NodeUsage {
-                        window_ms: told.usage.window_ms,
-                        node: told.usage.node,
-                        pods: pods.cloned().collect(),
-                    }),
-                }
-            })
-            .collect()
+        let age_max = if asked.traffic { TRAFFIC_AGE_MAX } else { AGE_MAX };
+        let within = |namespace: &str| asked.namespace.is_empty() || asked.namespace == namespace;
+        let fresh = held.values().filter(|(at, _)| at.elapsed() <= age_max).map(|(at, told)| pb::HeldUsage {
+            node: told.node.clone(),
+            uid: told.uid.clone(),
+            age_ms: u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX),
+            usage: told.usage.as_ref().map(|usage| pb::NodeUsage {
+                pods: usage.pods.iter().filter(|pod| asked.pods && within(&pod.namespace)).cloned().collect(),
+                ..*usage
+            }),
+            traffic: told.traffic.as_ref().map(|traffic| pb::Traffic {
+                flows: traffic.flows.iter().filter(|flow| within(&flow.namespace)).cloned().collect(),
+                ..*traffic
+            }),
+        });
+        fresh.collect()
     }
 }
 
 impl Sessions {
     /// What the nodes told this master that are, or were a moment ago, connected to it.
     pub fn usages(&self, asked: &pb::UsagesRequest) -> Vec<pb::HeldUsage> {
-        self.0.usages.tell(asked)
+        if asked.traffic { &self.0.traffic } else { &self.0.usages }.tell(asked)
+    }
+
+    pub fn keep_traffic(&self, node: &str, uid: &str, traffic: pb::Traffic) {
+        self.0.traffic.put(pb::HeldUsage {
+            node: node.into(),
+            uid: uid.into(),
+            traffic: Some(traffic),
+            ..Default::default()
+        });
+    }
+
+    /// Whether a proxy follows this master's network feed.
+    pub fn feeds_any(&self) -> bool {
+        let held = self.0.traffic.0.lock().unwrap_or_else(PoisonError::into_inner);
+        held.values().any(|(at, _)| at.elapsed() <= TRAFFIC_AGE_MAX)
     }
 }
 
@@ -87,7 +101,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_newest_is_told_until_it_is_old() {
         let held = Held::default();
-        let asked = |pods, namespace: &str| pb::UsagesRequest { pods, namespace: namespace.to_owned() };
+        let asked = |pods, namespace: &str| pb::UsagesRequest { pods, namespace: namespace.to_owned(), traffic: false };
         let names = |asked: &pb::UsagesRequest| -> Vec<(String, u32, Vec<String>)> {
             let told = held.tell(asked).into_iter();
             told.map(|held| {

@@ -80,8 +80,8 @@ pub struct ApiName {
     pub member: u64,
     /// Host names and addresses that users reach it by, without ports.
     pub hosts: Vec<String>,
-    /// The first address of the Service range: that of the Service `kubernetes`.
-    pub service_ip: Option<IpAddr>,
+    /// The addresses that stand for all masters.
+    pub shared_ips: Vec<IpAddr>,
 }
 
 /// One issuer with its signing key.
@@ -247,9 +247,9 @@ impl Issuers {
             "127.0.0.1",
             "::1",
         ];
-        let service = name.service_ip.map(|ip| ip.to_string());
+        let shared = Vec::from_iter(name.shared_ips.iter().map(IpAddr::to_string));
         let mut names: Vec<String> = Vec::new();
-        for host in fixed.into_iter().chain(name.hosts.iter().map(String::as_str)).chain(service.as_deref()) {
+        for host in fixed.into_iter().chain(name.hosts.iter().chain(&shared).map(String::as_str)) {
             let host = host.trim_start_matches('[').trim_end_matches(']');
             if !host.is_empty() && !names.iter().any(|known| known == host) {
                 names.push(host.to_owned());

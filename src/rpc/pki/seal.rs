@@ -30,6 +30,22 @@ impl SealKey {
         Ok(Self(key))
     }
 
+    /// The key in this file, which is made where there is none. Blocks.
+    ///
+    /// # Errors
+    /// When the file cannot be read or written, or holds no key.
+    pub fn kept_in(path: &std::path::Path) -> Result<Self, Error> {
+        match std::fs::read_to_string(path) {
+            Ok(text) => Self::parse(&text).map_err(|cause| Error::malformed(path.display().to_string(), cause)),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                let key = Self::generate()?;
+                super::files::write_private(path, key.to_hex().as_bytes())?;
+                Ok(key)
+            }
+            Err(cause) => Err(Error::malformed(path.display().to_string(), cause)),
+        }
+    }
+
     pub fn to_hex(&self) -> String {
         hex::encode(self.0)
     }

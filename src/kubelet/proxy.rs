@@ -1,0 +1,86 @@
+//! The kubelet's side of `rpc::link`.
+//!
+//! **Invariant:** no container of a pod starts before the kernel holds it to every policy that is older than the pod.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1 as core;
+use rpc::link::{Enforced, Link, Offer, Pod};
+use tokio::sync::watch;
+
+use crate::env::Source as _;
+use crate::podspec;
+use crate::shared::Shared;
+
+const ENFORCED_WITHIN: Duration = Duration::from_secs(10);
+
+/// Hollow nodes have none.
+#[derive(Default)]
+pub struct Proxy(pub Option<Arc<Link>>);
+
+impl Proxy {
+    pub fn offers(&self) -> watch::Receiver<Option<Result<Offer, String>>> {
+        self.0.as_ref().map_or_else(|| watch::channel(Some(Ok(Offer::default()))).1, |link| link.offer.subscribe())
+    }
+
+    pub fn dns(&self) -> Option<std::net::IpAddr> {
+        self.offers().borrow().as_ref()?.as_ref().ok()?.dns
+    }
+
+    pub fn metrics(&self) -> String {
+        self.0.as_ref().map(|link| link.metrics.borrow().clone()).unwrap_or_default()
+    }
+
+    /// The pod has this address and these labels now.
+    pub fn announce(&self, pod: &core::Pod, address: Option<Ipv4Addr>) -> Option<Arc<Pod>> {
+        let (link, labels) = (self.0.as_ref()?, pod.metadata.labels.clone().unwrap_or_default());
+        let told = Arc::new(Pod { namespace: podspec::namespace(pod).into(), labels, address: address?.into() });
+        link.pods.send_if_modified(|pods| pods.insert(podspec::uid(pod).into(), told.clone()).as_ref() != Some(&told));
+        Some(told)
+    }
+
+    pub fn withdraw(&self, uid: &str) {
+        if let Some(link) = &self.0 {
+            link.pods.send_if_modified(|pods| pods.remove(uid).is_some());
+        }
+    }
+
+    /// Waits until the pod's traffic is judged. One that `was_policed` needs no master for that.
+    pub async fn police(&self, pod: &core::Pod, address: Option<Ipv4Addr>, was_policed: bool) -> Result<(), String> {
+        let Some((link, told)) = self.0.as_ref().zip(self.announce(pod, address)) else { return Ok(()) };
+        let revision = pod
+            .metadata
+            .resource_version
+            .as_ref()
+            .filter(|_| !was_policed)
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(0);
+        link.wanted.send_modify(|wanted| *wanted = revision.max(*wanted));
+        let holds =
+            |enforced: &Enforced| enforced.revision >= revision && enforced.pods.get(podspec::uid(pod)) == Some(&told);
+        let waited = tokio::time::timeout(ENFORCED_WITHIN, link.enforced.subscribe().wait_for(holds)).await.map(drop);
+        waited.map_err(|_| "NetworkPolicies are not enforced for this pod yet; the node's events say why".to_owned())
+    }
+}
+
+/// Lets the proxy begin, with the pods that run already: a table without them would leave them open.
+pub fn begin(shared: &Shared, masters: Option<rpc::client::Masters>) {
+    let (Some(link), Some(masters), Ok(address)) = (&shared.proxy.0, masters, shared.host_ip.parse()) else { return };
+    for object in shared.pods() {
+        if let Ok(pod) = serde_json::from_str(object.json.get()) {
+            shared.proxy.announce(&pod, shared.record(&object.uid).address);
+        }
+    }
+    link.site.send_replace(Some(rpc::link::Site { masters, address }));
+}
+
+/// Whether proxies may send to this pod.
+pub fn is_behind_service(shared: &Shared, pod: &core::Pod) -> bool {
+    let Some(labels) = pod.metadata.labels.as_ref().filter(|_| shared.proxy.0.is_some()) else { return false };
+    let mut selectors =
+        shared.source(podspec::namespace(pod)).services().into_iter().filter_map(|service| service.spec?.selector);
+    selectors
+        .any(|selector| !selector.is_empty() && selector.iter().all(|(name, value)| labels.get(name) == Some(value)))
+}

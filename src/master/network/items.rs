@@ -1,0 +1,146 @@
+//! One object as the proxies need it. Pure.
+
+use base64::Engine as _;
+use control::controllers::loadbalancer;
+use control::json::{at, entry, int, items, text};
+use control::network::{self, DNS_SERVICE, INGRESS_SERVICE, SYSTEM};
+use objects::meta;
+use rpc::pb;
+use serde_json::Value;
+
+/// The annotation of a Node.
+pub const WIREGUARD_KEY: &str = "hactl.io/wireguard-key";
+
+pub fn number(value: &Value, path: &str) -> u32 {
+    int(value, path).and_then(|number| number.try_into().ok()).unwrap_or(0)
+}
+
+pub fn texts(value: &Value, path: &str) -> Vec<String> {
+    items(value, path).iter().filter_map(Value::as_str).map(|text| text.trim().to_owned()).collect()
+}
+
+pub fn protocol(port: &Value) -> pb::Protocol {
+    match text(port, "protocol") {
+        "UDP" => pb::Protocol::Udp,
+        "SCTP" => pb::Protocol::Sctp,
+        _ => pb::Protocol::Tcp,
+    }
+}
+
+pub fn cluster(settings: &control::Settings) -> pb::ClusterNetwork {
+    let forwardings = settings.network.forwardings.0.iter().map(|(domain, servers)| pb::Forwarding {
+        domain: domain.clone(),
+        servers: servers.iter().map(ToString::to_string).collect(),
+    });
+    pb::ClusterNetwork {
+        pods: settings.cluster_cidr.to_string(),
+        services: settings.service_cidr.to_string(),
+        mode: settings.network.mode.clone(),
+        forwardings: forwardings.collect(),
+    }
+}
+
+pub fn node(node: &Value) -> pb::NodeNetwork {
+    let label = |name| entry(node, "metadata.labels", name);
+    pb::NodeNetwork {
+        address: network::address_of(node).into(),
+        subnet: text(node, "spec.podCIDR").into(),
+        ready: control::json::condition_status(node, "Ready") == "True",
+        zone: label("topology.kubernetes.io/zone").unwrap_or_default().into(),
+        wireguard_key: meta::annotation(node, WIREGUARD_KEY).into(),
+        excluded: label("node.kubernetes.io/exclude-from-external-load-balancers").is_some(),
+    }
+}
+
+fn port(port: &Value) -> pb::Port {
+    pb::Port {
+        name: text(port, "name").into(),
+        protocol: protocol(port).into(),
+        port: number(port, "port"),
+        node_port: number(port, "nodePort"),
+        app_protocol: text(port, "appProtocol").into(),
+    }
+}
+
+pub fn service(service: &Value, settings: &network::Settings) -> pb::Service {
+    let spec = &service["spec"];
+    let builtin = match (meta::namespace(service), meta::name(service)) {
+        // Whoever gives it pods, such as CoreDNS, has them answer.
+        _ if !meta::is_empty(&spec["selector"]) => pb::Builtin::None,
+        ("default", "kubernetes") => pb::Builtin::Api,
+        (SYSTEM, DNS_SERVICE) => pb::Builtin::Dns,
+        (SYSTEM, INGRESS_SERVICE) => pb::Builtin::Ingress,
+        _ => pb::Builtin::None,
+    };
+    let balanced = items(service, "status.loadBalancer.ingress").iter().filter(|one| one["ipMode"] != "Proxy");
+    let balanced_ips: Vec<String> = balanced.filter_map(|one| Some(one["ip"].as_str()?.to_owned())).collect();
+    let mut source_ranges = texts(spec, "loadBalancerSourceRanges");
+    if source_ranges.is_empty() {
+        let older = meta::annotation(service, "service.beta.kubernetes.io/load-balancer-source-ranges");
+        source_ranges.extend(older.split_terminator(',').map(|range| range.trim().to_owned()));
+    }
+    pb::Service {
+        cluster_ips: texts(spec, "clusterIPs").into_iter().filter(|ip| ip != "None").collect(),
+        external_name: if spec["type"] == "ExternalName" { text(spec, "externalName").into() } else { String::new() },
+        ports: items(spec, "ports").iter().map(port).collect(),
+        external_ips: texts(spec, "externalIPs").into_iter().filter(|ip| settings.external_ips.contains(ip)).collect(),
+        floating_ips: if loadbalancer::is_from_pool(service) { balanced_ips.clone() } else { Vec::new() },
+        balanced_ips,
+        source_ranges,
+        internal_local: spec["internalTrafficPolicy"] == "Local",
+        external_local: spec["externalTrafficPolicy"] == "Local",
+        health_port: number(spec, "healthCheckNodePort"),
+        affinity_s: number(spec, "sessionAffinityConfig.clientIP.timeoutSeconds"),
+        distribution: text(spec, "trafficDistribution").into(),
+        builtin: builtin.into(),
+        foreign: entry(service, "metadata.labels", "service.kubernetes.io/service-proxy-name").is_some(),
+    }
+}
+
+/// Conditions that are not stated count as Kubernetes says: ready and serving, not terminating.
+pub fn slice(slice: &Value) -> pb::Slice {
+    let endpoints = items(slice, "endpoints").iter().filter_map(|endpoint| {
+        let conditions = &endpoint["conditions"];
+        Some(pb::Endpoint {
+            address: endpoint["addresses"][0].as_str()?.parse::<std::net::IpAddr>().ok()?.to_string(),
+            ready: conditions["ready"] != false,
+            draining: conditions["serving"] != false && conditions["terminating"] == true,
+            node: text(endpoint, "nodeName").into(),
+            hostname: text(endpoint, "hostname").into(),
+            pod: text(endpoint, "targetRef.name").into(),
+        })
+    });
+    pb::Slice { ports: items(slice, "ports").iter().map(port).collect(), endpoints: endpoints.collect() }
+}
+
+pub fn ingress(ingress: &Value) -> pb::Ingress {
+    let backend = |backend: &Value| {
+        backend.is_object().then(|| pb::IngressBackend {
+            service: text(backend, "service.name").into(),
+            port: number(backend, "service.port.number"),
+            port_name: text(backend, "service.port.name").into(),
+        })
+    };
+    let paths = items(ingress, "spec.rules").iter().flat_map(|rule| {
+        items(rule, "http.paths").iter().map(move |path| pb::IngressPath {
+            host: text(rule, "host").into(),
+            path: text(path, "path").into(),
+            exact: path["pathType"] == "Exact",
+            backend: backend(&path["backend"]),
+        })
+    });
+    let tls = |tls| pb::IngressTls { hosts: texts(tls, "hosts"), secret: text(tls, "secretName").into() };
+    pb::Ingress {
+        created_ms: meta::creation(ingress).unwrap_or_default().as_millisecond(),
+        paths: paths.collect(),
+        default: backend(at(ingress, "spec.defaultBackend")),
+        tls: items(ingress, "spec.tls").iter().map(tls).collect(),
+    }
+}
+
+/// Nothing else of a Secret leaves the masters this way.
+pub fn key_pair(secret: &Value) -> Option<pb::KeyPair> {
+    let pem =
+        |name| String::from_utf8(base64::prelude::BASE64_STANDARD.decode(entry(secret, "data", name)?).ok()?).ok();
+    Some(pb::KeyPair { certificate_pem: pem("tls.crt")?, key_pem: pem("tls.key")? })
+}

@@ -1,0 +1,156 @@
+//! The name server of this node's pods. The protocol and the resolver are hickory's.
+//!
+//! **Invariant:** a name of the cluster is answered from the view at once, whatever masters and other name servers do.
+
+#[cfg(test)]
+mod tests;
+mod upstream;
+mod zone;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{SinkExt as _, StreamExt as _};
+use hickory_proto::op::{Edns, Header, Message, MessageType, Metadata, OpCode, ResponseCode};
+use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
+use hickory_proto::serialize::binary::BinDecodable as _;
+use rand::seq::SliceRandom as _;
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::Semaphore;
+use tokio_util::codec::LengthDelimitedCodec;
+
+use crate::run::Shared;
+use crate::view::View;
+use upstream::Upstream;
+use zone::{Found, TTL_S};
+
+/// Passes every tunnel in one piece.
+const DATAGRAM_MAX: u16 = 1232;
+const FORWARDED_MAX: usize = 1000;
+const CONNECTIONS_MAX: usize = 512;
+const IDLE_MAX: Duration = Duration::from_secs(10);
+/// ExternalNames may name each other in a circle.
+const ALIASES_MAX: usize = 8;
+
+/// An answer, as far as the view has it.
+struct Draft {
+    message: Message,
+    /// What others must be asked.
+    open: Option<(Name, RecordType)>,
+    datagram_max: u16,
+}
+
+impl Draft {
+    /// `None` for what is no question.
+    fn of(view: &View, bytes: &[u8]) -> Option<Self> {
+        let asked = Header::from_bytes(bytes)
+            .ok()
+            .filter(|header| header.metadata.message_type == MessageType::Query)?
+            .metadata;
+        let mut draft = Self { message: Message::response(asked.id, asked.op_code), open: None, datagram_max: 512 };
+        draft.message.metadata = Metadata::response_from_request(&asked);
+        draft.message.metadata.recursion_available = true;
+        draft.message.metadata.response_code = match Message::from_vec(bytes) {
+            Ok(_) if asked.op_code != OpCode::Query => ResponseCode::NotImp,
+            Ok(question) if question.queries.len() == 1 => draft.fill(view, question),
+            _ => ResponseCode::FormErr,
+        };
+        Some(draft)
+    }
+
+    fn fill(&mut self, view: &View, question: Message) -> ResponseCode {
+        if question.edns.is_some() {
+            self.datagram_max = question.max_payload().min(DATAGRAM_MAX);
+            self.message.edns.insert(Edns::new()).set_max_payload(DATAGRAM_MAX);
+        }
+        self.message.queries = question.queries;
+        let query = &self.message.queries[0];
+        let (mut name, kind) = (query.name().clone(), query.query_type());
+        if query.query_class() != DNSClass::IN || matches!(kind, RecordType::AXFR | RecordType::IXFR) {
+            return ResponseCode::Refused;
+        }
+        for _ in 0..ALIASES_MAX {
+            let (mut records, code) = match zone::find(view, &name, kind) {
+                Found::Records(records) => (records, ResponseCode::NoError),
+                Found::NoSuchName => (Vec::new(), ResponseCode::NXDomain),
+                Found::Elsewhere => {
+                    self.open = Some((name, kind));
+                    return ResponseCode::ServFail;
+                }
+            };
+            records.shuffle(&mut rand::rng());
+            self.message.metadata.authoritative = true;
+            self.message.authorities.extend(records.is_empty().then(zone::authority).flatten());
+            self.message
+                .answers
+                .extend(records.iter().map(|data| Record::from_rdata(name.clone(), TTL_S, data.clone())));
+            match records.pop() {
+                Some(RData::CNAME(alias)) if kind != RecordType::CNAME => name = alias.0,
+                _ => return code,
+            }
+        }
+        ResponseCode::ServFail
+    }
+
+    async fn complete(&mut self, upstream: &Upstream) {
+        if let Some((name, kind)) = self.open.take() {
+            self.message.metadata.response_code = upstream.ask(name, kind, &mut self.message).await;
+        }
+    }
+
+    /// With as many records as fit: some resolvers never come back by TCP.
+    fn datagram(mut self) -> Vec<u8> {
+        loop {
+            let bytes = self.message.to_vec().unwrap_or_default();
+            if bytes.len() <= self.datagram_max.into() || self.message.answers.is_empty() {
+                return bytes;
+            }
+            self.message.metadata.truncation = true;
+            self.message.answers.truncate(self.message.answers.len() * usize::from(self.datagram_max) / bytes.len());
+        }
+    }
+}
+
+pub async fn run(shared: Arc<Shared>, udp: UdpSocket, tcp: TcpListener) {
+    let upstream = Arc::new(Upstream::new(shared.clone()));
+    let streams =
+        crate::sockets::serve(tcp, CONNECTIONS_MAX, |stream| over_tcp(shared.clone(), upstream.clone(), stream));
+    tokio::join!(streams, over_udp(&shared, &upstream, Arc::new(udp)));
+}
+
+/// A client whose answer is lost asks again.
+async fn over_udp(shared: &Shared, upstream: &Arc<Upstream>, socket: Arc<UdpSocket>) {
+    let (seats, questions) = (Arc::new(Semaphore::new(FORWARDED_MAX)), metrics::counter!("hactl_dns_queries_total"));
+    let mut bytes = [0; DATAGRAM_MAX as usize];
+    loop {
+        let Ok((length, client)) = socket.recv_from(&mut bytes).await else { continue };
+        let Some(mut draft) = Draft::of(&shared.view.borrow(), &bytes[..length]) else { continue };
+        questions.increment(1);
+        if draft.open.is_some()
+            && let Ok(seat) = seats.clone().try_acquire_owned()
+        {
+            let (upstream, socket) = (upstream.clone(), socket.clone());
+            tokio::spawn(async move {
+                draft.complete(&upstream).await;
+                let _ = socket.send_to(&draft.datagram(), client).await;
+                drop(seat);
+            });
+        } else {
+            let _ = socket.send_to(&draft.datagram(), client).await;
+        }
+    }
+}
+
+async fn over_tcp(shared: Arc<Shared>, upstream: Arc<Upstream>, stream: TcpStream) -> Option<()> {
+    let mut frames = LengthDelimitedCodec::builder().length_field_length(2).new_framed(stream);
+    loop {
+        let question = tokio::time::timeout(IDLE_MAX, frames.next()).await.ok()??.ok()?;
+        let mut draft = Draft::of(&shared.view.borrow(), &question)?;
+        metrics::counter!("hactl_dns_queries_total").increment(1);
+        draft.complete(&upstream).await;
+        tokio::time::timeout(IDLE_MAX, frames.send(bytes::Bytes::from(draft.message.to_vec().ok()?)))
+            .await
+            .ok()?
+            .ok()?;
+    }
+}

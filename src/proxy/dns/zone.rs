@@ -1,0 +1,140 @@
+//! The names of the cluster, as the Kubernetes DNS specification 1.1.0 and CoreDNS have them. Pure.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use hickory_proto::rr::rdata::{CNAME, PTR, SOA, SRV, TXT};
+use hickory_proto::rr::{Name, RData, Record, RecordType};
+use ipnet::IpNet;
+use rpc::pb::{self, feed_item::Item};
+
+use crate::view::{Handle, View, parsed};
+
+const DOMAIN: &str = "cluster.local.";
+/// Of what is there, and of what is not.
+pub const TTL_S: u32 = 5;
+
+#[derive(Debug, PartialEq)]
+pub enum Found {
+    /// Those of the type, or an alias; there may be none.
+    Records(Vec<RData>),
+    NoSuchName,
+    /// Not ours to say.
+    Elsewhere,
+}
+
+pub fn authority() -> Option<Record> {
+    let soa = SOA::new(name("ns.dns")?, name("hostmaster")?, 1, 7200, 1800, 86400, TTL_S);
+    Some(Record::from_rdata(Name::from_ascii(DOMAIN).ok()?, TTL_S, RData::SOA(soa)))
+}
+
+fn name(below: &str) -> Option<Name> {
+    Name::from_ascii(format!("{below}.{DOMAIN}")).ok()
+}
+
+fn host(endpoint: &pb::Endpoint) -> String {
+    if endpoint.hostname.is_empty() { endpoint.address.replace(['.', ':'], "-") } else { endpoint.hostname.clone() }
+}
+
+fn name_of(service: &str, endpoint: Option<&pb::Endpoint>) -> Option<Name> {
+    let (namespace, service) = service.split_once('/')?;
+    name(&format!("{}{service}.{namespace}.svc", endpoint.map(|endpoint| host(endpoint) + ".").unwrap_or_default()))
+}
+
+pub fn find(view: &View, name: &Name, kind: RecordType) -> Found {
+    let lower = name.to_lowercase();
+    let labels = Vec::from_iter(lower.iter().map(|label| std::str::from_utf8(label).unwrap_or_default()));
+    let records = match &labels[..] {
+        [below @ .., "cluster", "local"] => records(view, below, kind),
+        [.., "arpa"] => match lower.parse_arpa_name().ok().and_then(|network| pointers(view, network.addr())) {
+            Some(pointers) => some(pointers),
+            None => return Found::Elsewhere,
+        },
+        _ => return Found::Elsewhere,
+    };
+    let Some(mut records) = records else { return Found::NoSuchName };
+    records.retain(|record| kind == RecordType::ANY || [kind, RecordType::CNAME].contains(&record.record_type()));
+    Found::Records(records)
+}
+
+fn some(records: Vec<RData>) -> Option<Vec<RData>> {
+    (!records.is_empty()).then_some(records)
+}
+
+fn records(view: &View, labels: &[&str], kind: RecordType) -> Option<Vec<RData>> {
+    match labels {
+        [] => Some(vec![authority()?.data]),
+        ["dns-version"] => Some(vec![RData::TXT(TXT::try_from("1.1.0".to_owned()).ok()?)]),
+        ["svc" | "pod"] | [_, "pod"] => Some(Vec::new()),
+        [namespace, "svc"] => view.services(&format!("{namespace}/")).next().map(|_| Vec::new()),
+        [dashed, _, "pod"] => {
+            [".", ":"].iter().find_map(|by| Some(vec![dashed.replace('-', by).parse::<IpAddr>().ok()?.into()]))
+        }
+        [below @ .., service, namespace, "svc"] => of_service(view, &format!("{namespace}/{service}"), below, kind),
+        _ => None,
+    }
+}
+
+fn of_service(view: &View, name: &str, below: &[&str], kind: RecordType) -> Option<Vec<RData>> {
+    let service = view.service(name)?;
+    let addresses = |of: &dyn Fn(&pb::Endpoint) -> bool| {
+        let ready = view.endpoints(name).filter(|endpoint| endpoint.ready && of(endpoint));
+        some(
+            BTreeSet::<IpAddr>::from_iter(ready.filter_map(|one| one.address.parse().ok()))
+                .into_iter()
+                .map(RData::from)
+                .collect(),
+        )
+    };
+    match below {
+        [] if !service.external_name.is_empty() => {
+            let target = Name::from_ascii(&service.external_name).ok()?.append_domain(&Name::root()).ok()?;
+            Some(vec![RData::CNAME(CNAME(target))])
+        }
+        [] if kind == RecordType::SRV => {
+            Some(service.ports.iter().flat_map(|port| servers(view, name, service, port)).collect())
+        }
+        [] if service.cluster_ips.is_empty() => addresses(&|_| true),
+        [] => Some(parsed::<IpAddr>(&service.cluster_ips).map(RData::from).collect()),
+        [wanted] => {
+            addresses(&|endpoint| host(endpoint) == *wanted || endpoint.address.replace(['.', ':'], "-") == *wanted)
+        }
+        [port, protocol] => {
+            let (port, protocol) = (port.strip_prefix('_')?, protocol.strip_prefix('_')?);
+            let port = service
+                .ports
+                .iter()
+                .find(|one| one.name == port && crate::tables::protocol_word(one.protocol()) == protocol)?;
+            some(servers(view, name, service, port))
+        }
+        _ => None,
+    }
+}
+
+fn servers(view: &View, name: &str, service: &pb::Service, port: &pb::Port) -> Vec<RData> {
+    let server = |port, endpoint| Some(RData::SRV(SRV::new(0, 100, port, name_of(name, endpoint)?)));
+    if !service.cluster_ips.is_empty() {
+        return Vec::from_iter(port.port.try_into().ok().and_then(|port| server(port, None)));
+    }
+    let ready = view.targets(name, port).into_iter().filter(|(_, endpoint)| endpoint.ready);
+    ready.filter_map(|(target, endpoint)| server(target.port(), Some(endpoint))).collect()
+}
+
+/// `None`: the address is not the cluster's.
+fn pointers(view: &View, address: IpAddr) -> Option<Vec<RData>> {
+    let cluster = view.cluster()?;
+    [&cluster.pods, &cluster.services]
+        .iter()
+        .find(|range| range.parse::<IpNet>().is_ok_and(|range| range.contains(&address)))?;
+    let has_it =
+        |item: &Item| matches!(item, Item::Service(service) if service.cluster_ips.contains(&address.to_string()));
+    let services =
+        view.found(Handle::Address(address)).filter(|(_, item)| has_it(item)).map(|(name, _)| name_of(name, None));
+    let mut endpoints = Vec::from_iter(view.endpoints_at(address).filter(|(_, endpoint)| endpoint.ready));
+    // A pod that has a name of its own is known by that alone.
+    if endpoints.iter().any(|(_, endpoint)| !endpoint.hostname.is_empty()) {
+        endpoints.retain(|(_, endpoint)| !endpoint.hostname.is_empty());
+    }
+    let names = services.chain(endpoints.into_iter().map(|(name, endpoint)| name_of(name, Some(endpoint))));
+    Some(names.flatten().map(|name| RData::PTR(PTR(name))).collect())
+}

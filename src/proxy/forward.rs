@@ -1,0 +1,60 @@
+//! The way from pods to a living master. Bytes are copied and nothing is terminated, so TLS stays between pod and master.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use rand::seq::SliceRandom as _;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::Instant;
+
+use crate::run::Shared;
+use crate::sockets;
+
+const CONNECTIONS_MAX: usize = 8192;
+const SUSPECT_FOR: Duration = Duration::from_secs(5);
+/// See [`sockets::tune`]: then the pod's client connects again, to another master.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// Servers that took no connection lately.
+#[derive(Default)]
+pub(crate) struct Suspects(Mutex<BTreeMap<SocketAddr, Instant>>);
+
+impl Suspects {
+    pub fn add(&self, server: SocketAddr) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(server, Instant::now());
+    }
+
+    /// By chance, and suspects last.
+    pub fn order<T>(&self, servers: &mut [T], address: impl Fn(&T) -> SocketAddr) {
+        servers.shuffle(&mut rand::rng());
+        let mut suspects = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        suspects.retain(|_, since| since.elapsed() < SUSPECT_FOR);
+        servers.sort_by_key(|server| suspects.contains_key(&address(server)));
+    }
+}
+
+pub(crate) async fn api(shared: Arc<Shared>, listener: TcpListener) {
+    let suspects = Arc::new(Suspects::default());
+    let forward = |client| {
+        let (mut masters, suspects) = (shared.view.borrow().masters(), suspects.clone());
+        suspects.order(&mut masters, |master| *master);
+        async move {
+            for master in masters {
+                match tokio::time::timeout(rpc::client::CONNECT_LIMIT, TcpStream::connect(master)).await {
+                    Ok(Ok(master)) => return join(client, master).await,
+                    _ => suspects.add(master),
+                }
+            }
+        }
+    };
+    sockets::serve(listener, CONNECTIONS_MAX, forward).await;
+}
+
+/// Copies both ways until either ends or the server's machine falls silent.
+pub async fn join(mut client: TcpStream, mut server: TcpStream) {
+    // Neither side's errors matter here: either way both connections end.
+    let _ = client.set_nodelay(true).and(sockets::tune(&server, PATIENCE));
+    let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
+}

@@ -1,0 +1,25 @@
+//! Everything that changes or asks the kernel's network. Nothing is decided here.
+
+pub mod docker;
+pub mod links;
+pub mod netfilter;
+pub mod nft;
+mod wireguard;
+
+use crate::Error;
+
+/// Has the machine forward packets, and show those between the ports of a bridge to the firewall.
+pub async fn prepare() -> Result<(), Error> {
+    const BRIDGED: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
+    if tokio::fs::metadata(BRIDGED).await.is_err() {
+        // Whether it helped shows below.
+        let _ = tokio::process::Command::new("modprobe").arg("br_netfilter").output().await;
+    }
+    for (path, cure) in [("/proc/sys/net/ipv4/ip_forward", "run as root"), (BRIDGED, "as root: modprobe br_netfilter")]
+    {
+        if !tokio::fs::read(path).await.is_ok_and(|value| value.starts_with(b"1")) {
+            tokio::fs::write(path, "1").await.map_err(Error::of(format!("{path} must be 1 ({cure})")))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,175 @@
+//! Netlink to the firewall, for what needs no process: hearing of changes, reading counters, forgetting connections.
+//!
+//! The numbers are those of linux/netfilter/nf_tables.h.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use netlink_packet_netfilter::conntrack::{ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol, Tuple};
+use netlink_packet_netfilter::{
+    NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily, NetfilterSubsystem,
+};
+use rtnetlink::packet_core::{
+    DefaultNla, NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage, NetlinkPayload, NlasIterator,
+};
+use rtnetlink::sys::{Socket, protocols::NETLINK_NETFILTER};
+use tokio::io::{Interest, unix::AsyncFd};
+
+/// The kernel sends no more at once.
+const DATAGRAM_MAX: usize = 64 << 10;
+/// Holds what the kernel says of a table of half a million endpoints; it takes memory only while it does.
+const BACKLOG_MAX: usize = 128 << 20;
+const GET_ELEMENTS: u8 = 13;
+/// In every message about a table or a part of one.
+const TABLE: u16 = 1;
+const SET: u16 = 2;
+const ELEMENTS: u16 = 3;
+/// Within an element.
+const KEY: [u16; 2] = [1, 1];
+const BYTES: [u16; 3] = [7, 2, 1];
+const PACKETS: [u16; 3] = [7, 2, 2];
+
+fn messages(mut bytes: &[u8]) -> impl Iterator<Item = NetlinkBuffer<&[u8]>> {
+    std::iter::from_fn(move || {
+        let message = NetlinkBuffer::new_checked(bytes).ok()?;
+        bytes = bytes.get((message.length() as usize).next_multiple_of(4)..).unwrap_or_default();
+        Some(message)
+    })
+}
+
+fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    NlasIterator::new(bytes).map_while(Result::ok).filter_map(|one| {
+        let (kind, length) = (one.kind(), one.length().into());
+        Some((kind, one.into_inner().get(4..length)?))
+    })
+}
+
+fn nested<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
+    path.iter()
+        .try_fold(bytes, |bytes, wanted| attributes(bytes).find(|(kind, _)| kind == wanted).map(|(_, value)| value))
+}
+
+/// Behind netfilter's own header.
+fn attribute<'a>(message: &NetlinkBuffer<&'a [u8]>, kind: u16) -> Option<&'a [u8]> {
+    nested(message.payload().get(4..)?, &[kind])
+}
+
+fn send(socket: &Socket, flags: u16, message: impl Into<NetfilterMessageInner>) -> io::Result<()> {
+    let mut message =
+        NetlinkMessage::from(NetfilterMessage::new(NetfilterHeader::new(NetfilterProtoFamily::IPv4, 0, 0), message));
+    message.header.flags = NLM_F_REQUEST | flags;
+    message.finalize();
+    let mut bytes = vec![0; message.buffer_len()];
+    message.serialize(&mut bytes);
+    socket.send(&bytes, 0).map(drop)
+}
+
+fn dump(request: impl Into<NetfilterMessageInner>, mut each: impl FnMut(NetlinkBuffer<&[u8]>)) -> io::Result<()> {
+    let (socket, mut bytes) = (Socket::new(NETLINK_NETFILTER)?, Vec::with_capacity(DATAGRAM_MAX));
+    send(&socket, NLM_F_DUMP, request)?;
+    loop {
+        bytes.clear();
+        socket.recv(&mut bytes, 0)?;
+        for message in messages(&bytes) {
+            match (message.message_type().into(), message.payload().first_chunk()) {
+                (libc::NLMSG_DONE, _) => return Ok(()),
+                (libc::NLMSG_ERROR, Some(code)) => {
+                    return Err(io::Error::from_raw_os_error(-i32::from_ne_bytes(*code)));
+                }
+                _ => each(message),
+            }
+        }
+    }
+}
+
+/// One element of `tables::COUNTERS`.
+pub struct Counter {
+    pub frontend: SocketAddr,
+    pub backend: IpAddr,
+    pub packets: u64,
+    pub bytes: u64,
+}
+
+/// Blocks.
+pub fn counters(table: &str, set: &str) -> io::Result<Vec<Counter>> {
+    let counter = |(_, element): (u16, &[u8])| {
+        let number = |path| Some(u64::from_be_bytes(nested(element, path)?.try_into().ok()?));
+        let &[frontend, backend, [high, low, ..]] = nested(element, &KEY)?.as_chunks::<4>().0 else { return None };
+        let frontend = (frontend, u16::from_be_bytes([high, low])).into();
+        Some(Counter { frontend, backend: backend.into(), packets: number(&PACKETS)?, bytes: number(&BYTES)? })
+    };
+    let names =
+        [(TABLE, table), (SET, set)].map(|(kind, name)| DefaultNla::new(kind, format!("{name}\0").into_bytes()));
+    let request = NetfilterMessageInner::Other {
+        subsys: NetfilterSubsystem::NfTables,
+        message_type: GET_ELEMENTS,
+        attributes: names.into(),
+    };
+    let mut all = Vec::new();
+    dump(request, |message| {
+        all.extend(attributes(attribute(&message, ELEMENTS).unwrap_or_default()).filter_map(counter))
+    })?;
+    Ok(all)
+}
+
+/// Source and destination, of UDP.
+fn ends(tuple: &[Tuple]) -> Option<(SocketAddr, SocketAddr)> {
+    use {
+        IPTuple::*,
+        ProtoTuple::{DestinationPort, SourcePort},
+    };
+    let [Tuple::Ip(addresses), Tuple::Proto(ports), ..] = tuple else { return None };
+    let [SourceAddress(from), DestinationAddress(to)] = addresses[..] else { return None };
+    let [ProtoTuple::Protocol(Protocol::Udp), SourcePort(from_port), DestinationPort(to_port)] = ports[..] else {
+        return None;
+    };
+    Some(((from, from_port).into(), (to, to_port).into()))
+}
+
+/// Forgets the flows of UDP that are stale by where they were sent and who answers: their next packet is a first one. Blocks.
+pub fn forget_udp(is_stale: impl Fn(SocketAddr, SocketAddr) -> bool) -> io::Result<()> {
+    use ConntrackAttribute::{CtaTupleOrig, CtaTupleReply};
+    let mut stale = Vec::new();
+    dump(ConntrackMessage::Get(Vec::new()), |message| {
+        if let Ok(message) = NetlinkMessage::<NetfilterMessage>::deserialize(message.into_inner())
+            && let NetlinkPayload::InnerMessage(message) = message.payload
+            && let NetfilterMessageInner::Conntrack(ConntrackMessage::New(flow)) = message.inner
+            && let [CtaTupleOrig(original), CtaTupleReply(reply), ..] = &flow[..]
+            && let Some(((_, frontend), (backend, _))) = ends(original).zip(ends(reply))
+            && is_stale(frontend, backend)
+        {
+            stale.push(original.clone());
+        }
+    })?;
+    // That one has ended meanwhile is not read.
+    let socket = Socket::new(NETLINK_NETFILTER)?;
+    stale.into_iter().try_for_each(|original| send(&socket, 0, ConntrackMessage::Delete(vec![CtaTupleOrig(original)])))
+}
+
+/// Hears of every change of the machine's nftables.
+pub struct Monitor(AsyncFd<Socket>, Vec<u8>);
+
+impl Monitor {
+    pub fn open() -> io::Result<Self> {
+        let mut socket = Socket::new(NETLINK_NETFILTER)?;
+        socket.bind_auto()?;
+        socket.add_membership(libc::NFNLGRP_NFTABLES.unsigned_abs())?;
+        socket.set_non_blocking(true)?;
+        // Not allowed in a user namespace: changes may be missed there, which is told.
+        let _ = nix::sys::socket::setsockopt(&socket, nix::sys::socket::sockopt::RcvBufForce, &BACKLOG_MAX);
+        // SAFETY: the socket owns its descriptor, and keeps it until it is dropped.
+        Ok(Self(unsafe { AsyncFd::register(socket) }?, Vec::with_capacity(DATAGRAM_MAX)))
+    }
+
+    /// The names of the tables that changed, each with the process that did it.
+    ///
+    /// # Errors
+    /// When changes were missed.
+    pub async fn next(&mut self) -> io::Result<impl Iterator<Item = (&[u8], u32)>> {
+        let Self(socket, bytes) = self;
+        bytes.clear();
+        socket.async_io(Interest::READABLE, |socket| socket.recv(bytes, 0)).await?;
+        Ok(messages(bytes)
+            .filter_map(|message| Some((attribute(&message, TABLE)?.strip_suffix(b"\0")?, message.port_number()))))
+    }
+}

@@ -1,0 +1,173 @@
+//! The chains on the kernel's hooks, which are the same whatever Services and policies there are.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use rpc::pb;
+
+use super::table::Fragment;
+use super::{Place, gateway};
+use crate::mesh::{self, Mode, VXLAN_PORT};
+
+/// Marks of a connection: it is the cluster's, and Docker's rules must let it pass.
+pub const ADMITTED: &str = "0x1000";
+/// It is made to a Service.
+pub const SERVICE: &str = "0x2000";
+/// Its answers must come back through this node.
+pub const MASQUERADE: &str = "0x4000";
+/// That Service has no endpoint.
+const REFUSED: &str = "0x8000";
+/// The mark of the Ingress proxy's packets: unlike the node's others, they are held to policies.
+pub const INGRESS_MARK: u32 = 0x1000;
+/// Sets of (frontend, backend, frontend's port), which count first packets, and all packets of each direction.
+pub const COUNTERS: [&str; 3] = ["connections", "received", "sent"];
+/// A node has no more addresses for pods.
+const PODS_MAX: usize = 256;
+
+pub fn fragment(place: &Place, dead_beside: usize) -> Fragment {
+    let (mut out, (_, address)) = (Fragment::default(), place.words());
+    for name in ["machines", "gateways", "floating"] {
+        out.set(name, &format!("type {address}"));
+    }
+    out.set("hairpin", &format!("type {address} . {address}"));
+    for host in place.subnet.hosts().take(PODS_MAX) {
+        out.element("hairpin", format!("{host} . {host}"));
+    }
+    // Before Docker's, which stand at -100.
+    translate(place, 101 + dead_beside.min(40), &mut out);
+    filter(place, &mut out);
+    count(place, &mut out);
+    guard(place, &mut out);
+    out
+}
+
+fn translate(place: &Place, earliness: usize, out: &mut Fragment) {
+    let (Place { bridge, prefix, subnet, pods, .. }, (ip, address)) = (place, place.words());
+    let loopback = if ip == "ip" { "127.0.0.0/8" } else { "::1" };
+    for side in ["inside", "outside"] {
+        out.set(side, &format!("type {address} . inet_proto . inet_service : verdict"));
+        out.set(&format!("{side}-ports"), "type inet_proto . inet_service : verdict");
+        let rules = format!(
+            "{ip} daddr . meta l4proto . th dport vmap @{side}
+             {ip} daddr != {loopback} fib daddr type local meta l4proto . th dport vmap @{side}-ports"
+        );
+        out.chain(side, &rules);
+    }
+    out.chain("no-endpoints", &format!("ct mark set ct mark | {SERVICE} ct mark set ct mark | {REFUSED} accept"));
+    // Pods of another node of this machine have that one's table.
+    let prerouting = format!(
+        r#"type nat hook prerouting priority -{earliness}
+           iifname "{bridge}" goto inside
+           iifname != "{prefix}n*" goto outside"#
+    );
+    out.chain("nat-prerouting", &prerouting);
+    out.chain("nat-output", &format!("type nat hook output priority -{earliness}\ngoto inside"));
+    // A connection is translated once: to itself here, so that Docker does not masquerade it.
+    let postrouting = format!(
+        r#"type nat hook postrouting priority 99
+           oifname "lo" return
+           ct mark & {MASQUERADE} != 0 masquerade fully-random
+           {ip} saddr != {subnet} return
+           {ip} saddr . {ip} daddr @hairpin masquerade fully-random
+           {ip} daddr {pods} snat to {ip} saddr
+           oifname != "{bridge}" masquerade"#
+    );
+    out.chain("nat-postrouting", &postrouting);
+}
+
+fn filter(place: &Place, out: &mut Fragment) {
+    let (Place { bridge, prefix, subnet, pods, services, .. }, (ip, address)) = (place, place.words());
+    for name in ["egress-policies", "ingress-policies"] {
+        out.set(name, &format!("type {address} : verdict"));
+    }
+    // Every packet of both directions is judged as its connection's first was: so a new policy cuts what it forbids.
+    let police = format!(
+        "ct state invalid drop
+         ct state related return
+         ct original {ip} saddr . ct reply {ip} saddr @hairpin return
+         ct original {ip} saddr vmap @egress-policies
+         ct reply {ip} saddr vmap @ingress-policies"
+    );
+    out.chain("police", &police);
+    out.chain("refuse", "meta l4proto tcp reject with tcp reset\nreject");
+    // Docker's other networks stay apart from ours.
+    let admit = format!(
+        r#"ct mark & {SERVICE} != 0 ct mark set ct mark | {ADMITTED}
+           oifname "{prefix}*" {ip} saddr {pods} ct mark set ct mark | {ADMITTED}
+           iifname "{bridge}" oifname != "docker*" oifname != "br-*" ct mark set ct mark | {ADMITTED}
+           oifname "{bridge}" iifname != "docker*" iifname != "br-*" ct mark set ct mark | {ADMITTED}"#
+    );
+    out.chain("admit", &admit);
+    let forward = format!(
+        r#"type filter hook forward priority -1
+           iifname "{bridge}" {ip} saddr != {subnet} drop
+           iifname "{bridge}" jump police
+           oifname "{bridge}" iifname != "{bridge}" jump police
+           ct mark & {SERVICE} != 0 jump tally
+           ct mark & {ADMITTED} != 0 accept
+           iifname "{bridge}" {ip} daddr {services} goto refuse
+           iifname != "{prefix}*" ct state new {ip} daddr @floating goto refuse
+           goto admit"#
+    );
+    out.chain("filter-forward", &forward);
+    let input = format!(
+        r#"type filter hook input priority -1
+           iifname "{bridge}" {ip} saddr != {subnet} drop
+           iifname "{bridge}" ct direction original jump police
+           ct mark & {SERVICE} != 0 iifname != "lo" jump tally"#
+    );
+    out.chain("filter-input", &input);
+    let output = format!(
+        r#"type filter hook output priority -1
+           oifname "{bridge}" ct direction reply jump police
+           oifname "{bridge}" meta mark {INGRESS_MARK} jump police
+           ct mark & {SERVICE} != 0 jump tally
+           {ip} daddr {services} ct state new goto refuse"#
+    );
+    out.chain("filter-output", &output);
+}
+
+fn count(place: &Place, out: &mut Fragment) {
+    let (ip, address) = place.words();
+    let conditions = ["ct state new ct status & confirmed == 0", "ct direction original", "ct direction reply"];
+    let mut rules = String::new();
+    for (set, condition) in COUNTERS.into_iter().zip(conditions) {
+        out.set(set, &format!("type {address} . {address} . inet_service; flags dynamic, timeout; timeout 1m"));
+        let key = format!("ct original {ip} daddr . ct reply {ip} saddr . ct original proto-dst");
+        for protocol in ["tcp", "udp"] {
+            rules += &format!("meta l4proto {protocol} {condition} update @{set} {{ {key} counter }}\n");
+        }
+    }
+    out.chain("tally", &format!("{rules}ct state new ct mark & {REFUSED} != 0 ct status & dnat == 0 goto refuse"));
+}
+
+/// Nobody but the nodes speaks through the tunnel, and with WireGuard nothing passes beside it.
+fn guard(place: &Place, out: &mut Fragment) {
+    let (Place { bridge, prefix, pods, .. }, (ip, _)) = (place, place.words());
+    let hook = |hook: &str| format!("type filter hook {hook} priority 0");
+    if place.mode == Mode::WireGuard {
+        let arriving = format!(r#"{ip} saddr {pods} iifname != "{prefix}*" iifname != "lo" drop"#);
+        let leaving = format!(r#"{ip} daddr {pods} oifname != "{prefix}*" oifname != "lo" drop"#);
+        out.chain("guard-in", &format!("{}\n{arriving}", hook("prerouting")));
+        out.chain("guard-out", &format!("{}\n{leaving}", hook("postrouting")));
+        return;
+    }
+    let tunnelled = format!("udp dport {VXLAN_PORT} @th,96,24 {}", mesh::vni(prefix));
+    let rules = format!(
+        r#"{tunnelled} iifname "{bridge}" drop
+           {tunnelled} {ip} saddr != @machines drop"#
+    );
+    out.chain("guard-in", &format!("{}\n{rules}", hook("prerouting")));
+}
+
+pub fn node(place: &Place, node: Option<&pb::NodeNetwork>) -> Fragment {
+    let mut out = Fragment::default();
+    let Some(node) = node else { return out };
+    let addresses = [node.address.parse::<IpAddr>().ok(), node.subnet.parse::<IpNet>().ok().map(gateway)];
+    for (set, address) in ["machines", "gateways"].into_iter().zip(addresses) {
+        if let Some(address) = address.filter(|address| place.speaks(*address)) {
+            out.element(set, address);
+        }
+    }
+    out
+}

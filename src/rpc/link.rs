@@ -1,0 +1,74 @@
+//! What the kubelet and the proxy of one node tell each other. They share a process and no code.
+//!
+//! ```text
+//!   kubelet ── site, pods ──▶ proxy
+//!           ◀── offer, enforced, metrics ──
+//! ```
+//!
+//! **Invariant:** each field has one writer, and says how things are, not what changed.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use tokio::sync::watch::Sender;
+
+use crate::client::Masters;
+
+#[derive(Default)]
+pub struct Link {
+    /// Set once, when `pods` holds those that run already.
+    pub site: Sender<Option<Site>>,
+    pub pods: Sender<Pods>,
+    /// The revision that a new pod waits for: policies that are older than it count from its first packet.
+    pub wanted: Sender<u64>,
+    /// What pods get, or why they can have no network; `None` until that is known.
+    pub offer: Sender<Option<Result<Offer, String>>>,
+    pub enforced: Sender<Enforced>,
+    /// Traffic, in Prometheus' text format.
+    pub metrics: Sender<String>,
+}
+
+impl std::fmt::Debug for Link {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Link")
+    }
+}
+
+#[derive(Clone)]
+pub struct Site {
+    /// Dials with the node's certificate.
+    pub masters: Masters,
+    /// By which other machines reach this one.
+    pub address: IpAddr,
+}
+
+/// Those that have an address on this node, by uid.
+pub type Pods = BTreeMap<String, Arc<Pod>>;
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct Pod {
+    pub namespace: String,
+    pub labels: BTreeMap<String, String>,
+    pub address: IpAddr,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Offer {
+    pub mtu: Option<u32>,
+    /// The address of the cluster's DNS.
+    pub dns: Option<IpAddr>,
+}
+
+/// The kernel holds these pods to the policies of this revision.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Enforced {
+    pub revision: u64,
+    pub pods: Pods,
+}
+
+/// How the names of all interfaces of a cluster begin; 7 bytes.
+pub fn interface_prefix(cluster_id: &str) -> String {
+    let digest = ring::digest::digest(&ring::digest::SHA256, cluster_id.as_bytes());
+    format!("h{}", hex::encode(&digest.as_ref()[..3]))
+}

@@ -1,0 +1,46 @@
+//! docker-compose.yml, on a machine of its own: two nodes on one engine, as those of `hactl local` are.
+
+use std::collections::BTreeSet;
+
+use crate::machine::{Lan, Machine};
+use crate::support::{HACTL, eventually, run};
+
+#[test]
+fn compose_starts_a_cluster_whose_services_outlive_a_node() {
+    let lan = Lan::new();
+    let machine = Machine::new(&lan, "c", 2);
+    let (engine, data) = (machine.docker_host(), machine.data_dir().display().to_string());
+    let sh = |script: &str| {
+        let begin = format!(
+            "cd {}; export DOCKER_HOST={engine} HACTL_SOCKET={} HACTL_NODES={data}
+             compose='docker compose'; $compose version >/dev/null 2>&1 || compose=docker-compose
+             hactl() {{ $compose exec -T master-1 hactl \"$@\"; }}",
+            env!("CARGO_MANIFEST_DIR"),
+            engine.trim_start_matches("unix://"),
+        );
+        run("sh", &["-ec", &format!("{begin}\n{script}")])
+    };
+    sh(&format!(
+        "mkdir {data}; mount --bind --make-shared {data} {data}; sh deploy/image {HACTL} | docker import - hactl; $compose up -d"
+    ));
+    eventually("all have joined", || {
+        let said = sh("hactl cluster status 2>&1 || true; hactl get nodes 2>&1 || true");
+        if said.matches("follower").count() == 2
+            && said.matches("<none>").count() == 2
+            && said.contains("Nothing is wrong")
+        {
+            return Ok(());
+        }
+        Err(said + &sh("$compose logs --tail 5"))
+    });
+    let address = sh("hactl apply -f - <deploy/sample.yaml >&2; hactl get service sample | awk 'END { print $3 }'");
+    let all_four_answer = || {
+        let pages: Option<BTreeSet<_>> = (0..30).map(|_| machine.fetch(&format!("http://{address}"))).collect();
+        pages.filter(|pages| pages.len() == 4).ok_or("not all")
+    };
+    let before = eventually("the Service answers", all_four_answer);
+    sh("$compose kill node-2");
+    eventually("new pods answer", || {
+        all_four_answer().and_then(|now| if now == before { Err("the old") } else { Ok(()) })
+    });
+}

@@ -1,0 +1,126 @@
+//! The machines of `tests/lab`. The test's thread stands on the router, and opens sockets within machines and pods.
+
+use std::fs::File;
+use std::io::{Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::time::Duration;
+
+use nix::sched::{CloneFlags, setns};
+
+use crate::pods::{Kubectl, READY};
+use crate::support::{HACTL, PATIENCE, eventually, run};
+
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab");
+/// The kernel answers a connect by itself, however busy the machine is.
+pub const SILENCE: Duration = Duration::from_millis(700);
+
+/// The network of a machine or a pod, and its address.
+pub struct Spot(File, pub String);
+
+impl Spot {
+    pub fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        let entered = || setns(&self.0, CloneFlags::CLONE_NEWNET).map(|()| work()).expect("entered");
+        std::thread::scope(|scope| scope.spawn(entered).join().expect("done"))
+    }
+
+    pub fn listen(&self, port: u16) -> TcpListener {
+        self.within(|| TcpListener::bind(("0.0.0.0", port))).expect("listens")
+    }
+
+    pub fn connect(&self, to: &str) -> std::io::Result<TcpStream> {
+        self.within(|| TcpStream::connect_timeout(&to.parse().expect("an address"), SILENCE))
+    }
+
+    #[track_caller]
+    pub fn reach(&self, to: &str) -> TcpStream {
+        eventually(&format!("{} reaches {to}", self.1), || self.connect(to))
+    }
+
+    /// Waits until it gets no answer at all there.
+    pub fn is_kept_from(&self, to: &str) {
+        eventually(&format!("{} is kept from {to}", self.1), || match self.connect(to) {
+            Err(error) if error.kind() == std::io::ErrorKind::TimedOut => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+    }
+
+    /// The address that it has for whoever listens behind `to`.
+    pub fn seen_as(&self, to: &str, listener: &TcpListener) -> String {
+        let _open = self.reach(to);
+        listener.set_nonblocking(true).expect("set");
+        eventually(&format!("{to} leads to the listener"), || listener.accept()).1.ip().to_string()
+    }
+}
+
+/// The body of a 200.
+pub fn page(stream: std::io::Result<TcpStream>, host: &str) -> std::io::Result<String> {
+    let (mut stream, mut answer) = (stream?, String::new());
+    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.write_all(format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").as_bytes())?;
+    stream.read_to_string(&mut answer)?;
+    let body = answer.strip_prefix("HTTP/1.1 200").and_then(|rest| rest.split_once("\r\n\r\n"));
+    body.map(|(_, body)| body.trim().to_owned()).ok_or_else(|| std::io::Error::other(answer.clone()))
+}
+
+pub struct Lab {
+    pub dir: String,
+    pub kubectl: Kubectl,
+    home: File,
+}
+
+impl Lab {
+    pub fn up(variables: &[&str], settings: &[&str]) -> Self {
+        let dir = tempfile::Builder::new().prefix("lab").tempdir().expect("a directory").keep();
+        let home = File::open("/proc/thread-self/ns/net").expect("a namespace");
+        let lab = Self { dir: dir.display().to_string(), kubectl: Kubectl(dir.join("kubeconfig")), home };
+        run(
+            "env",
+            &[variables, &[&format!("HACTL={HACTL}"), SCRIPT, "up", &lab.dir, "--node-silence", "15s"], settings]
+                .concat(),
+        );
+        setns(lab.machine("router").0, CloneFlags::CLONE_NEWNET).expect("entered");
+        lab
+    }
+
+    pub fn act(&self, verb: &str, machine: &str) {
+        run("env", &[&format!("HACTL={HACTL}"), SCRIPT, verb, &self.dir, machine]);
+    }
+
+    pub fn sh(&self, machine: &str, script: &str) -> String {
+        run(SCRIPT, &["on", &self.dir, machine, "sh", "-ec", script])
+    }
+
+    pub fn machine(&self, name: &str) -> Spot {
+        Spot(File::open(format!("{}/{name}/net", self.dir)).expect("a machine"), name.to_owned())
+    }
+
+    /// Once it is ready.
+    pub fn pod(&self, namespace: &str, name: &str) -> Spot {
+        let pod = format!("-n {namespace} pod/{name}");
+        self.kubectl.is(&pod, READY, "True");
+        let said =
+            self.kubectl.get(&pod, "{.spec.nodeName} {.status.podIP} {.status.containerStatuses[0].containerID}");
+        let [node, address, id] = Vec::from_iter(said.split(' '))[..] else { panic!("{said}") };
+        let process =
+            self.sh(node, &format!("docker inspect -f '{{{{.State.Pid}}}}' {}", id.trim_start_matches("docker://")));
+        Spot(File::open(format!("/proc/{process}/ns/net")).expect("it runs"), address.to_owned())
+    }
+
+    /// The machine that the router sends this address to.
+    pub fn holder(&self, address: &str) -> String {
+        let hardware = format!("$(ip neighbour show {address} | cut -d' ' -f5)");
+        self.sh("router", &format!("bridge fdb show br near | grep \"^{hardware} \" | cut -d' ' -f3"))
+    }
+}
+
+impl Drop for Lab {
+    fn drop(&mut self) {
+        let shell = |script| std::process::Command::new("sh").args(["-c", script, SCRIPT, &self.dir]).status();
+        if std::thread::panicking() {
+            let _ = shell(
+                "tail -n 12 $1/*/hactl.log; $0 on $1 router kubectl get nodes,pods,services -A -o wide --request-timeout=5s",
+            );
+        }
+        let _ = (shell("$0 down $1"), setns(&self.home, CloneFlags::CLONE_NEWNET));
+    }
+}

@@ -1,0 +1,92 @@
+//! NetworkPolicies, within a node and between nodes.
+
+use std::io::{Read as _, Write as _};
+
+use serde_json::json;
+
+use super::Scene;
+use super::lab::{Lab, SILENCE, page};
+use crate::pods::pod;
+use crate::support::eventually;
+
+fn set(lab: &Lab, namespace: &str, spec: &str) {
+    let head = format!(
+        "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: only, namespace: {namespace}}}"
+    );
+    lab.kubectl.apply(&format!("{head}\nspec: {{{spec}}}"));
+}
+
+pub fn keep_out(Scene { lab, a, b, c, shell, router }: &Scene) {
+    let allow =
+        |rules: &str| set(lab, "default", &format!("podSelector: {{matchLabels: {{app: trio}}}}, ingress: [{rules}]"));
+    let (listener, http, through_service) = (a.listen(90), &format!("{}:8080", a.1), "10.96.0.24:90");
+    let mut ends = [c.reach(through_service), listener.accept().expect("accepted").0];
+
+    allow("{from: [{podSelector: {matchLabels: {name: b}}}], ports: [{port: http}]}");
+    for (from, to) in [(c, http.as_str()), (shell, http), (b, through_service), (router, "192.0.2.5:30090")] {
+        from.is_kept_from(to);
+    }
+    b.reach(http);
+    lab.machine("w1").reach(http);
+    a.reach(through_service);
+    for (from, to) in [(0, 1), (1, 0)] {
+        ends[from].write_all(b"?").and(ends[to].set_read_timeout(Some(SILENCE))).expect("sent");
+        assert!(ends[to].read(&mut [0]).is_err(), "what was established is cut");
+    }
+    assert!(
+        page(router.connect("192.0.2.5:80"), "trio.example")
+            .expect_err("not even beside it")
+            .to_string()
+            .contains("502")
+    );
+
+    allow(&format!(
+        "{{from: [{{namespaceSelector: {{matchLabels: {{team: other}}}}}}], ports: [{{port: 85, endPort: 95}}, {{port: 8080, protocol: UDP}}]}},
+         {{from: [{{ipBlock: {{cidr: 10.244.0.0/16, except: [{}/32, {}/32]}}}}]}}",
+        b.1, shell.1
+    ));
+    shell.reach(through_service);
+    c.reach(http);
+    shell.is_kept_from(http);
+    b.is_kept_from(http);
+    lab.kubectl.run("label namespace other team-", &[]);
+    shell.is_kept_from(through_service);
+
+    allow("{from: [{namespaceSelector: {}, podSelector: {matchLabels: {app.kubernetes.io/name: hactl-ingress}}}]}");
+    c.is_kept_from(http);
+    for name in ['a', 'c'] {
+        let answer = || page(router.connect("192.0.2.5:80"), "trio.example");
+        eventually("the Ingress proxy is let in", || answer().ok().filter(|page| page.ends_with(name)).ok_or(name));
+    }
+    set(lab, "default", "podSelector: {matchLabels: {app: mistyped}}");
+    c.reach(http);
+    lab.kubectl.says("events --for networkpolicy/only", "selects no pod");
+}
+
+pub fn keep_in(scene @ Scene { lab, b, c, shell, router, .. }: &Scene) {
+    // Made in one go with its policy, it sends one packet as soon as it runs.
+    let outside = router.within(|| std::net::UdpSocket::bind("0.0.0.0:91")).expect("bound");
+    let send = "perl -e 'socket S, 2, 2, 0; send S, 1, 0, pack q(SnC4x8), 2, 91, 192, 0, 2, 1 or die'";
+    let first = |name| pod(name, send, json!({}), json!({"nodeName": "w1", "restartPolicy": "Never"}));
+    let (mut closed, open) = (first("closed"), first("open"));
+    closed["metadata"]["namespace"] = "other".into();
+    let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+        "metadata": {"name": "none", "namespace": "other"}, "spec": {"podSelector": {}, "policyTypes": ["Egress"]}});
+    lab.kubectl.create(&[policy, closed, open]);
+    for pod in ["pod/open", "pod/closed -n other"] {
+        lab.kubectl.is(pod, "{.status.phase}", "Succeeded");
+    }
+    outside.set_read_timeout(Some(SILENCE)).expect("set");
+    assert_eq!(std::iter::from_fn(|| outside.recv(&mut [0]).ok()).count(), 1);
+    assert_eq!(scene.resolve("trio.default.svc.cluster.local."), "");
+    shell.is_kept_from("10.96.0.1:443");
+
+    let rules = "{to: [{namespaceSelector: {}, podSelector: {matchLabels: {k8s-app: kube-dns}}}], ports: [{port: 53, protocol: UDP}]},
+        {to: [{namespaceSelector: {}, podSelector: {matchLabels: {name: b}}}], ports: [{port: http}]},
+        {to: [{ipBlock: {cidr: 192.0.2.0/29}}], ports: [{port: 6443}]}";
+    set(lab, "other", &format!("podSelector: {{}}, policyTypes: [Egress], egress: [{rules}]"));
+    shell.reach(&format!("{}:8080", b.1));
+    shell.reach("10.96.0.1:443");
+    shell.is_kept_from(&format!("{}:8080", c.1));
+    assert_eq!(scene.resolve("trio.default"), "10.96.0.20");
+}
