@@ -137,8 +137,11 @@ impl Store {
         let (mut views, mut saved) = (shared.view.subscribe(), 0);
         while let Ok(view) = views.wait_for(|view| view.position.digest != saved).await.map(|view| view.clone()) {
             saved = view.position.digest;
-            let bytes = self.clone().save(view).await.unwrap_or(0);
-            tokio::time::sleep(SAVE_PAUSE_MIN.max(Duration::from_secs(bytes / SAVED_BYTES_PER_S))).await;
+            let bytes = self.clone().save(view.clone()).await.unwrap_or(0);
+            let (pause, mut seen) = (SAVE_PAUSE_MIN.max(Duration::from_secs(bytes / SAVED_BYTES_PER_S)), view);
+            // A policy does not wait: a start from the disk would take it back.
+            let urgent = views.wait_for(|new| new.since(&std::mem::replace(&mut seen, new.clone())).any("policy/"));
+            let _ = tokio::time::timeout(pause, urgent).await;
         }
     }
 }

@@ -106,9 +106,12 @@ impl Ports {
     fn hold(&self, service: &str, port: Port) -> io::Result<AbortOnDropHandle<()>> {
         let [everywhere, loopback] =
             [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST].map(|ip| SocketAddr::from((ip, port.number)));
-        // Fails for whoever has it on any address.
-        let socket =
-            sockets::bound(everywhere, if port.protocol == Protocol::Udp { Type::DGRAM } else { Type::STREAM })?;
+        // Fails for whoever has it on any address; also for one who would share it, unless that may be another node.
+        let beside =
+            self.view.nodes("").any(|(name, _)| name != self.node && self.view.share_machine(name, &self.node));
+        let kind = if port.protocol == Protocol::Udp { Type::DGRAM } else { Type::STREAM };
+        sockets::bound(everywhere, kind, beside)?;
+        let socket = sockets::bound(everywhere, kind, true)?;
         let task = match port.leads_to {
             _ if port.protocol == Protocol::Udp => tokio::spawn(async move {
                 let _held = socket;
@@ -140,6 +143,7 @@ impl Ports {
 fn health(view: &View, node: &str, service: &str) -> http::Result<Response<String>> {
     let local =
         view.endpoints(service).filter(|endpoint| endpoint.ready && view.share_machine(&endpoint.node, node)).count();
+    let local = local + usize::from(view.service(service).is_some_and(|one| one.builtin() != rpc::pb::Builtin::None));
     let (namespace, name) = service.split_once('/').unwrap_or_default();
     let body = serde_json::json!({
         "service": {"namespace": namespace, "name": name}, "localEndpoints": local, "serviceProxyHealthy": true,

@@ -11,6 +11,8 @@ use tokio::time::Instant;
 const AGAIN_AFTER: Duration = Duration::from_secs(600);
 /// Within that time, and waiting for a master.
 const PROBLEMS_MAX: usize = 256;
+/// About one object. The node's own are told however many others there are.
+const EACH_MAX: usize = 32;
 
 #[derive(Clone)]
 pub struct Problems {
@@ -28,8 +30,9 @@ impl Problems {
     pub fn say(&self, about: &str, reason: &str, message: impl ToString) {
         let (message, mut said) = (message.to_string(), self.said.lock().unwrap_or_else(PoisonError::into_inner));
         said.retain(|_, at| at.elapsed() < AGAIN_AFTER);
-        let key = format!("{about} {message}");
-        if said.len() < PROBLEMS_MAX && !said.contains_key(&key) {
+        let (begin, key) = (format!("{about} {reason} "), format!("{about} {reason} {message}"));
+        let alike = said.keys().filter(|known| known.starts_with(&begin)).count();
+        if alike < EACH_MAX && (about.is_empty() || said.len() < PROBLEMS_MAX) && !said.contains_key(&key) {
             said.insert(key, Instant::now());
             tracing::warn!(about, reason, "{message}");
             // It stands in the log.

@@ -82,7 +82,9 @@ impl Sync {
         let mut rules = self.rules.take().unwrap_or_else(|| Rules::new(self.place.clone(), self.own));
         let (udp, transaction, rules) = blocking(move || (rules.follow(&given), rules.transaction(), rules)).await;
         self.nft.run(&transaction).await?;
-        self.rules = Some(rules);
+        for why in std::mem::take(&mut self.rules.insert(rules).complaints) {
+            self.shared.problems.say("policy/", "PolicyTooLarge", why);
+        }
         publish(&self.shared.link.enforced, enforced);
         if !transaction.is_empty() {
             metrics::histogram!("hactl_proxy_sync_seconds").record(started.elapsed().as_secs_f64());

@@ -16,7 +16,6 @@ use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::BinDecodable as _;
 use rand::seq::SliceRandom as _;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::Semaphore;
 use tokio_util::codec::LengthDelimitedCodec;
 
 use crate::run::Shared;
@@ -120,14 +119,14 @@ pub async fn run(shared: Arc<Shared>, udp: UdpSocket, tcp: TcpListener) {
 
 /// A client whose answer is lost asks again.
 async fn over_udp(shared: &Shared, upstream: &Arc<Upstream>, socket: Arc<UdpSocket>) {
-    let (seats, questions) = (Arc::new(Semaphore::new(FORWARDED_MAX)), metrics::counter!("hactl_dns_queries_total"));
+    let (seats, questions) = (crate::sockets::Seats::new(FORWARDED_MAX), metrics::counter!("hactl_dns_queries_total"));
     let mut bytes = [0; DATAGRAM_MAX as usize];
     loop {
         let Ok((length, client)) = socket.recv_from(&mut bytes).await else { continue };
         let Some(mut draft) = Draft::of(&shared.view.borrow(), &bytes[..length]) else { continue };
         questions.increment(1);
         if draft.open.is_some()
-            && let Ok(seat) = seats.clone().try_acquire_owned()
+            && let Some(seat) = seats.take(client.ip())
         {
             let (upstream, socket) = (upstream.clone(), socket.clone());
             tokio::spawn(async move {

@@ -15,7 +15,9 @@ fn priority(view: &View, node: &str, service: &str, informed: bool) -> Option<u8
     let own = view.node(node).filter(|own| !own.excluded)?;
     let local =
         view.endpoints(service).filter(|one| (one.ready || one.draining) && view.share_machine(&one.node, node));
-    let lasts = !view.service(service)?.external_local || local.map(|one| one.ready).max()?;
+    let service = view.service(service)?;
+    let lasts =
+        !service.external_local || service.builtin() != rpc::pb::Builtin::None || local.map(|one| one.ready).max()?;
     Some(1 + u8::from(lasts) + u8::from(own.ready) + 3 * u8::from(informed))
 }
 

@@ -22,7 +22,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio_rustls::LazyConfigAcceptor;
 
 use crate::run::{Shared, blocking};
@@ -46,7 +46,7 @@ struct Proxy {
     shared: Arc<Shared>,
     routes: watch::Sender<Routes>,
     pods: Pods,
-    websockets: Arc<Semaphore>,
+    websockets: sockets::Seats,
 }
 
 /// One connection.
@@ -58,7 +58,7 @@ struct Client {
 }
 
 pub async fn run(shared: Arc<Shared>, gateway: IpAddr, http: TcpListener, https: TcpListener) {
-    let websockets = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let websockets = sockets::Seats::new(CONNECTIONS_MAX);
     let proxy = Arc::new(Proxy { shared, routes: Default::default(), pods: Pods::new(gateway), websockets });
     let mut views = proxy.shared.view.subscribe();
     let mut view = views.borrow().clone();
@@ -181,17 +181,13 @@ impl Proxy {
         end_hop(answer.headers_mut(), upgrade.is_some());
         *answer.version_mut() = Version::HTTP_11;
         if let Some(upgrade) = upgrade {
-            self.tunnel(upgrade, hyper::upgrade::on(&mut answer), answer.body().tally.clone())?;
+            self.tunnel(client.address, upgrade, hyper::upgrade::on(&mut answer), answer.body().tally.clone())?;
         }
         Ok(answer)
     }
 
-    fn tunnel(&self, client: OnUpgrade, pod: OnUpgrade, tally: Arc<Tally>) -> Result<(), Refusal> {
-        let seat = self
-            .websockets
-            .clone()
-            .try_acquire_owned()
-            .map_err(|_| (StatusCode::SERVICE_UNAVAILABLE, "too many WebSockets"))?;
+    fn tunnel(&self, from: IpAddr, client: OnUpgrade, pod: OnUpgrade, tally: Arc<Tally>) -> Result<(), Refusal> {
+        let seat = self.websockets.take(from).ok_or((StatusCode::SERVICE_UNAVAILABLE, "too many WebSockets"))?;
         tokio::spawn(async move {
             if let Ok((client, pod)) = tokio::try_join!(client, pod)
                 && let Ok((received, sent)) =

@@ -35,10 +35,9 @@ pub struct Routes {
     pub complaints: Vec<(String, String)>,
 }
 
-/// What is there for the host itself, for a wildcard, which stands for one label, and for any.
-fn for_host<'a, T>(all: &'a BTreeMap<String, T>, host: &str) -> impl Iterator<Item = &'a T> + use<'a, T> {
-    let wildcard = host.split_once('.').and_then(|(_, rest)| all.get(&format!("*.{rest}")));
-    [all.get(host), wildcard, all.get("")].into_iter().flatten()
+/// The host itself, a wildcard, which stands for one label, and any.
+fn names(host: &str) -> [String; 3] {
+    [host.to_owned(), host.split_once('.').map(|(_, rest)| format!("*.{rest}")).unwrap_or_default(), String::new()]
 }
 
 impl Routes {
@@ -95,7 +94,7 @@ impl Routes {
     }
 
     pub fn certificate(&self, host: &str) -> Option<Arc<ServerConfig>> {
-        for_host(&self.certificates, host).next().cloned()
+        names(host).iter().find_map(|name| self.certificates.get(name)).cloned()
     }
 
     /// The longest path wins, and of two as long the exact one.
@@ -103,7 +102,10 @@ impl Routes {
         let fits = |(known, exact): &(String, bool)| {
             path.strip_prefix(known.as_str()).is_some_and(|rest| rest.is_empty() || (!exact && rest.starts_with('/')))
         };
-        let found = for_host(&self.paths, host).find_map(|paths| paths.iter().rfind(|(place, _)| fits(place)));
-        found.map(|(_, backend)| backend).or_else(|| for_host(&self.defaults, host).next())
+        let of = |host: &String| {
+            let found = self.paths.get(host).and_then(|paths| paths.iter().rfind(|(place, _)| fits(place)));
+            found.map(|(_, backend)| backend).or_else(|| self.defaults.get(host))
+        };
+        names(host).iter().find_map(of)
     }
 }

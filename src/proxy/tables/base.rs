@@ -98,8 +98,15 @@ fn filter(place: &Place, out: &mut Fragment) {
            oifname "{bridge}" iifname != "docker*" iifname != "br-*" ct mark set ct mark | {ADMITTED}"#
     );
     out.chain("admit", &admit);
+    // What is sent to many has no server that a policy could know.
+    let many = if ip == "ip" {
+        format!("{{ {}, 224.0.0.0/3 }}", subnet.broadcast())
+    } else {
+        "ff00::/8 meta l4proto udp".into()
+    };
     let forward = format!(
         r#"type filter hook forward priority -1
+           oifname "{bridge}" {ip} daddr {many} drop
            iifname "{bridge}" {ip} saddr != {subnet} drop
            iifname "{bridge}" jump police
            oifname "{bridge}" iifname != "{bridge}" jump police

@@ -100,12 +100,14 @@ pub struct Rules {
     groups: BTreeSet<u64>,
     /// Dead nodes of this machine: their tables stay, and the living one's must come before them.
     dead_beside: Option<usize>,
+    /// Of what was left out, until they are taken.
+    pub complaints: BTreeSet<String>,
 }
 
 impl Rules {
     pub fn new(place: Place, own: OwnPorts) -> Self {
         let (table, given, groups) = Default::default();
-        Self { place, own, table, given, groups, dead_beside: None }
+        Self { place, own, table, given, groups, dead_beside: None, complaints: BTreeSet::new() }
     }
 
     /// Computes anew what the change concerns. Returns the frontends of UDP that changed; one that is gone has no backends.
@@ -130,7 +132,7 @@ impl Rules {
         }
         let mut peers = BTreeSet::from_iter(changes.of("pod/"));
         if changes.any("policy/") || given.pods != old.pods || changed.contains("default/kubernetes") {
-            let (fragment, groups) = policies::fragment(&self.place, self.own, given);
+            let (fragment, groups) = policies::fragment(&self.place, self.own, given, &mut self.complaints);
             self.table.want("policies", fragment);
             if groups != self.groups {
                 self.groups = groups;

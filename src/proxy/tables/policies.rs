@@ -19,37 +19,86 @@ fn group_set(id: u64) -> String {
     format!("group-{id:016x}")
 }
 
+/// For one pod and way. Each is a step for every packet, and time of `nft` that all Services wait for.
+const RULES_MAX: usize = 1000;
+
 struct Writer<'a> {
     place: &'a Place,
     out: Fragment,
     groups: BTreeSet<u64>,
 }
 
-/// With the groups that it names.
-pub fn fragment(place: &Place, own: OwnPorts, Given { view, pods, .. }: &Given) -> (Fragment, BTreeSet<u64>) {
+/// Ranges of numbers, both ends included, as a literal set: in one none may overlap.
+fn literal(mut ranges: Vec<(u128, u128)>, word: impl Fn(u128) -> String) -> Option<String> {
+    ranges.sort_unstable();
+    ranges.dedup_by(|next, kept| {
+        let meets = next.0 <= kept.1;
+        kept.1 = if meets { kept.1.max(next.1) } else { kept.1 };
+        meets
+    });
+    let words = ranges
+        .iter()
+        .map(|&(first, last)| if first == last { word(first) } else { format!("{}-{}", word(first), word(last)) });
+    (!ranges.is_empty()).then(|| format!("{{ {} }}", Vec::from_iter(words).join(", ")))
+}
+
+/// What the exceptions leave of a block, numbered as IPv6 numbers both families.
+fn remainder(place: &Place, block: &pb::Block) -> Vec<(u128, u128)> {
+    let number = |address| match address {
+        IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
+        IpAddr::V6(address) => address.to_bits(),
+    };
+    let ends = |range: IpNet| place.speaks(range.addr()).then(|| (number(range.network()), number(range.broadcast())));
+    let Some((mut first, last)) = block.range.parse().ok().and_then(ends) else { return Vec::new() };
+    let mut left = Vec::new();
+    for (from, to) in BTreeSet::from_iter(parsed(&block.except).filter_map(ends)) {
+        left.extend((first < from).then(|| (first, last.min(from - 1))));
+        if to >= last {
+            return left;
+        }
+        first = first.max(to + 1);
+    }
+    left.push((first, last));
+    left
+}
+
+/// With the groups that it names. `complaints` gets what was left out.
+pub fn fragment(
+    place: &Place,
+    own: OwnPorts,
+    Given { view, pods, .. }: &Given,
+    complaints: &mut BTreeSet<String>,
+) -> (Fragment, BTreeSet<u64>) {
     let mut writer = Writer { place, out: Fragment::default(), groups: BTreeSet::new() };
     let mut api = view.masters();
     api.push(SocketAddr::new(gateway(place.services), 443));
     for pod in pods.values().filter(|pod| place.speaks(pod.address)) {
-        let (mut ingress, mut egress) = (None::<String>, None::<String>);
+        let (mut ingress, mut egress) = (None::<Vec<_>>, None::<Vec<_>>);
         for (_, policy) in view.policies(&format!("{}/", pod.namespace)) {
             if LabelSelector::parse(&policy.selector).is_ok_and(|selector| !selector.matches(&pod.labels)) {
                 continue;
             }
-            if let Some(way) = &policy.ingress {
-                ingress.get_or_insert_default().extend(way.rules.iter().map(|rule| writer.allow(rule, "original")));
-            }
-            if let Some(way) = &policy.egress {
-                let rules =
-                    way.rules.iter().map(|rule| writer.allow(rule, "reply") + &allow_own(place, own, &api, rule));
-                egress.get_or_insert_default().extend(rules);
+            for (all, way) in [(&mut ingress, &policy.ingress), (&mut egress, &policy.egress)] {
+                if let Some(way) = way {
+                    all.get_or_insert_default().extend(&way.rules);
+                }
             }
         }
-        for (map, rules) in [("ingress-policies", ingress), ("egress-policies", egress)] {
-            if let Some(rules) = rules {
-                let chain = writer.out.shared_chain("allowed", &format!("{rules}drop"));
-                writer.out.entry(map, pod.address, format!("jump {chain}"));
-            }
+        for (way, direction, rules) in [("ingress", "original", ingress), ("egress", "reply", egress)] {
+            let Some(rules) = rules else { continue };
+            let to_own = BTreeSet::from_iter(
+                rules.iter().filter(|_| way == "egress").flat_map(|rule| allow_own(place, own, &api, rule)),
+            );
+            let mut lines = to_own.into_iter().chain(rules.iter().flat_map(|rule| writer.allow(rule, direction)));
+            let allowed = String::from_iter(lines.by_ref().take(RULES_MAX));
+            complaints.extend(lines.next().map(|_| {
+                format!(
+                    "the {way} policies of a pod in {} make more than {RULES_MAX} rules; the last allow nothing",
+                    pod.namespace
+                )
+            }));
+            let chain = writer.out.shared_chain("allowed", &format!("{allowed}drop"));
+            writer.out.entry(&format!("{way}-policies"), pod.address, format!("jump {chain}"));
         }
     }
     (writer.out, writer.groups)
@@ -63,47 +112,39 @@ impl Writer<'_> {
     }
 
     /// `direction`: the one whose source the peer is.
-    fn allow(&mut self, rule: &pb::PolicyRule, direction: &str) -> String {
-        let peer = format!("ct {direction} {} saddr", self.place.words().0);
-        let mut peers = Vec::from_iter(rule.groups.iter().map(|id| format!("{peer} @{}", self.group(*id, ""))));
+    fn allow(&mut self, rule: &pb::PolicyRule, direction: &str) -> Vec<String> {
+        let (place, (ip, _)) = (self.place, self.place.words());
+        let peer = format!("ct {direction} {ip} saddr");
+        let mut peers =
+            Vec::from_iter(rule.groups.iter().take(RULES_MAX + 1).map(|id| format!("{peer} @{}", self.group(*id, ""))));
         peers.extend(rule.anyone.then(String::new));
         peers.extend((rule.ingress && direction == "original").then(|| format!("{peer} @gateways")));
-        peers.extend(rule.blocks.iter().filter_map(|block| {
-            let except = self.place.ranges(&block.except).map(|except| format!(" {peer} != {except}"));
-            Some(format!(
-                "{peer} {}{}",
-                self.place.ranges(std::slice::from_ref(&block.range))?,
-                except.unwrap_or_default()
-            ))
-        }));
-        let ports: String = rule
-            .ports
-            .iter()
-            .flat_map(|port| {
-                let port = self.port(port);
-                peers.iter().map(move |peer| format!("{port} {peer} return\n"))
-            })
-            .collect();
-        if rule.ports.is_empty() { peers.iter().map(|peer| format!("{peer} return\n")).collect() } else { ports }
-    }
+        let blocks = rule.blocks.iter().flat_map(|block| remainder(place, block)).collect();
+        let blocks = literal(blocks, |number| std::net::Ipv6Addr::from_bits(number).to_canonical().to_string());
+        peers.extend(blocks.map(|blocks| format!("{peer} {blocks}")));
 
-    fn port(&mut self, port: &pb::PolicyPort) -> String {
-        let matched = match port.group {
-            Some(id) => format!(
-                "ct reply {} saddr . ct reply proto-src @{}",
-                self.place.words().0,
-                self.group(id, " . inet_service")
-            ),
-            None if port.first == port.last => format!("ct reply proto-src {}", port.first),
-            None => format!("ct reply proto-src {}-{}", port.first, port.last),
-        };
-        format!("meta l4proto {} {matched}", protocol_word(port.protocol()))
+        let mut ports = Vec::from_iter(rule.ports.is_empty().then(String::new));
+        for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
+            let all = || rule.ports.iter().filter(move |port| port.protocol() == protocol);
+            let numbers = all().filter(|port| port.group.is_none()).map(|port| (port.first.into(), port.last.into()));
+            let numbers =
+                literal(numbers.collect(), |number| number.to_string()).map(|all| format!("ct reply proto-src {all}"));
+            let named = all().filter_map(|port| port.group).take(RULES_MAX + 1);
+            let named = named
+                .map(|id| format!("ct reply {ip} saddr . ct reply proto-src @{}", self.group(id, " . inet_service")));
+            ports.extend(named.chain(numbers).map(|port| format!("meta l4proto {} {port}", protocol_word(protocol))));
+        }
+        ports
+            .iter()
+            .flat_map(|port| peers.iter().map(move |peer| format!("{port} {peer} return\n")))
+            .take(RULES_MAX + 1)
+            .collect()
     }
 }
 
 /// What this process answers is no pod, so rules that were written for Kubernetes are read for what they mean: DNS is allowed by one
 /// that allows port 53 to anybody at all, the API by one that allows a master or the Service's address.
-fn allow_own(place: &Place, own: OwnPorts, api: &[SocketAddr], rule: &pb::PolicyRule) -> String {
+fn allow_own(place: &Place, own: OwnPorts, api: &[SocketAddr], rule: &pb::PolicyRule) -> Vec<String> {
     let has_port = |protocol, number: u16| {
         let covers = |port: &pb::PolicyPort| port.group.is_none() && (port.first..=port.last).contains(&number.into());
         rule.ports.is_empty() || rule.ports.iter().any(|port| port.protocol() == protocol && covers(port))

@@ -29,6 +29,9 @@ pub fn keep_out(Scene { lab, a, b, c, shell, router }: &Scene) {
     b.reach(http);
     lab.machine("w1").reach(http);
     a.reach(through_service);
+    let [from, to] = [shell, a].map(|pod| pod.within(|| std::net::UdpSocket::bind("0.0.0.0:92")).expect("bound"));
+    from.send_to(b"?", "224.0.0.1:92").and(to.set_read_timeout(Some(SILENCE))).expect("sent");
+    assert!(to.recv(&mut [0]).is_err(), "multicast is no way in");
     for (from, to) in [(0, 1), (1, 0)] {
         ends[from].write_all(b"?").and(ends[to].set_read_timeout(Some(SILENCE))).expect("sent");
         assert!(ends[to].read(&mut [0]).is_err(), "what was established is cut");
