@@ -160,6 +160,7 @@ impl Control {
         });
         let settings = watch::Sender::new(settings);
         let leader = Leader {
+            usages: Arc::new(()),
             replica: replica.clone(),
             settings: settings.subscribe(),
             heard: heard.clone(),

@@ -3,7 +3,8 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use http::{HeaderMap, HeaderValue, header};
-use objects::kinds::annotations::{AT_MOST_ONCE, GRANT_SECONDS};
+use objects::kinds::annotations::{AT_MOST_ONCE, DESCHEDULE, GRANT_SECONDS};
+use objects::kinds::workload::{AUTO_ROLLBACK, RESTART_ON_CHANGE, RESTARTED_FOR, SEEN, START_AFTER};
 use objects::meta;
 use serde_json::Value;
 
@@ -11,17 +12,32 @@ use serde_json::Value;
 const ALL_BYTES_MAX: usize = 4096;
 const TEXT_CHARS_MAX: usize = 1024;
 
-/// Of the annotations that a write gives a pod or a template, those that look like hactl's and are not: who mistypes one
+/// Of the annotations that a write gives a workload, a pod or a template, those that look like hactl's and are not: who mistypes one
 /// believes the pod to be protected.
 pub fn unknown_annotations(plural: &str, new: &Value, old: Option<&Value>) -> Vec<String> {
     let template = ["spec", "template", "metadata", "annotations"];
-    let path = if plural == "pods" { &template[2..] } else { &template[..] };
-    let before = old.and_then(|old| meta::at(old, path));
-    let keys = meta::at(new, path).and_then(Value::as_object).into_iter().flat_map(|all| all.keys());
-    keys.filter(|key| key.starts_with("hactl.io/") && ![AT_MOST_ONCE, GRANT_SECONDS].contains(&key.as_str()))
-        .filter(|key| before.is_none_or(|before| before.get(key).is_none()))
-        .map(|key| format!("{}[{key}]: unknown; there are {AT_MOST_ONCE} and {GRANT_SECONDS}", path.join(".")))
-        .collect()
+    let (of_pods, of_workloads) =
+        ([AT_MOST_ONCE, GRANT_SECONDS, DESCHEDULE], [START_AFTER, RESTART_ON_CHANGE, AUTO_ROLLBACK]);
+    let own = match plural {
+        "pods" => &of_pods[..],
+        "deployments" => &of_workloads,
+        "statefulsets" | "daemonsets" => &of_workloads[..2],
+        "jobs" | "replicationcontrollers" => &of_workloads[..1],
+        _ => &[],
+    };
+    let mut warnings = Vec::new();
+    for (path, known) in
+        [(&template[2..], own), (&template[..], &of_pods[..])].into_iter().filter(|(_, known)| !known.is_empty())
+    {
+        let before = old.and_then(|old| meta::at(old, path));
+        let keys =
+            meta::at(new, path).and_then(Value::as_object).into_iter().flat_map(|all| all.keys()).map(String::as_str);
+        let unknown = keys
+            .filter(|key| key.starts_with("hactl.io/") && !known.contains(key) && ![SEEN, RESTARTED_FOR].contains(key));
+        let new = unknown.filter(|key| before.is_none_or(|before| before.get(key).is_none()));
+        warnings.extend(new.map(|key| format!("{}[{key}]: unknown; there are {}", path.join("."), known.join(", "))));
+    }
+    warnings
 }
 
 /// The warnings of one request, in order and each once. Clones are one and the same.

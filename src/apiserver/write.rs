@@ -112,7 +112,6 @@ pub fn admit_create(
     writer.note(kind, None, object, cx);
     let managed = meta::at(object, MANAGED_FIELDS).cloned();
     admit(call, Operation::Create, object, None, cx, root)?;
-    call.warnings.add(kind.warning());
     kind.default(object);
     let uid = cx.uid();
     meta::stamp(object, &uid, cx.now);

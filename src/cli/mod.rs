@@ -52,6 +52,8 @@ enum Verb {
     #[command(subcommand)]
     Create(workload::Create),
     Scale(workload::Scale),
+    Autoscale(workload::Autoscale),
+    Why(workload::Why),
     /// Change one thing of an object
     #[command(subcommand)]
     Set(workload::Set),
@@ -90,6 +92,8 @@ impl Cli {
             Verb::PortForward(verb) => verb.run().await,
             Verb::Create(verb) => verb.run().await,
             Verb::Scale(verb) => verb.run().await,
+            Verb::Autoscale(verb) => verb.run().await,
+            Verb::Why(verb) => verb.run().await,
             Verb::Set(verb) => verb.run().await,
             Verb::Rollout(verb) => verb.run().await,
             Verb::Expose(verb) => verb.run().await,

@@ -463,6 +463,7 @@ pub fn control_settings(settings: &Settings) -> Result<control::Settings> {
         toleration_s: i64::try_from(settings.duration("eviction-after").as_secs()).unwrap_or(i64::MAX),
         cluster_cidr: range("cluster-cidr")?,
         service_cidr: range("service-cidr")?,
+        eviction_nodes: settings.parsed("eviction-nodes").unwrap_or(usize::MAX),
         network: network_settings(settings)?,
         ..control::Settings::default()
     })

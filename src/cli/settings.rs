@@ -135,6 +135,13 @@ pub const ALL: &[Setting] = &[
         "How long pods stay bound to a node that is not ready, unless they tolerate it themselves",
     ),
     row(
+        Group::Cluster,
+        "eviction-nodes",
+        Unit::Count,
+        "5",
+        "Failed nodes of one zone whose pods are given up within ten seconds; none while most of the zone is not ready",
+    ),
+    row(
         Group::Master,
         "listen-api",
         Unit::Address,

@@ -62,8 +62,12 @@ pub fn create_as(
     admission::mutate(&mut request, root).map_err(|denied| denied.to_string())?;
     kind.default(request.object);
     kind.prepare_create(request.object);
-    // Of a pod only the template was judged, and admission may have added what is not honoured.
-    let errors = if kind.graceful { kind.validate(request.object, None) } else { Vec::new() };
+    // Of these only the template was judged, and admission may have added what is not honoured.
+    let errors = if matches!(resource, "pods" | "jobs" | "persistentvolumeclaims") {
+        kind.validate(request.object, None)
+    } else {
+        Vec::new()
+    };
     if !errors.is_empty() {
         return Err(objects::aggregate(&errors));
     }
@@ -133,7 +137,10 @@ pub fn delete_with(key: &Key, present: &Record, cx: &Context, edit: impl FnOnce(
     }
     let graceful = on_node && !is_finished(present);
     if !graceful && header.finalizers.is_empty() {
-        return Some(remove(key, present));
+        let mut command = remove(key, present);
+        // A pod that is bound meanwhile must be stopped first.
+        command.expects.extend((kind.graceful && !on_node).then(|| Expect::revision(key.clone(), present.revision)));
+        return Some(command);
     }
     if header.deletion_ms != 0 {
         return None;
@@ -164,7 +171,7 @@ pub fn drop_finalizer(key: &Key, present: &Record, finalizer: &str) -> Option<Co
         return None;
     }
     let last = header.finalizers.iter().all(|f| f == finalizer);
-    let running = key.resource == "pods" && !header.node.is_empty() && !is_finished(present);
+    let running = key.resource == "pods" && may_run(present);
     if last && header.deletion_ms != 0 && !running {
         return Some(command(vec![Expect::revision(key.clone(), present.revision)], Op::delete(key.clone())));
     }
@@ -196,6 +203,33 @@ pub fn field<'a>(record: &'a Record, name: &str) -> &'a str {
     record.header.fields.get(name).unwrap_or("")
 }
 
+/// A field of the header; 0 where there is none.
+pub fn number(record: &Record, name: &str) -> i64 {
+    field(record, name).parse().unwrap_or(0)
+}
+
+/// Of a pod or a Node.
+pub fn is_ready(record: &Record) -> bool {
+    field(record, "ready") == "true"
+}
+
+/// Whether the pod is neither finished nor being deleted.
+pub fn is_active(pod: &Record) -> bool {
+    pod.header.deletion_ms == 0 && !is_finished(pod)
+}
+
+/// The objects of a resource whose controller has this uid. An owner of another namespace is none.
+pub fn controlled<'a>(
+    root: &'a State,
+    uid: &'a str,
+    resource: &'a str,
+) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
+    let home = root.by_uid(uid).map(|owner| &owner.namespace).filter(|namespace| !namespace.is_empty());
+    root.owned(uid).filter(move |(key, one)| {
+        key.resource == resource && controller_of(one) == Some(uid) && home.is_none_or(|home| *home == key.namespace)
+    })
+}
+
 /// Whether the object came or went, or this part of it changed.
 pub fn changes<'a, T: PartialEq>(event: &'a state::Event, part: impl Fn(&'a Record) -> T) -> bool {
     event.old.as_deref().map(&part) != event.new.as_deref().map(&part)
@@ -225,6 +259,14 @@ pub fn selected<'a>(
 /// Whether the pod's containers have all stopped for good.
 pub fn is_finished(pod: &Record) -> bool {
     matches!(field(pod, "status.phase"), "Succeeded" | "Failed")
+}
+
+/// Whether the pod's node has yet to say that it has stopped, and nobody has said so in its place.
+pub fn may_run(pod: &Record) -> bool {
+    let forced = || {
+        pod.header.deletion_ms != 0 && json::int(&record::parse(pod), "metadata.deletionGracePeriodSeconds") == Some(0)
+    };
+    !pod.header.node.is_empty() && !is_finished(pod) && !forced()
 }
 
 /// Whether the pod stands for a static one, which its node runs out of a file.
@@ -259,6 +301,17 @@ pub struct Notice<'a> {
     pub kind: &'a str,
     pub reason: &'a str,
     pub message: &'a str,
+}
+
+/// A normal Event of this component and reason.
+pub fn tell(
+    root: &State,
+    object: &Value,
+    (component, reason): (&str, &str),
+    message: &str,
+    cx: &mut Context,
+) -> Option<Command> {
+    notice(root, object, &Notice { component, kind: "Normal", reason, message }, cx)
 }
 
 /// A warning of this component and reason, unless it has been given.

@@ -140,7 +140,9 @@ fn end(root: &State, key: &Key, pod: &Record, cx: &mut Context) -> Option<Comman
         None => Expect::absent(node),
     };
     let mut object = record::parse(pod);
-    let mut command = if pod.header.finalizers.is_empty() || pod.header.deletion_ms == 0 {
+    let mut command = if pod.header.deletion_ms == 0 {
+        crate::controllers::node::end_lost(key, pod, cx)?
+    } else if pod.header.finalizers.is_empty() {
         emit::remove(key, pod)
     } else {
         json::set(&mut object, "status.phase", "Failed".into());

@@ -225,7 +225,12 @@ impl World {
             let known = !node.is_empty() && !self.dead.contains(node) && self.root.get(&Key::node(node)).is_some();
             let image = read::text(&record::parse(pod)["spec"]["containers"][0], "image").to_owned();
             let starts = emit::field(pod, "status.podIP").is_empty() && !self.broken_images.contains(&image);
-            known && (pod.header.deletion_ms != 0 || (starts && !emit::is_finished(pod)))
+            let stops =
+                pod.header.deletion_ms != 0 && record::parse(pod)["metadata"]["deletionGracePeriodSeconds"] != 0;
+            known
+                && (stops
+                    || (pod.header.deletion_ms != 0 && pod.header.finalizers.is_empty())
+                    || (starts && !emit::is_finished(pod)))
         };
         self.root.list("", "pods", None).filter(|(_, pod)| works(pod)).map(|(key, _)| key.clone()).collect()
     }
@@ -233,9 +238,13 @@ impl World {
     /// The kubelet starts the pod, or takes it away if it is being deleted.
     pub fn kubelet(&mut self, key: &Key) {
         let Some(present) = self.root.get(key).cloned() else { return };
-        if present.header.deletion_ms != 0 {
-            self.remove(key);
-            return;
+        match (present.header.deletion_ms, present.header.finalizers.is_empty()) {
+            (0, _) => {}
+            (_, true) => return self.remove(key),
+            (_, false) => {
+                self.exit(key, 143);
+                return self.put(&with(self.object(key), "metadata.deletionGracePeriodSeconds", 0.into()), key);
+            }
         }
         let mut pod = record::parse(&present);
         read::set(&mut pod, "status.phase", "Running".into());
@@ -247,6 +256,55 @@ impl World {
             read::set_condition(&mut pod, &read::Condition { kind, status: "True", reason: "", message: "" }, "", &now);
         }
         self.put(&pod, key);
+    }
+
+    /// The pod's container ends for good, unless it has.
+    pub fn exit(&mut self, key: &Key, code: i32) {
+        if self.root.get(key).is_some_and(|pod| !emit::is_finished(pod)) {
+            let container =
+                json!({"name": "c", "state": {"terminated": {"exitCode": code, "finishedAt": self.cx().time()}}});
+            let status =
+                json!({"phase": if code == 0 { "Succeeded" } else { "Failed" }, "containerStatuses": [container]});
+            self.put(&with(self.object(key), "status", status), key);
+        }
+    }
+
+    /// One step that the dice choose: of the scheduler, a kubelet, a controller, or of a leader that dies with only some commands
+    /// of its plan written.
+    pub fn stumble(&mut self, dice: usize) {
+        match (dice % 6, pick(self.waiting(), dice / 6)) {
+            (0, _) => drop(self.schedule()),
+            (1, _) | (_, None) => pick(self.kubelet_work(), dice / 6).iter().for_each(|key| self.kubelet(key)),
+            (2, _) => {
+                for (row, key) in self.waiting() {
+                    let mut cx = self.cx();
+                    let all = (ALL[row].plan)(&self.root, &key, &mut cx).commands.into_iter().zip(8..);
+                    all.filter(|(_, at)| dice.rotate_right(*at) & 1 == 1)
+                        .for_each(|(command, _)| drop(self.apply(&command)));
+                }
+                self.timers.clear();
+                self.queue.clear();
+                self.take_office();
+            }
+            (3, _) => self.waiting().iter().for_each(|item| _ = self.plan(item)),
+            (_, Some(item)) => drop(self.plan(&item)),
+        }
+    }
+
+    /// Sets one field as a client would, and settles.
+    pub fn change(&mut self, key: &Key, path: &str, value: Value) {
+        self.edit(key, |object| read::set(object, path, value));
+        self.settle();
+    }
+
+    /// Status and reason, as `True: Why`.
+    pub fn condition(&self, key: &Key, kind: &str) -> String {
+        let said = |one: &Value| format!("{}: {}", read::text(one, "status"), read::text(one, "reason"));
+        read::condition(&self.object(key), kind).map(said).unwrap_or_default()
+    }
+
+    pub fn was_told(&self, name: &str, reason: &str) -> bool {
+        self.said(name).iter().any(|said| said.0 == reason)
     }
 
     /// Silence as the sessions of all masters would report it.
@@ -317,6 +375,25 @@ impl World {
         self.now = end;
         self.settle();
     }
+}
+
+pub fn with(mut object: Value, path: &str, value: Value) -> Value {
+    read::set(&mut object, path, value);
+    object
+}
+
+pub fn pick<T>(mut all: Vec<T>, dice: usize) -> Option<T> {
+    Some(all.swap_remove(dice.checked_rem(all.len())?))
+}
+
+/// An object of `default`.
+pub fn named(name: &str, spec: Value) -> Value {
+    with(json!({"metadata": {"name": name, "namespace": "default"}}), "spec", spec)
+}
+
+/// Of a Job with these further fields.
+pub fn job_spec(more: Value) -> Value {
+    with(more, "template.spec", pod("", json!({"restartPolicy": "Never"}))["spec"].take())
 }
 
 /// A Ready node.

@@ -23,6 +23,11 @@ pub fn count(value: &Value, path: &str) -> i64 {
     int(value, path).unwrap_or(0)
 }
 
+/// A count that is never negative.
+pub fn size(value: &Value, path: &str) -> usize {
+    count(value, path).try_into().unwrap_or(0)
+}
+
 pub fn flag(value: &Value, path: &str) -> bool {
     at(value, path).as_bool().unwrap_or(false)
 }

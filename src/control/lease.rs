@@ -12,6 +12,8 @@ const NAMESPACE: &str = "kube-node-lease";
 const RENEW_MS: i64 = 10_000;
 /// How long a Lease says it is good for.
 const DURATION_S: i64 = 40;
+/// In one command, which everything else waits behind; the others are renewed a second later.
+const RENEWED_MAX: usize = 600;
 
 /// One command that renews the Leases of these nodes, when one of them is due.
 pub fn plan(root: &State, alive: &[&str], cx: &mut Context) -> Option<Command> {
@@ -22,12 +24,13 @@ pub fn plan(root: &State, alive: &[&str], cx: &mut Context) -> Option<Command> {
         let renewed_ms: i64 = emit::field(lease, "renewed").parse().ok()?;
         Some(cx.now_ms() - renewed_ms)
     };
-    let ages: Vec<(&str, i64)> = alive.iter().map(|name| (*name, age_ms(name).unwrap_or(i64::MAX))).collect();
+    let mut ages: Vec<(&str, i64)> = alive.iter().map(|name| (*name, age_ms(name).unwrap_or(i64::MAX))).collect();
     if ages.iter().all(|(_, age)| (0..RENEW_MS).contains(age)) {
         return None;
     }
+    ages.sort_by_key(|(_, age)| std::cmp::Reverse(*age));
     let mut ops = Vec::new();
-    for (name, _) in ages.into_iter().filter(|(_, age)| !(0..RENEW_MS / 2).contains(age)) {
+    for (name, _) in ages.into_iter().filter(|(_, age)| !(0..RENEW_MS / 2).contains(age)).take(RENEWED_MAX) {
         let key = record::key(kind, NAMESPACE, name);
         let mut lease = match root.get(&key) {
             Some(present) => record::parse(present),

@@ -24,7 +24,8 @@
 //! | row | one controller: what wakes it, which keys, its plan |
 //! | effect | something to do outside the cluster, journalled as a command first |
 //! | placement | the scheduler's answer for one pod: a node, or a reason per filter |
-//! | usage | what the pods of each node ask for; derived from the root and its events, never stored |
+//! | resident | a pod on a node, as it concerns the placement of others; derived from the root and its events, never stored |
+//! | tally | how many pods of some sort each zone, node or other domain holds |
 //! | heard | how long each node has been silent, as the sessions of all masters report it |
 //! | grace | a silence or a termination time that is still forgiven |
 //! | grant | the right of a node to run a pod that runs at most once, for some seconds |
@@ -51,6 +52,7 @@ use state::{Command, Event, Key, State};
 
 pub mod admission;
 pub mod authz;
+pub mod autoscaler;
 mod backends;
 pub mod bootstraptokens;
 pub mod certificates;
@@ -65,6 +67,7 @@ pub mod json;
 mod lease;
 pub mod network;
 pub mod nodelife;
+mod placement;
 pub mod rbac;
 pub mod record;
 pub mod scheduler;
@@ -81,6 +84,8 @@ pub struct Settings {
     pub node_grace: Duration,
     /// `tolerationSeconds` that admission gives pods for not-ready and unreachable nodes.
     pub toleration_s: i64,
+    /// Failed nodes of one zone whose pods are given up within ten seconds.
+    pub eviction_nodes: usize,
     /// Pod addresses; each node gets one /24 of it.
     pub cluster_cidr: Ipv4Net,
     /// Addresses of Services; the first one is the API's.
@@ -105,6 +110,7 @@ impl Default for Settings {
         Self {
             node_grace: Duration::from_secs(5),
             toleration_s: 5,
+            eviction_nodes: 5,
             cluster_cidr: Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 244, 0, 0), 16),
             service_cidr: Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 96, 0, 0), 16),
             network: network::Settings::default(),

@@ -2,10 +2,9 @@
 //!
 //! Not here: who binds when (`controllers::persistentvolume`), and what is mounted (the kubelet).
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use objects::kinds::storage_class;
+use objects::kinds::{DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM, storage_class};
 use objects::selector::LabelSelector;
 use objects::{meta, quantity};
 use serde_json::{Value, json};
@@ -20,6 +19,8 @@ pub(crate) const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
 pub(crate) const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 /// Says that the binding was not written by hand.
 pub(crate) const BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
+/// On a claim, and on the volume that is made for it there.
+pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 
 pub fn claim_key(namespace: &str, name: &str) -> Key {
     Key::new("", CLAIMS, namespace, name)
@@ -95,6 +96,14 @@ impl Sharing {
     }
 }
 
+/// A volume's `claimRef`.
+pub(crate) fn reference(claim: &Value) -> Value {
+    json!({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim",
+        "namespace": meta::namespace(claim), "name": meta::name(claim), "uid": meta::uid(claim),
+    })
+}
+
 /// A volume that a claim could have.
 pub(crate) struct Offer<'a> {
     pub key: &'a Key,
@@ -114,11 +123,7 @@ impl Offer<'_> {
         if !self.is_reserved() {
             json::set_entry(&mut volume, "metadata.annotations", BY_CONTROLLER, "yes".into());
         }
-        let reference = json!({
-            "apiVersion": "v1", "kind": "PersistentVolumeClaim",
-            "namespace": meta::namespace(claim), "name": meta::name(claim), "uid": meta::uid(claim),
-        });
-        json::set(&mut volume, "spec.claimRef", reference);
+        json::set(&mut volume, "spec.claimRef", reference(claim));
         emit::update(self.key, self.record, &volume)
     }
 }
@@ -156,35 +161,63 @@ fn fits(offer: &Offer<'_>, claim: &Value) -> bool {
 
 /// Whether the scheduler chooses the claim's volume, together with the node of its first pod.
 pub(crate) fn waits_for_consumer(root: &State, claim: &Value) -> bool {
-    let class = root.get(&Key::new(CLASSES.0, CLASSES.1, "", storage_class(claim)));
     json::text(claim, "spec.volumeName").is_empty()
-        && class.is_some_and(|class| json::text(&record::parse(class), "volumeBindingMode") == "WaitForFirstConsumer")
+        && class_of(root, claim).is_some_and(|class| class["volumeBindingMode"] == "WaitForFirstConsumer")
 }
 
-/// Whether the volume can be had on the node of this name and labels.
-pub(crate) fn reaches(volume: &Value, name: &str, labels: &BTreeMap<String, String>) -> bool {
-    let term = |term: &Value| {
-        let (of_labels, of_name) = (json::items(term, "matchExpressions"), json::items(term, "matchFields"));
-        !(of_labels.is_empty() && of_name.is_empty())
-            && of_labels.iter().all(|one| holds(one, labels.get(json::text(one, "key")).map(String::as_str)))
-            && of_name.iter().all(|one| holds(one, Some(name)))
-    };
-    let required = json::at(volume, "spec.nodeAffinity.required");
-    required.is_null() || json::items(required, "nodeSelectorTerms").iter().any(term)
+pub(crate) fn class_of(root: &State, claim: &Value) -> Option<Value> {
+    root.get(&Key::new(CLASSES.0, CLASSES.1, "", storage_class(claim))).map(|class| record::parse(class))
 }
 
-/// A NodeSelectorRequirement.
-fn holds(requirement: &Value, value: Option<&str>) -> bool {
-    let values = json::items(requirement, "values");
-    let among = value.is_some_and(|value| values.iter().any(|one| one == value));
-    let numbers = || Some((value?.parse::<i64>().ok()?, values.first()?.as_str()?.parse::<i64>().ok()?));
-    match json::text(requirement, "operator") {
-        "In" => among,
-        "NotIn" => !among,
-        "Exists" => value.is_some(),
-        "DoesNotExist" => value.is_none(),
-        "Gt" => numbers().is_some_and(|(value, bound)| value > bound),
-        "Lt" => numbers().is_some_and(|(value, bound)| value < bound),
-        _ => false,
+/// Whether hactl itself makes, expands and deletes the volumes of this provisioner.
+pub(crate) fn is_ours(provisioner: &str) -> bool {
+    [LOCAL_DRIVER, DOCKER_DRIVER].contains(&provisioner)
+}
+
+/// The StorageClass that makes a volume for the claim.
+///
+/// # Errors
+/// Why none does.
+pub(crate) fn maker(root: &State, claim: &Value) -> Result<Value, &'static str> {
+    let class = class_of(root, claim).ok_or("there is no such class")?;
+    let (provisioner, spec) = (json::text(&class, "provisioner"), &claim["spec"]);
+    match () {
+        () if !json::text(spec, "volumeName").is_empty() => Err("spec.volumeName names one"),
+        () if provisioner == "kubernetes.io/no-provisioner" => Err("the class has no provisioner"),
+        () if !is_ours(provisioner) => Ok(class),
+        () if !spec["selector"].is_null() => Err("spec.selector chooses among those that are there"),
+        () if !spec["dataSourceRef"].is_null() => Err("hactl copies no spec.dataSource"),
+        () if spec["volumeMode"] == "Block" => Err("hactl makes none of spec.volumeMode Block"),
+        () if !json::items(&class, "mountOptions").is_empty() => {
+            Err("the class has mountOptions; give them to the driver as parameters")
+        }
+        () if provisioner == LOCAL_DRIVER && !meta::is_empty(&class["parameters"]) => {
+            Err("the provisioner of the class takes no parameters")
+        }
+        () => Ok(class),
     }
+}
+
+/// By the class's `allowedTopologies`.
+pub(crate) fn makes_on(class: &Value, node: &state::Pairs) -> bool {
+    let holds =
+        |one: &Value| json::items(one, "values").iter().any(|value| value.as_str() == node.get(json::text(one, "key")));
+    let terms = json::items(class, "allowedTopologies");
+    terms.is_empty() || terms.iter().any(|term| json::items(term, "matchLabelExpressions").iter().all(holds))
+}
+
+/// The volumes whose data the node of this name is to remove.
+pub fn to_reclaim<'a>(root: &'a State, node: &str) -> Vec<(&'a Key, &'a Arc<Record>)> {
+    let Some(node) = root.get(&Key::node(node)) else { return Vec::new() };
+    let mut found = root.labelled("", VOLUMES, "", &[(RECLAIM, &node.header.uid)]);
+    found.retain(|(_, volume)| {
+        volume.header.deletion_ms != 0 && volume.header.finalizers.iter().any(|one| one == VOLUME_PROTECTION)
+    });
+    found
+}
+
+/// The node says that it has done so.
+pub fn reclaimed(root: &State, node: &str, uid: &str) -> Option<Command> {
+    let (key, volume) = to_reclaim(root, node).into_iter().find(|(_, volume)| volume.header.uid == uid)?;
+    emit::drop_finalizer(key, volume, VOLUME_PROTECTION)
 }

@@ -6,24 +6,82 @@
 use std::fs;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
+use objects::kinds::{DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM};
 
 use crate::env::Source;
 use crate::runtime::Volume;
 use crate::shared::Shared;
 use crate::{blocking, limits, podspec, security, volumes};
 
-/// The `csi.driver` of a PersistentVolume that is a Docker volume: `volumeHandle` is its name, of `volumeAttributes` `driver`
-/// names Docker's driver and the others are its options.
-const DOCKER: &str = "docker.hactl.io";
+/// Until the masters have taken a reclaimed volume out of the assignment.
+const RECLAIM_AGAIN: std::time::Duration = std::time::Duration::from_secs(5);
 
 enum Place {
     Directory(core::HostPathVolumeSource),
+    /// By its name in [`provisioned`].
+    Provisioned(String),
     Engine(Volume),
+}
+
+impl Place {
+    fn of_driver(csi: core::CSIPersistentVolumeSource) -> Option<Self> {
+        let (name, mut options) = (csi.volume_handle, csi.volume_attributes.unwrap_or_default());
+        match csi.driver.as_str() {
+            DOCKER_DRIVER => Some(Self::Engine(Volume { name, driver: options.remove("driver"), options })),
+            LOCAL_DRIVER if objects::names::subdomain(&name).is_empty() => Some(Self::Provisioned(name)),
+            _ => None,
+        }
+    }
+}
+
+/// The folder of the directories that were made for claims.
+pub fn provisioned(data_dir: &Path) -> PathBuf {
+    data_dir.join("volumes")
+}
+
+/// Removes the data of the volumes that the masters have labelled for this node, and tells them.
+pub async fn reclaim(shared: Arc<Shared>, node_uid: String, shutdown: tokio_util::sync::CancellationToken) {
+    loop {
+        let all = shared.objects_of("persistentvolumes");
+        let all =
+            all.iter().filter_map(|object| serde_json::from_str::<core::PersistentVolume>(object.json.get()).ok());
+        let doomed = Vec::from_iter(all.filter(|core::PersistentVolume { metadata, .. }| {
+            metadata.deletion_timestamp.is_some()
+                && metadata.labels.as_ref().and_then(|labels| labels.get(RECLAIM)) == Some(&node_uid)
+        }));
+        for volume in doomed.clone() {
+            match remove(&shared, volume.spec.and_then(|spec| Place::of_driver(spec.csi?))).await {
+                Ok(()) => shared.outbox.volume_gone(volume.metadata.uid.unwrap_or_default()),
+                Err(why) => {
+                    let message = format!("volume {}: {why}", volume.metadata.name.unwrap_or_default());
+                    shared.recorder.node(&node_uid, "Warning", "VolumeFailedDelete", &message);
+                }
+            }
+        }
+        tokio::select! {
+            () = shutdown.cancelled() => return,
+            () = shared.volumes_changed.notified() => {}
+            () = tokio::time::sleep(RECLAIM_AGAIN), if !doomed.is_empty() => {}
+        }
+    }
+}
+
+async fn remove(shared: &Shared, place: Option<Place>) -> io::Result<()> {
+    match place {
+        Some(Place::Engine(volume)) => shared.runtime.remove_volume(&volume.name).await.map_err(io::Error::other),
+        Some(Place::Provisioned(name)) => {
+            let directory = provisioned(&shared.data_dir).join(name);
+            blocking::call(move || if fs::exists(&directory)? { fs::remove_dir_all(directory) } else { Ok(()) })
+                .await
+                .map_err(io::Error::other)?
+        }
+        _ => Err(io::Error::other("it is of no driver of hactl's")),
+    }
 }
 
 /// What stands behind a claim.
@@ -56,11 +114,14 @@ impl Backing {
             (_, Some(local), _) => {
                 Place::Directory(core::HostPathVolumeSource { path: local.path, type_: Some("Directory".into()) })
             }
-            (.., Some(csi)) if csi.driver == DOCKER => {
-                let mut options = csi.volume_attributes.unwrap_or_default();
-                Place::Engine(Volume { name: csi.volume_handle, driver: options.remove("driver"), options })
-            }
-            _ => return unusable(&format!("is none of local, hostPath and csi with the driver {DOCKER}")),
+            (.., csi) => match csi.and_then(Place::of_driver) {
+                Some(place) => place,
+                None => {
+                    return unusable(&format!(
+                        "is none of local, hostPath and csi of {LOCAL_DRIVER} or {DOCKER_DRIVER}"
+                    ));
+                }
+            },
         };
         Ok(Self { place, read_only, takes_fs_group })
     }
@@ -69,7 +130,7 @@ impl Backing {
     pub fn prepare(&self) -> Result<(), String> {
         match &self.place {
             Place::Directory(directory) => volumes::host_path(directory),
-            Place::Engine(_) => Ok(()),
+            Place::Provisioned(_) | Place::Engine(_) => Ok(()),
         }
     }
 }
@@ -92,7 +153,9 @@ pub async fn attach(shared: &Shared, pod: &Arc<core::Pod>) -> Result<Vec<String>
     let mut read_only = Vec::new();
     let all = backings(pod, &shared.source(podspec::namespace(pod)))?;
     for (name, backing) in all {
+        let is_provisioned = matches!(backing.place, Place::Provisioned(_));
         let directory = match backing.place {
+            Place::Provisioned(name) => provisioned(&shared.data_dir).join(name),
             Place::Directory(directory) => PathBuf::from(directory.path),
             Place::Engine(volume) => {
                 shared.runtime.volume_path(&volume.name).await.map_err(|error| error.to_string())?
@@ -102,6 +165,11 @@ pub async fn attach(shared: &Shared, pod: &Arc<core::Pod>) -> Result<Vec<String>
         let linked = blocking::call(move || {
             if fs::read_link(&link).is_ok_and(|target| target == directory) {
                 return Ok(());
+            }
+            if is_provisioned && !fs::exists(&directory)? {
+                fs::create_dir_all(&directory)?;
+                // For whichever user the pod runs as; the data dir keeps the machine's own out.
+                fs::set_permissions(&directory, fs::Permissions::from_mode(0o777))?;
             }
             if backing.takes_fs_group {
                 give_to_fs_group(&pod, &directory)?;

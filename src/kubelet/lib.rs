@@ -62,6 +62,7 @@ mod verdict;
 mod volumes;
 mod worker;
 
+pub use claims::provisioned as provisioned_volumes;
 pub use host::{Figures, Host, Identity};
 pub use network::bridge_interface;
 pub use pressure::Thresholds;

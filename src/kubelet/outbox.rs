@@ -20,6 +20,7 @@ pub enum Subject {
     Gone(String),
     /// By `namespace/name`.
     Mirror(String),
+    Volume(String),
     /// Events are told apart by their object's name.
     Event(String),
 }
@@ -30,6 +31,7 @@ struct Inside {
     statuses: BTreeMap<String, pb::PodStatus>,
     gone: BTreeMap<String, pb::PodGone>,
     mirrors: BTreeMap<String, pb::Mirror>,
+    volumes: BTreeSet<String>,
     events: VecDeque<(String, Bytes)>,
 }
 
@@ -58,6 +60,12 @@ impl Outbox {
 
     pub fn gone(&self, gone: pb::PodGone) {
         self.with(|inside| inside.gone.insert(gone.uid.clone(), gone));
+        self.changed.notify_one();
+    }
+
+    /// Not put back where it fails: it is said again while the volume is assigned.
+    pub fn volume_gone(&self, uid: String) {
+        self.with(|inside| inside.volumes.insert(uid));
         self.changed.notify_one();
     }
 
@@ -108,6 +116,9 @@ impl Outbox {
             let mirror = inside.mirrors.keys().find(|name| !busy.contains(&Subject::Mirror((*name).clone()))).cloned();
             if let Some((name, mirror)) = mirror.and_then(|name| inside.mirrors.remove_entry(&name)) {
                 return Some((Subject::Mirror(name), W::Mirror(mirror)));
+            }
+            if let Some(uid) = inside.volumes.pop_first() {
+                return Some((Subject::Volume(uid.clone()), W::VolumeGone(uid)));
             }
             let at = inside.events.iter().position(|(name, _)| !busy.contains(&Subject::Event(name.clone())))?;
             let (name, json) = inside.events.remove(at)?;

@@ -169,6 +169,7 @@ async fn run_known(
     tasks.spawn(node::run(config.clone(), machine, shared.clone(), seen, node_changed, shutdown.clone()));
     tasks.spawn(sweep::run(shared.clone(), config.node_uid.clone(), config.images, shutdown.clone()));
     tasks.spawn(pressure::run(shared.clone(), config.pressure, shutdown.clone()));
+    tasks.spawn(crate::claims::reclaim(shared.clone(), config.node_uid.clone(), shutdown.clone()));
     tasks.spawn(limits::run(shared.clone(), shutdown.clone()));
     tasks.spawn(statics::run(shared.clone(), config.clone(), shutdown.clone()));
     if let Some(grace) = config.shutdown_grace {

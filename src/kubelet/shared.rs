@@ -69,6 +69,8 @@ pub struct Shared {
     pub unsaved: Notify,
     /// There is word for the worker of a pod that was ended.
     pub pod_ended: Notify,
+    /// The assignment has brought a PersistentVolume.
+    pub volumes_changed: Notify,
 }
 
 #[derive(Default)]
@@ -133,6 +135,7 @@ impl Shared {
             state: Mutex::new(State { saved, objects, addresses, ended: BTreeMap::new() }),
             unsaved: Notify::new(),
             pod_ended: Notify::new(),
+            volumes_changed: Notify::new(),
         }
     }
 

@@ -310,6 +310,9 @@ impl Pods {
         for object in fresh.iter().filter(|object| object.resource == "pods") {
             self.want(object);
         }
+        if fresh.iter().any(|object| object.resource == "persistentvolumes") {
+            self.shared.volumes_changed.notify_one();
+        }
         if !namespaces.is_empty() {
             self.objects_changed(Some(&namespaces));
         }

@@ -20,7 +20,11 @@ use crate::runtime::{self, Container, State, Usage, label};
 use crate::shared::Shared;
 use crate::sync::in_time;
 
-const EVERY: Duration = Duration::from_secs(15);
+const EVERY: Duration = Duration::from_secs(5);
+/// The masters are told of so many looks one, unless a pod has become much busier: autoscalers wait for that.
+const TOLD_EVERY: u32 = 3;
+/// Less than a twentieth of a core is not much.
+const SURGE_NANOS_MIN: u64 = 50_000_000;
 /// So that a node which has just come up is not without figures for long.
 const FIRST_LOOKS: Duration = Duration::from_secs(2);
 /// Looks that are that near to each other.
@@ -58,8 +62,10 @@ pub async fn run(
         let figures = host.figures(&data_dir);
         match look(&shared, figures).await {
             Ok(look) => {
-                if let Some(last) = &last {
-                    told.send_replace(Some(Arc::new(between(last, &look, divided))));
+                if let Some(usage) = last.as_ref().map(|last| between(last, &look, divided))
+                    && (looks % TOLD_EVERY == 0 || told.borrow().as_ref().is_none_or(|told| surges(told, &usage)))
+                {
+                    told.send_replace(Some(Arc::new(usage)));
                 }
                 last = Some(look);
             }
@@ -67,6 +73,15 @@ pub async fn run(
             Err(error) => tracing::debug!(%error, "what the pods use is not measured now"),
         }
     }
+}
+
+fn surges(before: &pb::NodeUsage, now: &pb::NodeUsage) -> bool {
+    let nanos =
+        |pod: &pb::PodUsage| pod.containers.iter().filter_map(|one| one.used).map(|used| used.cpu_nanos).sum::<u64>();
+    let mut busy = now.pods.iter().filter(|pod| nanos(pod) > SURGE_NANOS_MIN);
+    busy.any(|pod| {
+        before.pods.iter().find(|known| known.uid == pod.uid).is_none_or(|known| nanos(pod) > nanos(known) / 4 * 5)
+    })
 }
 
 async fn look(shared: &Shared, figures: Figures) -> runtime::Result<Look> {

@@ -144,7 +144,7 @@ const ALL: &[Metric] = &[
     ),
     row("hactl_scheduler_pass_seconds", Seconds, "", "Time to place all pods that wait"),
     row("hactl_scheduler_bindings_total", Counter, "", "Pods placed on a node"),
-    row("hactl_scheduler_unschedulable_pods", Gauge, "", "Pods that no node took in the last pass"),
+    row("hactl_scheduler_unschedulable_pods", Gauge, "", "Pods that no node takes"),
     row("hactl_kubelet_pods", Gauge, "", "Pods this node runs"),
     row("hactl_kubelet_containers_started_total", Counter, "", "Containers started"),
     row("hactl_kubelet_image_pulls_total", Counter, "outcome", "Images pulled, or not"),

@@ -164,13 +164,13 @@ pub(crate) async fn run_with(
         runtime: tokio::runtime::Handle::current(),
     });
 
-    let usages = NodeUsages {
+    let usages = Arc::new(NodeUsages {
         me: config.member_id,
         sessions: sessions.clone(),
         peers: peers.clone(),
         addresses: known.clone(),
         now: now.clone(),
-    };
+    });
     let relay = Arc::new(PeerRelay { me: config.member_id, peers, addresses: known });
     let health: Arc<dyn Health> = Arc::new(MasterHealth { shared: shared.clone() });
     let signer = Arc::new(Signer { replica: replica.clone(), keys: shared.keys.clone(), now: now.clone() });
@@ -178,7 +178,7 @@ pub(crate) async fn run_with(
         replica: replica.clone(),
         settings: Arc::new(Settings::clone(&config.settings)),
         streams: Arc::new(NodeStreams { sessions, relay }),
-        usages: Arc::new(usages),
+        usages: usages.clone(),
         tokens: Some(signer.clone()),
         audit: audit.clone().map(|log| log as Arc<dyn apiserver::Audit>),
         health,
@@ -205,7 +205,8 @@ pub(crate) async fn run_with(
     // On consensus' own runtime, so that no other work delays a heartbeat; but not what it relays. It ends last.
     let peer_stop = CancellationToken::new();
     let peer_port = shared.consensus.runtime().spawn(peer_port.serve(peer, peer_stop.clone()));
-    let leader = Leader { replica, settings: watched_settings, heard, now: now.clone(), seeds, bounds: config.bounds };
+    let leader =
+        Leader { replica, settings: watched_settings, heard, now: now.clone(), seeds, bounds: config.bounds, usages };
     tasks.spawn(leader.run(stop.clone()));
     config.bounds.publish();
     config.port_limits.publish();

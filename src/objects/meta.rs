@@ -347,6 +347,23 @@ pub fn stamp(object: &mut Value, uid: &str, now: Timestamp) {
     set(object, &["metadata", "creationTimestamp"], format_time(now).into());
 }
 
+/// As JSON that is the same however members were ordered, and whether nulls were written.
+pub fn canonical(mut value: Value) -> String {
+    fn tidy(value: &mut Value) {
+        match value {
+            Value::Object(map) => {
+                map.retain(|_, value| !value.is_null());
+                map.sort_keys();
+                map.values_mut().for_each(tidy);
+            }
+            Value::Array(list) => list.iter_mut().for_each(tidy),
+            _ => {}
+        }
+    }
+    tidy(&mut value);
+    value.to_string()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

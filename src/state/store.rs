@@ -200,9 +200,13 @@ impl State {
 
     /// The keys whose owners include this uid, in key order.
     pub fn owned_by<'a>(&'a self, uid: &'a str) -> impl Iterator<Item = &'a Key> {
+        self.owned(uid).map(|(key, _)| key)
+    }
+
+    /// The same with their records.
+    pub fn owned<'a>(&'a self, uid: &'a str) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
         self.found(Entry::owner(uid))
             .filter(move |(_, record)| record.header.owners.iter().any(|owner| owner.uid == uid))
-            .map(|(key, _)| key)
     }
 
     /// The keys bound to this node, in key order.

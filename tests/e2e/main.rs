@@ -24,3 +24,4 @@ mod support;
 mod tokens;
 mod volumes;
 mod web;
+mod workloads;

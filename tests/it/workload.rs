@@ -114,6 +114,9 @@ fn benchmarks_measure_and_clear_up() {
     }
     assert!(report["informer"]["list_s"].as_f64() > Some(0.0) && report["informer"]["watch_s"].is_f64(), "{report}");
     assert_eq!(report["aims"].as_array().map(Vec::len), Some(7), "{report}");
+    let printed = local.ok(&["bench", "schedule", "--nodes", "12", "--pods", "100"]);
+    assert_eq!(printed.matches("(aim: ").count(), 4, "{printed}");
+    assert!(!local.ok(&["get", "nodes", "-o", "name"]).contains("bench"));
     eventually("the namespaces are gone", || {
         let now = local.ok(&["get", "ns", "-o", "name"]);
         if now == before { Ok(()) } else { Err(now) }

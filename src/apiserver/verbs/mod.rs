@@ -61,6 +61,7 @@ pub async fn dispatch(call: Call, parts: Parts, body: Body) -> Result<Response> 
             ("pods", "exec" | "attach", "create") => streams::remote(&call, parts).await,
             ("pods", "portforward", "create") => streams::forward(&call, parts).await,
             ("nodes" | "pods" | "services", "proxy", _) => proxy::proxy(&call, parts, body).await,
+            ("pods", "why", "get") => pods::why(&call).await,
             ("pods", "binding", "create") => pods::bind(&call, body).await,
             ("pods", "eviction", "create") => pods::evict(&call, body).await,
             ("serviceaccounts", "token", "create") => token::issue(&call, body).await,

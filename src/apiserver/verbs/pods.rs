@@ -58,6 +58,9 @@ pub async fn bind(call: &Call, body: Body) -> Result<Response> {
 /// The pod on its node, or why it cannot be bound.
 fn bound(root: &state::State, mut pod: Value, binding: &Value, cx: &control::Context) -> Result<Value, String> {
     let name = meta::name(&pod).to_owned();
+    if !meta::list(&pod, &["spec", "schedulingGates"]).is_empty() {
+        return Err(format!("pod {name} has non-empty .spec.schedulingGates"));
+    }
     for (field, what) in [("uid", "UID"), ("resourceVersion", "ResourceVersion")] {
         let (wanted, present) = (meta::text(binding, &["metadata", field]), meta::text(&pod, &["metadata", field]));
         if !wanted.is_empty() && wanted != present {
@@ -108,4 +111,20 @@ pub async fn evict(call: &Call, body: Body) -> Result<Response> {
 fn created(reply: &Reply<'_>) -> Result<Response> {
     let body = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
     reply.status(StatusCode::CREATED, &body)
+}
+
+/// `pods/why`, which is hactl's own: what each node has against the pod.
+pub async fn why(call: &Call) -> Result<Response> {
+    // Each reads the whole cluster into memory.
+    static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let turn = ONE_AT_A_TIME.lock().await;
+    let (root, key) = (call.replica().read().await?, call.key());
+    let pod = root.get(&key).cloned().ok_or_else(|| Failure::unknown_object("", "pods", &key.name))?;
+    let said = tokio::task::spawn_blocking(move || {
+        let _turn = turn;
+        serde_json::json!(control::scheduler::explain(&root, &key, &pod)).to_string()
+    })
+    .await;
+    call.answer(crate::negotiate::Encoding::Json)
+        .json(http::StatusCode::OK, said.map_err(|error| Failure::internal(error.to_string()))?.into_bytes())
 }

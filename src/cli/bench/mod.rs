@@ -5,6 +5,7 @@
 //!   kv (session), etcd, list, watch (http)   one kind of load each
 //!   api                             all that clients of a Kubernetes API feel, beside what is aimed at
 //!   nodes, pods                     many hollow nodes; how fast a real one starts pods
+//!   proxy, schedule                 Services and DNS; the scheduler, alone and through Raft
 //!   failover, writer                kills the leader under a counting load
 //! ```
 
@@ -20,6 +21,7 @@ mod options;
 mod pods;
 mod proxy;
 mod report;
+mod schedule;
 mod session;
 mod watch;
 mod writer;
@@ -36,6 +38,7 @@ pub enum Verb {
     Nodes(nodes::Nodes),
     Pods(pods::Pods),
     Proxy(proxy::Proxy),
+    Schedule(schedule::Schedule),
     Failover(failover::Failover),
     EtcdPut(etcd::Put),
     EtcdGet(etcd::Get),
@@ -52,6 +55,7 @@ impl Verb {
             Verb::Nodes(verb) => verb.run().await,
             Verb::Pods(verb) => verb.run().await,
             Verb::Proxy(verb) => verb.run().await,
+            Verb::Schedule(verb) => verb.run().await,
             Verb::Failover(verb) => verb.run().await,
             Verb::EtcdPut(verb) => verb.run().await,
             Verb::EtcdGet(verb) => verb.run().await,

@@ -150,12 +150,12 @@ async fn timed<T>(step: impl Future<Output = Result<T>>) -> Result<(Duration, T)
     Ok((since.elapsed(), done))
 }
 
-fn median(mut times: Vec<Duration>) -> Duration {
+pub fn median(mut times: Vec<Duration>) -> Duration {
     times.sort_unstable();
     times.get(times.len() / 2).copied().unwrap_or_default()
 }
 
-fn verdict(good: bool) -> &'static str {
+pub fn verdict(good: bool) -> &'static str {
     if good { "good" } else { "MISSED" }
 }
 

@@ -17,7 +17,7 @@ use super::{DataDir, unit};
 /// Undo a join: take this machine out of its cluster and remove its data
 #[derive(Debug, clap::Args)]
 pub struct Leave {
-    /// Remove this machine's data and pods although the cluster cannot be told
+    /// Remove this machine's data and pods although the cluster cannot be told, or volumes lie here
     #[arg(long)]
     force: bool,
     /// The kubeconfig of an administrator [default: this machine's own, or on a node its certificate]
@@ -31,6 +31,12 @@ impl Leave {
     pub async fn run(self) -> Result<()> {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
         let installation = Installation::load(&data_dir)?;
+        let volumes = kubelet::provisioned_volumes(&data_dir);
+        anyhow::ensure!(
+            self.force || !std::fs::read_dir(&volumes).is_ok_and(|mut all| all.next().is_some()),
+            "{} holds the data of claims, which would be lost: delete those or move the folder away, or give --force",
+            volumes.display()
+        );
         if let Err(error) = self.tell(&installation).await {
             if !self.force {
                 return Err(

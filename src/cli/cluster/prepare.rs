@@ -13,8 +13,15 @@ use super::super::run;
 use super::super::settings::{FIXED, Flags, Settings};
 
 /// Settings that a joiner takes over unless it was given its own.
-const SHARED: [&str; 6] =
-    ["node-silence", "eviction-after", "load-balancer-pool", "virtual-ip", "external-ips", "dns-forward"];
+const SHARED: [&str; 7] = [
+    "node-silence",
+    "eviction-after",
+    "eviction-nodes",
+    "load-balancer-pool",
+    "virtual-ip",
+    "external-ips",
+    "dns-forward",
+];
 
 /// What the first master is made of.
 pub struct Init {

@@ -4,6 +4,7 @@
 //! a table looks like from its Tables.
 
 mod apply;
+mod autoscale;
 mod create;
 mod delete;
 mod describe;
@@ -24,8 +25,10 @@ mod scale;
 mod set;
 mod terminal;
 mod top;
+mod why;
 
 pub use apply::Apply;
+pub use autoscale::Autoscale;
 pub use create::Create;
 pub use delete::Delete;
 pub use describe::Describe;
@@ -39,6 +42,7 @@ pub use rollout::Rollout;
 pub use scale::Scale;
 pub use set::Set;
 pub use top::Top;
+pub use why::Why;
 
 use std::io::Write;
 

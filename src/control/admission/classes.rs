@@ -14,29 +14,34 @@ const STORAGE_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 const INGRESS_CLASS: &str = "kubernetes.io/ingress.class";
 
 pub(super) fn of_storage(request: &mut Request<'_>, root: &State) -> Result<(), Denied> {
-    default(request, root, ("storage.k8s.io", "storageclasses"), (STORAGE_CLASS, "storageClassName"));
+    default_storage_class(request.object, root);
     Ok(())
 }
 
+/// Also of a claim that was there before the class.
+pub(crate) fn default_storage_class(claim: &mut serde_json::Value, root: &State) {
+    default(claim, root, crate::storage::CLASSES, (STORAGE_CLASS, "storageClassName"));
+}
+
 pub(super) fn of_ingress(request: &mut Request<'_>, root: &State) -> Result<(), Denied> {
-    default(request, root, ("networking.k8s.io", "ingressclasses"), (INGRESS_CLASS, "ingressClassName"));
+    default(request.object, root, ("networking.k8s.io", "ingressclasses"), (INGRESS_CLASS, "ingressClassName"));
     Ok(())
 }
 
 fn default(
-    request: &mut Request<'_>,
+    object: &mut serde_json::Value,
     root: &State,
     (group, resource): (&str, &str),
     (annotation, field): (&str, &str),
 ) {
     // An empty name is a choice too: no class at all.
-    let named = meta::at(request.object, &["metadata", "annotations", annotation]).is_some()
-        || meta::at(request.object, &["spec", field]).is_some();
+    let named = meta::at(object, &["metadata", "annotations", annotation]).is_some()
+        || meta::at(object, &["spec", field]).is_some();
     if named {
         return;
     }
     let classes = root.list(group, resource, None).filter(|(_, class)| is_default_class(&record::parse(class)));
     if let Some((key, _)) = classes.min_by_key(|(key, class)| (Reverse(class.header.creation_ms), *key)) {
-        meta::set(request.object, &["spec", field], key.name.as_str().into());
+        meta::set(object, &["spec", field], key.name.as_str().into());
     }
 }

@@ -28,6 +28,7 @@ use state::State;
 use crate::Settings;
 use crate::authz::User;
 
+pub(crate) use classes::default_storage_class;
 pub use quotas::wording as exceeded;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -198,6 +199,7 @@ static ROWS: &[Row] = &[
         operations: &[Create, Update],
         rule: Rule::Validate(services::external_ips),
     },
+    Row { name: "claim resize", resources: &[CLAIMS], operations: &[Update], rule: Rule::Validate(storage::resize) },
     Row { name: "claims in use", resources: &[PODS], operations: &[Create], rule: Rule::Validate(storage::judge) },
     Row { name: "overhead", resources: &[PODS], operations: &[Create], rule: Rule::Validate(runtimes::judge) },
     Row {

@@ -22,3 +22,13 @@ pub(super) fn judge(request: &Request<'_>, root: &State) -> Result<(), Denied> {
     }
     storage::check_holders(root, request.object, node).map_err(Denied::Forbidden)
 }
+
+pub(super) fn resize(request: &Request<'_>, root: &State) -> Result<(), Denied> {
+    let size = |claim| objects::quantity::value(json::text(claim, "spec.resources.requests.storage"));
+    let grows = request.old.is_some_and(|old| size(request.object) > size(old));
+    if grows && !storage::class_of(root, request.object).is_some_and(|class| class["allowVolumeExpansion"] == true) {
+        let why = "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must support resize";
+        return Err(Denied::Forbidden(why.into()));
+    }
+    Ok(())
+}

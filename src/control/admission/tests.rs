@@ -410,7 +410,7 @@ fn the_newest_default_class_is_taken() {
         let made = create(world, ("", "persistentvolumeclaims"), claim(class, "1Gi")).expect("admitted");
         made["spec"]["storageClassName"].clone()
     };
-    assert_eq!(class(&world, Value::Null), Value::Null);
+    assert_eq!(class(&world, Value::Null), "local-path");
     world.create("storage.k8s.io", "storageclasses", storage("z"));
     world.advance(std::time::Duration::from_secs(5));
     world.create("storage.k8s.io", "storageclasses", storage("b"));

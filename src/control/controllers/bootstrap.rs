@@ -1,4 +1,4 @@
-//! What every cluster has: four namespaces, two PriorityClasses, an IngressClass, the Service of DNS,
+//! What every cluster has: four namespaces, two PriorityClasses, an IngressClass, a StorageClass, the Service of DNS,
 //! the Service `kubernetes` with the masters behind it, and in every namespace
 //! the ServiceAccount `default` and the ConfigMap `kube-root-ca.crt`. Made when missing, the last two mended when edited.
 
@@ -32,6 +32,7 @@ pub const ROW: Row = Row {
         ("discovery.k8s.io", "endpointslices"),
         PRIORITIES,
         (network::GROUP, "ingressclasses"),
+        crate::storage::CLASSES,
     ],
     keys,
     plan,
@@ -47,7 +48,7 @@ fn keys(_root: &State, event: &Event) -> Vec<Key> {
     match key.resource.as_str() {
         "namespaces" if event.new.is_none() && NAMESPACES.contains(&key.name.as_str()) => vec![Key::namespace("")],
         "services" if key.name == network::DNS_SERVICE => vec![Key::namespace(network::SYSTEM)],
-        "priorityclasses" | "ingressclasses" if event.new.is_none() => vec![Key::namespace("")],
+        "priorityclasses" | "ingressclasses" | "storageclasses" if event.new.is_none() => vec![Key::namespace("")],
         "namespaces" => vec![key.clone()],
         "serviceaccounts" if key.name == "default" => vec![Key::namespace(&key.namespace)],
         "configmaps" if key.name == ROOT_CA => vec![Key::namespace(&key.namespace)],
@@ -66,7 +67,7 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
             plan.commands.extend(emit::create(root, "", "namespaces", namespace, cx));
         }
         priority_classes(root, cx, &mut plan.commands);
-        ingress_class(root, cx, &mut plan.commands);
+        classes(root, cx, &mut plan.commands);
         return plan;
     }
     let Some(_) = root.get(key).filter(|namespace| namespace.header.deletion_ms == 0) else { return plan };
@@ -106,15 +107,22 @@ fn priority_classes(root: &State, cx: &mut Context, out: &mut Vec<Command>) {
     }
 }
 
-/// The default, unless there was another before it.
-fn ingress_class(root: &State, cx: &mut Context, out: &mut Vec<Command>) {
-    if root.get(&Key::new(network::GROUP, "ingressclasses", "", "hactl")).is_none() {
-        let first = root.list(network::GROUP, "ingressclasses", None).next().is_none().to_string();
-        let class = json!({
-            "metadata": { "name": "hactl", "annotations": { "ingressclass.kubernetes.io/is-default-class": first } },
-            "spec": { "controller": network::INGRESS_CONTROLLER },
-        });
-        out.extend(emit::create(root, network::GROUP, "ingressclasses", class, cx));
+/// Each is made only where there is none of its kind, and then is the default: who brings another may delete it.
+fn classes(root: &State, cx: &mut Context, out: &mut Vec<Command>) {
+    let ingress = json!({
+        "metadata": { "name": "hactl", "annotations": { "ingressclass.kubernetes.io/is-default-class": "true" } },
+        "spec": { "controller": network::INGRESS_CONTROLLER },
+    });
+    let storage = json!({
+        "metadata": { "name": "local-path", "annotations": { "storageclass.kubernetes.io/is-default-class": "true" } },
+        "provisioner": objects::kinds::LOCAL_DRIVER, "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true,
+    });
+    for ((group, resource), class) in
+        [((network::GROUP, "ingressclasses"), ingress), (crate::storage::CLASSES, storage)]
+    {
+        if root.list(group, resource, None).next().is_none() {
+            out.extend(emit::create(root, group, resource, class, cx));
+        }
     }
 }
 

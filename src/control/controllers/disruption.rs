@@ -326,15 +326,8 @@ mod tests {
     #[test]
     fn what_cannot_be_counted_allows_nothing() {
         let mut world = World::with_nodes(1);
-        let job = json!({
-            "apiVersion": "batch/v1", "kind": "Job", "metadata": { "name": "once", "namespace": "default" },
-            "spec": { "template": { "spec": { "restartPolicy": "Never", "containers": [{ "name": "c", "image": "i:1" }] } } },
-        });
-        let job = world.create("batch", "jobs", job);
-        let mut owned = pod("owned", json!({}));
-        owned["metadata"]["labels"]["app"] = "web".into();
-        owned["metadata"]["ownerReferences"] = json!([objects::meta::owner_reference(&world.object(&job))]);
-        world.create("", "pods", owned);
+        let spec = crate::harness::job_spec(json!({"template": {"metadata": {"labels": {"app": "web"}}}}));
+        world.create("batch", "jobs", crate::harness::named("once", spec));
         world.create(GROUP, BUDGETS, budget("b", json!({ "maxUnavailable": 1 })));
         world.settle_quietly();
         let why = "jobs.batch does not implement the scale subresource";

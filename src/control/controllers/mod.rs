@@ -4,6 +4,8 @@ pub mod benchttl;
 mod bootstrap;
 mod certificatesigningrequest;
 mod clusterroles;
+mod cronjob;
+mod daemonset;
 mod deployment;
 mod disruption;
 mod endpoints;
@@ -11,7 +13,9 @@ mod endpointslice;
 mod endpointslicemirroring;
 mod eventttl;
 pub(crate) mod gc;
+mod history;
 mod ingress;
+mod job;
 pub mod loadbalancer;
 mod namespace;
 mod networkpolicy;
@@ -19,11 +23,19 @@ pub(crate) mod node;
 mod nodecidr;
 mod persistentvolume;
 mod podgc;
+mod provision;
 mod rbacdefaults;
 mod replicaset;
 mod resourcequota;
+mod restart;
+mod startorder;
+mod statefulset;
 #[cfg(test)]
 mod tests;
+mod workload;
+#[cfg(test)]
+mod workload_tests;
+mod zones;
 
 use state::{Key, State};
 
@@ -53,6 +65,13 @@ pub const ALL: &[Row] = &[
     loadbalancer::ROW,
     ingress::ROW,
     networkpolicy::ROW,
+    zones::ROW,
+    replicaset::OF_CONTROLLERS,
+    statefulset::ROW,
+    daemonset::ROW,
+    job::ROW,
+    cronjob::ROW,
+    restart::ROW,
 ];
 
 /// Every key of a resource.

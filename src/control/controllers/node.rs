@@ -9,19 +9,19 @@
 //!
 //! A silent node's conditions are made Unknown by [`crate::nodelife`], which alone knows of silence.
 //!
-//! **Invariant:** while not one node is Ready nothing is evicted: then it is more likely the masters that are cut off, and
-//! there is nowhere to go. When the first is back, the others have their pods' whole toleration to follow.
+//! **Invariant:** no pod is evicted for its node's failure before [`super::zones`] has given that node up.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use state::{Command, Event, Key, Record, State};
 
-use crate::emit::{self, Notice};
+use crate::emit::{self, Notice, is_ready};
 use crate::json::Condition;
+use crate::placement::{self, tolerates};
 use crate::{Context, Plan, Row, json, nodelife, record};
 
-use super::keys_of;
+use super::{job, keys_of, zones};
 
 /// Evictions and status changes of one plan.
 const BURST: usize = 500;
@@ -45,38 +45,52 @@ pub const ROW: Row = Row { name: "node", watches: &[("", "nodes"), ("", "pods")]
 
 fn keys(root: &State, event: &Event) -> Vec<Key> {
     if event.key.resource == "nodes" {
-        let was = event.old.as_ref().is_some_and(|node| is_ready(node));
-        let is = event.new.as_ref().is_some_and(|node| is_ready(node));
-        // Evictions wait for a Ready node to exist.
-        return if is && !was { keys_of(root, "", "nodes") } else { vec![event.key.clone()] };
+        return vec![event.key.clone()];
     }
     let Some(pod) = event.new.as_ref().filter(|pod| !pod.header.node.is_empty()) else { return Vec::new() };
     let key = Key::node(&pod.header.node);
     // On a Ready node only a pod that has just come can have a taint to tolerate for a while.
     let came = event.old.as_ref().is_none_or(|old| old.header.node != pod.header.node);
-    let quiet = root.get(&key).is_some_and(|node| is_ready(node) && !(came && drives_out(node)));
+    let quiet = root.get(&key).is_some_and(|node| match is_ready(node) {
+        _ if came && placement::taints(node).iter().any(|taint| drives_out_ms(node, taint).is_some()) => false,
+        true => true,
+        false => !is_ready(pod) && zones::given_up_ms(node).is_none(),
+    });
     if quiet { Vec::new() } else { vec![key] }
 }
 
 /// Every node there is, and every node that pods believe in.
 fn resync(root: &State) -> Vec<Key> {
     let mut keys = keys_of(root, "", "nodes");
-    keys.extend(
-        root.list("", "pods", None)
-            .filter(|(_, pod)| !pod.header.node.is_empty())
-            .map(|(_, pod)| Key::node(&pod.header.node)),
-    );
-    keys.sort_unstable();
-    keys.dedup();
+    let named = std::collections::BTreeSet::from_iter(root.list("", "pods", None).map(|(_, pod)| &pod.header.node));
+    keys.extend(named.into_iter().filter(|node| !node.is_empty()).map(Key::node).filter(|key| root.get(key).is_none()));
     keys
 }
 
-fn is_ready(node: &Record) -> bool {
-    emit::field(node, "ready") == "true"
+/// From when on tolerations of this taint count at the earliest; `None` while it drives nobody out.
+fn drives_out_ms(node: &Record, taint: &Value) -> Option<i64> {
+    match json::text(taint, "key") {
+        _ if taint["effect"] != "NoExecute" => None,
+        UNREACHABLE | NOT_READY => zones::given_up_ms(node),
+        _ => Some(i64::MIN),
+    }
 }
 
-fn drives_out(node: &Record) -> bool {
-    json::items(&record::parse(node), "spec.taints").iter().any(|taint| json::text(taint, "effect") == "NoExecute")
+/// A pod whose Node is deleted goes, once its Job has counted it.
+pub fn end_lost(key: &Key, pod: &Record, cx: &Context) -> Option<Command> {
+    if !job::is_tracked(pod) {
+        return Some(emit::remove(key, pod));
+    }
+    let mut object = Some(record::parse(pod)).filter(|_| !emit::is_finished(pod))?;
+    let why = Condition {
+        kind: "DisruptionTarget",
+        status: "True",
+        reason: "DeletionByPodGC",
+        message: "PodGC: node no longer exists",
+    };
+    json::set_condition(&mut object, &why, "", &cx.time());
+    json::set(&mut object, "status.phase", "Failed".into());
+    emit::update(key, pod, &object)
 }
 
 fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
@@ -85,7 +99,7 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
         let pods = root.on_node(&key.name).filter_map(|key| Some((key, root.get(key)?)));
         // Those that run at most once may run yet: they are the fence's.
         let pods = pods.filter(|(_, pod)| crate::grants::duration(pod).is_none());
-        plan.commands.extend(pods.take(BURST).map(|(key, pod)| emit::remove(key, pod)));
+        plan.commands.extend(pods.filter_map(|(key, pod)| end_lost(key, pod, cx)).take(BURST));
         if plan.commands.len() == BURST {
             plan.look_again(Duration::ZERO);
         }
@@ -97,6 +111,9 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     if status != "Unknown" {
         nodelife::forget(&mut node);
     }
+    if status == "True" {
+        json::remove_entry(&mut node, "metadata.annotations", objects::kinds::GIVEN_UP);
+    }
     plan.commands.extend(emit::update_spec(key, present, &mut node));
     for pod_key in root.on_node(&key.name) {
         let Some(pod) = root.get(pod_key) else { continue };
@@ -104,7 +121,7 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
             plan.commands.extend(sync_pod_readiness(pod_key, pod, &status, cx));
         }
     }
-    evict(root, key, &node, cx, &mut plan);
+    evict(root, (key, present), &node, cx, &mut plan);
     plan
 }
 
@@ -165,37 +182,23 @@ fn sync_pod_readiness(key: &Key, pod: &Record, node_status: &str, cx: &Context) 
     emit::update(key, pod, &object)
 }
 
-/// Whether a toleration covers a taint.
-pub fn tolerates(toleration: &Value, taint: &Value) -> bool {
-    let (key, effect) = (json::text(toleration, "key"), json::text(toleration, "effect"));
-    let exists = json::text(toleration, "operator") == "Exists";
-    (effect.is_empty() || effect == json::text(taint, "effect"))
-        && (key == json::text(taint, "key") || (key.is_empty() && exists))
-        && (exists || json::text(toleration, "value") == json::text(taint, "value"))
-}
-
 /// Marks the pods whose toleration of a NoExecute taint has run out.
-fn evict(root: &State, key: &Key, node: &Value, cx: &mut Context, plan: &mut Plan) {
-    let taints: Vec<&Value> =
-        json::items(node, "spec.taints").iter().filter(|taint| json::text(taint, "effect") == "NoExecute").collect();
+fn evict(root: &State, (key, present): (&Key, &Record), node: &Value, cx: &mut Context, plan: &mut Plan) {
+    let taints = Vec::from_iter(
+        json::items(node, "spec.taints").iter().filter_map(|taint| Some((taint, drives_out_ms(present, taint)?))),
+    );
     if taints.is_empty() {
         return;
     }
-    let by_silence = |taint: &&Value| matches!(json::text(taint, "key"), UNREACHABLE | NOT_READY);
-    let since_ms = match taints.iter().any(by_silence) {
-        false => i64::MIN,
-        true => match some_ready_since_ms(root) {
-            Some(since_ms) => since_ms,
-            None => return,
-        },
-    };
     for pod_key in root.on_node(&key.name) {
         let Some(pod) = root.get(pod_key) else { continue };
         if pod.header.deletion_ms != 0 || emit::is_finished(pod) {
             continue;
         }
         let object = record::parse(pod);
-        let Some(at_ms) = taints.iter().filter_map(|taint| deadline_ms(&object, taint, since_ms, cx)).min() else {
+        let Some(at_ms) =
+            taints.iter().filter_map(|(taint, since_ms)| deadline_ms(&object, taint, *since_ms, cx)).min()
+        else {
             continue;
         };
         let left_ms = at_ms.saturating_sub(cx.now_ms());
@@ -227,18 +230,6 @@ fn evict(root: &State, key: &Key, node: &Value, cx: &mut Context, plan: &mut Pla
         };
         plan.commands.push(emit::told(deleted, emit::notice(root, &object, &notice, cx)));
     }
-}
-
-/// Since when some node has been Ready without a break; `None` while none is.
-fn some_ready_since_ms(root: &State) -> Option<i64> {
-    let ready = root.list("", "nodes", None).filter(|(_, node)| is_ready(node));
-    ready
-        .map(|(_, node)| {
-            let node = record::parse(node);
-            json::condition(&node, "Ready").and_then(|ready| json::time_ms(ready, "lastTransitionTime"))
-        })
-        .map(|since_ms| since_ms.unwrap_or(i64::MIN))
-        .min()
 }
 
 /// When this taint drives the pod out, counted from `since_ms` at the earliest; `None` if it is tolerated for ever.

@@ -5,19 +5,20 @@
 //! claim:  Pending ─▶ Bound ─(its volume is gone)─▶ Lost
 //! ```
 //!
-//! Not here: making volumes or emptying them; no data is ever removed. **Invariant:** a claim is Bound only to a volume that
+//! Not here: making volumes or emptying them (`provision`). **Invariant:** a claim is Bound only to a volume that
 //! names its uid, and both are written by one command.
 
-use objects::kinds::storage_class;
+use objects::meta;
 use serde_json::{Value, json};
 use state::{Command, Event, Expect, Key, Record, State};
 
-use super::keys_of;
+use super::{keys_of, provision};
 use crate::emit::{self, Notice};
-use crate::storage::{self, CLAIMS, CLASSES, Offer, VOLUMES};
+use crate::storage::{self, CLAIMS, CLASSES, Offer, SELECTED_NODE, VOLUMES};
 use crate::{Context, Plan, Row, json, record};
 
 const COMPONENT: &str = "persistentvolume-controller";
+const AGAIN: std::time::Duration = std::time::Duration::from_secs(15);
 
 pub const ROW: Row = Row {
     name: "persistentvolume",
@@ -37,7 +38,11 @@ fn keys(root: &State, event: &Event) -> Vec<Key> {
             let claims = event.old.iter().flat_map(|pod| storage::claims_of(&event.key.namespace, pod));
             claims.filter(|key| root.get(key).is_some_and(|claim| claim.header.deletion_ms != 0)).collect()
         }
-        CLAIMS => own.chain(records().filter_map(|claim| storage::volume_of(claim))).collect(),
+        CLAIMS => own
+            .chain(records().map(|claim| {
+                storage::volume_of(claim).unwrap_or_else(|| storage::volume_key(&provision::name(&claim.header.uid)))
+            }))
+            .collect(),
         VOLUMES => {
             let is_free = event.new.as_ref().is_some_and(|volume| storage::claim_of(volume).is_none());
             let named = records().filter_map(|volume| storage::claim_of(volume));
@@ -50,7 +55,9 @@ fn keys(root: &State, event: &Event) -> Vec<Key> {
 fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     let plan_one = if key.resource == CLAIMS { plan_claim } else { plan_volume };
     let command = root.get(key).and_then(|present| plan_one(root, key, present, cx));
-    Plan { commands: command.into_iter().collect(), ..Plan::default() }
+    // What these wait for may be a node, whose events do not wake them.
+    let waits = root.get(key).is_some_and(|one| emit::field(one, "phase") == "Pending" || one.header.deletion_ms != 0);
+    Plan { commands: command.into_iter().collect(), again: waits.then_some(AGAIN), ..Plan::default() }
 }
 
 fn plan_claim(root: &State, key: &Key, present: &Record, cx: &mut Context) -> Option<Command> {
@@ -58,17 +65,19 @@ fn plan_claim(root: &State, key: &Key, present: &Record, cx: &mut Context) -> Op
         return emit::drop_finalizer(key, present, storage::CLAIM_PROTECTION);
     }
     let mut claim = record::parse(present);
-    let volume = storage::volume_of(present).and_then(|key| root.get(&key));
-    if volume.is_some_and(|volume| json::text(&record::parse(volume), "spec.claimRef.uid") == present.header.uid) {
-        return None;
+    if let Some(volume_key) = storage::volume_of(present)
+        && let Some(volume) = root.get(&volume_key)
+        && json::text(&record::parse(volume), "spec.claimRef.uid") == present.header.uid
+    {
+        return provision::expand((key, present), (&volume_key, volume));
     }
     let waits = storage::waits_for_consumer(root, &claim);
     if let Some(offer) = storage::offers(root, key, &claim).first().filter(|offer| !waits || offer.is_reserved()) {
         return bind(key, present, claim, offer);
     }
-    let class = storage_class(&claim).to_owned();
-    let (kind, reason, message) = match json::text(&claim, "status.phase") {
-        "Bound" | "Lost" => {
+    let selected = root.get(&Key::node(meta::annotation(&claim, SELECTED_NODE))).is_some();
+    let (kind, reason, message) = match storage::maker(root, &claim) {
+        _ if matches!(json::text(&claim, "status.phase"), "Bound" | "Lost") => {
             json::set(&mut claim, "status", json!({"phase": "Lost"}));
             (
                 "Warning",
@@ -76,16 +85,40 @@ fn plan_claim(root: &State, key: &Key, present: &Record, cx: &mut Context) -> Op
                 "Bound claim has lost its PersistentVolume. Data on the volume is lost!".to_owned(),
             )
         }
-        _ if waits => {
+        Ok(class) if (selected || !waits) && storage::is_ours(json::text(&class, "provisioner")) => {
+            match provision::make(root, (key, &claim), &class, cx) {
+                Ok(made) => return Some(made),
+                Err(why) => ("Warning", "ProvisioningFailed", why),
+            }
+        }
+        Ok(class) if selected || !waits => {
+            json::set_entry(
+                &mut claim,
+                "metadata.annotations",
+                "volume.kubernetes.io/storage-provisioner",
+                class["provisioner"].clone(),
+            );
+            (
+                "Normal",
+                "ExternalProvisioning",
+                format!("waiting for a volume of the provisioner {}, which is none of hactl's", class["provisioner"]),
+            )
+        }
+        Err(why) if !waits || storage::offers(root, key, &claim).is_empty() => {
+            crate::admission::default_storage_class(&mut claim, root);
+            (
+                "Normal",
+                "FailedBinding",
+                format!(
+                    "no persistent volume of storage class {:?} fits this claim, and none is provisioned: {why}",
+                    emit::field(present, "class")
+                ),
+            )
+        }
+        _ => {
+            json::remove_entry(&mut claim, "metadata.annotations", SELECTED_NODE);
             ("Normal", "WaitForFirstConsumer", "waiting for first consumer to be created before binding".to_owned())
         }
-        _ => (
-            "Normal",
-            "FailedBinding",
-            format!(
-                "no persistent volume of storage class {class:?} fits this claim, and none is provisioned: create one"
-            ),
-        ),
     };
     let said = emit::first_notice(root, &claim, &Notice { component: COMPONENT, kind, reason, message: &message }, cx);
     match emit::update(key, present, &claim) {
@@ -112,13 +145,18 @@ fn plan_volume(root: &State, key: &Key, present: &Record, cx: &mut Context) -> O
     let mut volume = record::parse(present);
     let uid = json::text(&volume, "spec.claimRef.uid");
     let claim = storage::claim_of(present).and_then(|claim| root.get(&claim)).filter(|claim| claim.header.uid == uid);
+    let deletes =
+        volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete" && storage::is_ours(provision::maker(&volume));
+    if deletes && !uid.is_empty() && claim.is_none() {
+        return provision::reclaim(root, (key, present), volume, cx);
+    }
     if present.header.deletion_ms != 0 && claim.is_none() {
         return emit::drop_finalizer(key, present, storage::VOLUME_PROTECTION);
     }
     let mut status = match json::text(&volume, "spec.persistentVolumeReclaimPolicy") {
         _ if uid.is_empty() => json!({"phase": "Available"}),
         _ if claim.is_some() => json!({"phase": "Bound"}),
-        "Retain" => json!({"phase": "Released"}),
+        policy if policy == "Retain" || !provision::maker(&volume).is_empty() => json!({"phase": "Released"}),
         policy => {
             let message = format!("reclaim policy {policy}: a volume that was made by hand is emptied by hand");
             json!({"phase": "Failed", "message": message})

@@ -27,13 +27,19 @@ fn all() -> Key {
 
 fn plan(root: &State, _key: &Key, cx: &mut Context) -> Plan {
     let mut plan = Plan { again: Some(ROUND), ..Plan::default() };
-    let mut finished: Vec<(&Key, &Record)> =
-        root.list("", "pods", None).filter(|(_, pod)| emit::is_finished(pod)).map(|(key, pod)| (key, &**pod)).collect();
+    let mut finished: Vec<(&Key, &Record)> = root
+        .list("", "pods", None)
+        .filter(|(_, pod)| emit::is_finished(pod) && pod.header.deletion_ms == 0 && !super::job::is_tracked(pod))
+        .map(|(key, pod)| (key, &**pod))
+        .collect();
     if finished.len() <= FINISHED_MAX {
         return plan;
     }
     finished.sort_by_key(|(key, pod)| (pod.header.creation_ms, *key));
     let surplus = finished.len() - FINISHED_MAX;
+    if surplus > BURST {
+        plan.look_again(Duration::from_secs(1));
+    }
     plan.commands
         .extend(finished.into_iter().take(surplus.min(BURST)).filter_map(|(key, pod)| emit::delete(key, pod, cx)));
     plan

@@ -1,6 +1,5 @@
-//! As many pods as the ReplicaSet says: makes them, deletes the ones too many, and counts them.
+//! As many pods as a ReplicaSet or ReplicationController says: makes them, deletes the ones too many, and counts them.
 //!
-//! Ownership is the uid on the pod. The selector only decides which orphans are adopted and which pods are let go.
 //! Scheduling, restarting and the order of a rollout are others' work.
 //!
 //! **Invariant:** a pod counts until it is finished or marked deleted, whatever its node does; a replacement is made
@@ -9,118 +8,65 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use objects::{meta, selector::LabelSelector};
-use serde_json::{Value, json};
-use state::{Command, Event, Key, Record, State};
-
-use crate::emit::{self, Notice};
-use crate::{Context, Plan, Row, json, record};
+use serde_json::Value;
+use state::{Key, Record, State};
 
 use super::keys_of;
+use super::workload::{self, BURST, Owned, Workload};
+use crate::emit::{self, is_active, is_ready};
+use crate::{Context, Plan, Row, grants, json};
 
-/// Pods made or deleted by one plan.
-const BURST: usize = 500;
-/// When pods that could not be made are tried again.
-const RETRY: std::time::Duration = std::time::Duration::from_secs(30);
+const SETS: (&str, &str) = ("apps", "replicasets");
+const CONTROLLERS: (&str, &str) = ("", "replicationcontrollers");
 /// The end of another's pod wakes no set.
 const PREDECESSORS_AGAIN: std::time::Duration = std::time::Duration::from_secs(1);
-/// Attempts to find a free pod name.
-const NAME_ATTEMPTS: usize = 16;
-const COMPONENT: &str = "replicaset-controller";
-const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
 pub const ROW: Row = Row {
     name: "replicaset",
-    watches: &[("apps", "replicasets"), ("", "pods")],
-    keys,
-    plan,
-    resync: |root| keys_of(root, "apps", "replicasets"),
+    watches: &[SETS, ("", "pods")],
+    keys: |root, event| workload::keys(root, event, SETS),
+    plan: |root, key, cx| plan(root, key, "replicaset-controller", cx),
+    resync: |root| keys_of(root, SETS.0, SETS.1),
 };
 
-fn keys(root: &State, event: &Event) -> Vec<Key> {
-    if event.key.resource == "replicasets" {
-        return vec![event.key.clone()];
-    }
-    let mut found = Vec::new();
-    for pod in [&event.old, &event.new].into_iter().flatten() {
-        match emit::controller_of(pod) {
-            Some(uid) => found.extend(root.by_uid(uid).filter(|key| key.resource == "replicasets").cloned()),
-            None if may_be_adopted(event) => {
-                let sets = root.selecting("apps", "replicasets", &event.key.namespace, &pod.header.labels);
-                found.extend(sets.into_iter().map(|(key, _)| key.clone()));
-            }
-            None => {}
-        }
-    }
-    found.sort_unstable();
-    found.dedup();
-    found
-}
+pub const OF_CONTROLLERS: Row = Row {
+    name: "replicationcontroller",
+    watches: &[CONTROLLERS, ("", "pods")],
+    keys: |root, event| workload::keys(root, event, CONTROLLERS),
+    plan: |root, key, cx| plan(root, key, "replication-controller", cx),
+    resync: |root| keys_of(root, CONTROLLERS.0, CONTROLLERS.1),
+};
 
-/// Whether the change of a pod without controller could give it one: it is new, or its labels or owners changed.
-fn may_be_adopted(event: &Event) -> bool {
-    match (&event.old, &event.new) {
-        (Some(old), Some(new)) => old.header.labels != new.header.labels || old.header.owners != new.header.owners,
-        (_, new) => new.is_some(),
-    }
-}
-
-type Pod<'a> = (&'a Key, &'a Arc<Record>);
-
-fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
-    let mut plan = Plan::default();
-    let Some(present) = root.get(key) else { return plan };
-    let mut set = record::parse(present);
-    let selector = LabelSelector::of(json::at(&set, "spec.selector"));
-    let alive = present.header.deletion_ms == 0;
-
-    let mut pods: Vec<Pod<'_>> = Vec::new();
-    for pod_key in root.owned_by(&present.header.uid).filter(|key| key.resource == "pods") {
-        let Some(pod) = root.get(pod_key) else { continue };
-        if emit::controller_of(pod) != Some(present.header.uid.as_str()) {
-            continue;
-        }
-        match emit::is_selected(&selector, pod) {
-            true => pods.push((pod_key, pod)),
-            false if alive => plan.commands.extend(emit::disown(pod_key, pod, &present.header.uid)),
-            false => {}
-        }
-    }
-    if alive {
-        for (pod_key, pod) in emit::selected(root, ("", "pods"), &key.namespace, &selector) {
-            if emit::controller_of(pod).is_none() && is_active(pod) {
-                plan.commands.extend(adopt(pod_key, pod, &set));
-                pods.push((pod_key, pod));
-            }
-        }
-    }
-    let stopping = pods.iter().filter(|(_, pod)| !is_active(pod) && crate::grants::duration(pod).is_some()).count();
+fn plan(root: &State, key: &Key, component: &'static str, cx: &mut Context) -> Plan {
+    let Some(mut set) = Workload::read(root, key, component, cx) else { return Plan::default() };
+    let mut pods = set.claim(("", "pods"), |_| true);
+    let stopping = pods.iter().filter(|(_, pod)| !is_active(pod) && grants::duration(pod).is_some()).count();
     pods.retain(|(_, pod)| is_active(pod));
-
-    let mut failure = None;
-    if alive {
-        let wanted = usize::try_from(json::int(&set, "spec.replicas").unwrap_or(1)).unwrap_or(0);
-        let others = if pods.len() < wanted { predecessors(root, &set) } else { 0 };
+    let (wanted, mut made) = (json::size(&set.object, "spec.replicas"), Ok(()));
+    if set.is_alive() && pods.len() > wanted {
+        victims(root, &set.object, &pods, (pods.len() - wanted).min(BURST)).into_iter().for_each(|pod| set.delete(pod));
+    } else if set.is_alive() && wanted > 0 && set.may_start(!pods.is_empty()) && pods.len() < wanted {
+        let others = predecessors(&set);
         if others > 0 {
-            plan.look_again(PREDECESSORS_AGAIN);
+            set.plan.look_again(PREDECESSORS_AGAIN);
         }
-        let stopping = stopping + others;
-        if pods.len() + stopping < wanted {
-            let count = (wanted - pods.len() - stopping).min(BURST);
-            failure = create_pods(root, key, &set, count, cx, &mut plan.commands).err();
-        } else if pods.len() > wanted {
-            delete_pods(root, &set, &pods, (pods.len() - wanted).min(BURST), cx, &mut plan.commands);
-        }
+        made = (pods.len() + stopping + others..wanted).take(BURST).try_for_each(|_| create_pod(&mut set));
     }
-    plan_failure(root, &mut set, failure, cx, &mut plan);
-    plan_status(key, present, set, &pods, cx, &mut plan);
-    plan
+    note_failure(&mut set, made.err());
+    let labels = LabelSelector::from_map(&meta::labels(&set.object["spec"]["template"]));
+    let counts = [
+        ("fullyLabeledReplicas", pods.iter().filter(|(_, pod)| emit::is_selected(&labels, pod)).count()),
+        ("readyReplicas", pods.iter().filter(|(_, pod)| is_ready(pod)).count()),
+        ("availableReplicas", pods.iter().filter(|(_, pod)| set.is_available(pod)).count()),
+    ];
+    set.count(&[("replicas", pods.len())], &counts);
+    set.finish()
 }
 
 /// Of a set whose pods run at most once: how many pods of a deleted set in its place may still run.
-fn predecessors(root: &State, set: &Value) -> usize {
+fn predecessors(own @ Workload { root, object: set, .. }: &Workload<'_>) -> usize {
     fn is_abandoned(root: &State, object: &Record, levels: u8) -> bool {
         let owner = emit::controller_of(object).map(|uid| root.get(root.by_uid(uid)?));
         levels > 0 && owner.is_some_and(|owner| owner.is_none_or(|owner| is_abandoned(root, owner, levels - 1)))
@@ -128,131 +74,53 @@ fn predecessors(root: &State, set: &Value) -> usize {
     if !crate::grants::is_asked_for(set) {
         return 0;
     }
-    let mut selector = json::at(set, "spec.selector").clone();
-    json::remove_entry(&mut selector, "matchLabels", "pod-template-hash");
-    let pods = emit::selected(root, ("", "pods"), meta::namespace(set), &LabelSelector::of(&selector));
+    let mut selector = own.selector();
+    selector.requirements.retain(|one| one.key != "pod-template-hash");
+    let pods = emit::selected(root, ("", "pods"), meta::namespace(set), &selector);
     let others = pods.iter().filter(|(_, pod)| emit::controller_of(pod) != Some(meta::uid(set)));
     // Its set is gone, or that set's Deployment.
     others.filter(|(_, pod)| crate::grants::duration(pod).is_some() && is_abandoned(root, pod, 2)).count()
 }
 
-fn is_active(pod: &Record) -> bool {
-    pod.header.deletion_ms == 0 && !emit::is_finished(pod)
-}
-
-fn adopt(key: &Key, pod: &Record, set: &Value) -> Option<Command> {
-    let mut object = record::parse(pod);
-    json::list(&mut object, "metadata.ownerReferences").push(meta::owner_reference(set));
-    emit::update(key, pod, &object)
-}
-
-fn create_pods(
-    root: &State,
-    key: &Key,
-    set: &Value,
-    count: usize,
-    cx: &mut Context,
-    out: &mut Vec<Command>,
-) -> Result<(), String> {
-    let mut names = Vec::new();
-    for _ in 0..count {
-        let Some(name) = free_name(root, key, &names, cx) else { continue };
-        let mut command = emit::create(root, "", "pods", new_pod(key, set, &name), cx)?;
-        if let Some(exceeded) = emit::exceeded(root, &command) {
-            return Err(exceeded);
-        }
-        command.expects.push(match root.get(key).filter(|_| crate::grants::is_asked_for(set)) {
-            // Were it made smaller meanwhile, another set could have their places by now.
-            Some(seen) => state::Expect::revision(key.clone(), seen.revision),
-            // A set deleted meanwhile gets no more pods.
-            None => state::Expect::uid(key.clone(), meta::uid(set)),
-        });
-        let said = said(root, set, "SuccessfulCreate", &format!("Created pod: {name}"), cx);
-        out.push(emit::told(command, said));
-        names.push(name);
-    }
+fn create_pod(set: &mut Workload<'_>) -> Result<(), String> {
+    let pod = set.pod(None, &format!("{}-", set.key.name));
+    let message = format!("Created pod: {}", meta::name(&pod));
+    let mut command = set.making(("", "pods"), pod)?;
+    // Were it made smaller meanwhile, another set could have their places by now.
+    command.expects.extend(
+        grants::is_asked_for(&set.object).then(|| state::Expect::revision(set.key.clone(), set.present.revision)),
+    );
+    set.push(command, "SuccessfulCreate", &message);
     Ok(())
 }
 
-fn new_pod(key: &Key, set: &Value, name: &str) -> Value {
-    let template = json::at(set, "spec.template");
-    let mut pod = json!({
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {
-            "name": name,
-            "generateName": format!("{}-", key.name),
-            "namespace": key.namespace,
-            "ownerReferences": [meta::owner_reference(set)],
-        },
-        "spec": json::at(template, "spec"),
-    });
-    for part in ["labels", "annotations", "finalizers"] {
-        let value = json::at(template, &format!("metadata.{part}"));
-        if !value.is_null() {
-            json::set(&mut pod, &format!("metadata.{part}"), value.clone());
-        }
-    }
-    pod
-}
-
 /// Says that pods cannot be made, once per reason; takes it back when they can.
-fn plan_failure(root: &State, set: &mut Value, failure: Option<String>, cx: &mut Context, plan: &mut Plan) {
-    let Some(message) = failure else { return json::drop_condition(set, "ReplicaFailure") };
+fn note_failure(set: &mut Workload<'_>, failure: Option<String>) {
+    let Some(message) = failure else { return json::drop_condition(&mut set.object, "ReplicaFailure") };
     let condition =
         json::Condition { kind: "ReplicaFailure", status: "True", reason: "FailedCreate", message: &message };
-    if json::set_condition(set, &condition, "", &cx.time()) {
-        let message = format!("Error creating: {message}");
-        let notice = Notice { component: COMPONENT, kind: "Warning", reason: "FailedCreate", message: &message };
-        plan.commands.extend(emit::notice(root, set, &notice, cx));
-    }
-    plan.look_again(RETRY);
-}
-
-fn free_name(root: &State, key: &Key, taken: &[String], cx: &mut Context) -> Option<String> {
-    (0..NAME_ATTEMPTS)
-        .map(|_| meta::generated_name(&format!("{}-", key.name), cx.draw()))
-        .find(|name| !taken.contains(name) && root.get(&Key::new("", "pods", &key.namespace, name)).is_none())
-}
-
-fn delete_pods(root: &State, set: &Value, pods: &[Pod<'_>], count: usize, cx: &mut Context, out: &mut Vec<Command>) {
-    let victims = victims(root, set, pods, count);
-    for (key, pod) in victims {
-        let Some(command) = emit::delete(key, pod, cx) else { continue };
-        let said = said(root, set, "SuccessfulDelete", &format!("Deleted pod: {}", key.name), cx);
-        out.push(emit::told(command, said));
-    }
-}
-
-fn said(root: &State, set: &Value, reason: &str, message: &str, cx: &mut Context) -> Option<Command> {
-    emit::notice(root, set, &Notice { component: COMPONENT, kind: "Normal", reason, message }, cx)
+    json::set_condition(&mut set.object, &condition, "", &set.cx.time());
+    set.warn("FailedCreate", &format!("Error creating: {message}"));
+    set.plan.look_again(workload::RETRY);
 }
 
 /// The pods that go first: unscheduled, pending, not ready, cheap by annotation, doubled up on a node with the pods of
 /// the same Deployment, ready for a shorter time, restarted more often, younger.
-fn victims<'a>(root: &State, set: &Value, pods: &[Pod<'a>], count: usize) -> Vec<Pod<'a>> {
+fn victims<'a>(root: &State, set: &Value, pods: &[Owned<'a>], count: usize) -> Vec<Owned<'a>> {
     if count == pods.len() {
         return pods.to_vec();
     }
     let mut ranked: Vec<_> = pods
         .iter()
         .map(|&(key, pod)| {
-            let object = record::parse(pod);
             let phase = match emit::field(pod, "status.phase") {
                 "Pending" | "" => 0,
                 "Unknown" => 1,
                 _ => 2,
             };
             let ready = is_ready(pod);
-            let cost: i32 = json::entry(&object, "metadata.annotations", DELETION_COST)
-                .and_then(|cost| cost.parse().ok())
-                .unwrap_or(0);
-            let since = if ready { ready_since_ms(pod) } else { 0 };
-            let restarts: i64 = json::items(&object, "status.containerStatuses")
-                .iter()
-                .map(|c| json::count(c, "restartCount"))
-                .max()
-                .unwrap_or(0);
+            let [cost, since, restarts] =
+                ["deletion-cost", "ready-since", "restarts"].map(|name| emit::number(pod, name));
             let worth = (!pod.header.node.is_empty(), phase, ready, cost);
             let age = (Reverse(since), Reverse(restarts), Reverse(pod.header.creation_ms));
             (worth, Reverse(0), age, key, pod)
@@ -276,53 +144,17 @@ fn siblings_per_node<'a>(root: &'a State, set: &Value) -> BTreeMap<&'a str, usiz
     let Some(owner) = meta::controller(set) else { return counts };
     let siblings = root.owned_by(&owner.uid).filter(|key| key.resource == "replicasets");
     for sibling in siblings.filter_map(|key| root.get(key)).filter(|sibling| sibling.header.uid != meta::uid(set)) {
-        for key in root.owned_by(&sibling.header.uid).filter(|key| key.resource == "pods") {
-            let theirs = |pod: &Record| emit::controller_of(pod) == Some(sibling.header.uid.as_str());
-            let Some(pod) = root.get(key).filter(|pod| is_active(pod) && theirs(pod)) else { continue };
+        for (_, pod) in emit::controlled(root, &sibling.header.uid, "pods").filter(|(_, pod)| is_active(pod)) {
             *counts.entry(pod.header.node.as_str()).or_insert(0) += 1;
         }
     }
     counts
 }
 
-fn is_ready(pod: &Record) -> bool {
-    emit::field(pod, "ready") == "true"
-}
-
-fn ready_since_ms(pod: &Record) -> i64 {
-    emit::field(pod, "ready-since").parse().unwrap_or(0)
-}
-
-fn plan_status(key: &Key, present: &Record, mut set: Value, pods: &[Pod<'_>], cx: &Context, plan: &mut Plan) {
-    let template_labels = meta::strings(&set, &["spec", "template", "metadata", "labels"]);
-    let min_ready_ms = json::count(&set, "spec.minReadySeconds") * 1000;
-    let now_ms = cx.now_ms();
-    let (mut labeled, mut ready, mut available) = (0, 0, 0);
-    for (_, pod) in pods {
-        let has = |(label, value): (&String, &String)| pod.header.labels.get(label) == Some(value.as_str());
-        labeled += i64::from(template_labels.iter().all(has));
-        if !is_ready(pod) {
-            continue;
-        }
-        ready += 1;
-        let left_ms = ready_since_ms(pod) + min_ready_ms - now_ms;
-        if min_ready_ms == 0 || left_ms <= 0 {
-            available += 1;
-        } else {
-            plan.look_again(std::time::Duration::from_millis(u64::try_from(left_ms).unwrap_or(0)));
-        }
-    }
-    json::set(&mut set, "status.replicas", pods.len().into());
-    json::set_count(&mut set, "status.fullyLabeledReplicas", labeled);
-    json::set_count(&mut set, "status.readyReplicas", ready);
-    json::set_count(&mut set, "status.availableReplicas", available);
-    let generation = meta::generation(&set);
-    json::set(&mut set, "status.observedGeneration", generation.into());
-    plan.commands.extend(emit::update(key, present, &set));
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::harness::{World, pod};
 
@@ -399,7 +231,9 @@ mod tests {
             change(&mut pod);
             world.put(&pod, key);
         };
-        spoil(&mut world, &pods[2], &|pod| json::set_entry(pod, "metadata.annotations", DELETION_COST, "-5".into()));
+        spoil(&mut world, &pods[2], &|pod| {
+            json::set_entry(pod, "metadata.annotations", "controller.kubernetes.io/pod-deletion-cost", "-5".into())
+        });
         spoil(&mut world, &pods[3], &|pod| {
             let condition = json::Condition { kind: "Ready", status: "False", reason: "", message: "" };
             json::set_condition(pod, &condition, "", "2026-01-02T03:04:06Z");

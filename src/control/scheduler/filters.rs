@@ -1,106 +1,127 @@
-//! Which nodes can take a pod, and the reason of each that cannot, worded as Kubernetes words it. To add one: a function
-//! and a row.
+//! Which nodes can take a pod. To add a rule: a function, a row, and its objection's words in `explain`.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::{Node, Pod};
-use crate::controllers::node::tolerates;
-use crate::json;
+use super::cluster::Cluster;
+use super::node::{Load, Node, Offer, Request};
+use super::pod::Pod;
+use super::topology::Tally;
+use super::volumes;
+use crate::controllers::node::NOT_READY;
+use crate::placement;
 
-/// The reasons against a node; none if it fits.
-type Filter = fn(&Pod<'_>, &Node<'_>) -> Vec<String>;
+/// Costs nothing until it is put into words.
+pub enum Objection<'a> {
+    Cordoned,
+    Taint(&'a Value),
+    NotReady,
+    Selector,
+    Port(&'a str),
+    Resources,
+    Volume(&'a str, volumes::Objection),
+    NoTopology(&'a Tally),
+    /// With by how many pods.
+    Skew(&'a Tally, i64),
+    Affinity(&'a Tally),
+    /// With whether it is that of the pods around.
+    AntiAffinity(&'a Tally, bool),
+}
+
+/// Whatever runs there: asked once for all pods of a sort.
+pub fn against_node<'a>(spec: &Value, node: &'a Node) -> Option<Objection<'a>> {
+    let Offer { labels, taints, unschedulable, ready, .. } = &node.offer;
+    // Between a change of the node and its taint there is one plan.
+    let minds = |key| {
+        placement::untolerated(spec, &[json!({"key": key, "effect": "NoSchedule"})], &["NoSchedule"]).next().is_some()
+    };
+    (*unschedulable && minds("node.kubernetes.io/unschedulable"))
+        .then_some(Objection::Cordoned)
+        .or_else(|| placement::untolerated(spec, taints, &["NoSchedule", "NoExecute"]).next().map(Objection::Taint))
+        .or_else(|| (!node.exists || !ready && minds(NOT_READY)).then_some(Objection::NotReady))
+        .or_else(|| (!placement::is_for(spec, &node.name, labels)).then_some(Objection::Selector))
+}
+
+type Filter = for<'a> fn(&'a Pod<'_>, &'a Cluster, usize) -> Option<Objection<'a>>;
 
 /// In order; the first that objects speaks for the node.
-const FILTERS: &[Filter] =
-    &[unschedulable, node_name, taints, not_ready, node_selector, host_ports, resources, volumes];
+const FILTERS: &[Filter] = &[host_ports, resources, claims, spread, affinity, anti_affinity];
 
-pub fn reasons(pod: &Pod<'_>, node: &Node<'_>) -> Vec<String> {
-    FILTERS.iter().map(|filter| filter(pod, node)).find(|reasons| !reasons.is_empty()).unwrap_or_default()
+/// For what runs there and around it.
+pub fn against_company<'a>(pod: &'a Pod<'_>, cluster: &'a Cluster, node: usize) -> Option<Objection<'a>> {
+    FILTERS.iter().find_map(|filter| filter(pod, cluster, node))
 }
 
-fn one(holds: bool, reason: &str) -> Vec<String> {
-    if holds { Vec::new() } else { vec![reason.to_owned()] }
-}
-
-fn unschedulable(pod: &Pod<'_>, node: &Node<'_>) -> Vec<String> {
-    let taint = serde_json::json!({ "key": "node.kubernetes.io/unschedulable", "effect": "NoSchedule" });
-    one(!node.info.unschedulable || is_tolerated(pod, &taint), "node(s) were unschedulable")
-}
-
-fn node_name(pod: &Pod<'_>, node: &Node<'_>) -> Vec<String> {
-    let wanted = json::text(pod.object, "spec.nodeName");
-    one(wanted.is_empty() || wanted == node.info.name, "node(s) didn't match the requested node name")
-}
-
-fn taints(pod: &Pod<'_>, node: &Node<'_>) -> Vec<String> {
-    let against = node
-        .info
-        .taints
-        .iter()
-        .filter(|taint| matches!(json::text(taint, "effect"), "NoSchedule" | "NoExecute"))
-        .find(|taint| !is_tolerated(pod, taint));
-    match against {
-        Some(taint) => {
-            let (key, value) = (json::text(taint, "key"), json::text(taint, "value"));
-            vec![format!("node(s) had untolerated taint {{{key}: {value}}}")]
-        }
-        None => Vec::new(),
-    }
-}
-
-pub fn is_tolerated(pod: &Pod<'_>, taint: &Value) -> bool {
-    json::items(pod.object, "spec.tolerations").iter().any(|toleration| tolerates(toleration, taint))
-}
-
-/// Between a node's falling silent and its taint there is one plan; until then this one objects.
-fn not_ready(pod: &Pod<'_>, node: &Node<'_>) -> Vec<String> {
-    let taint = serde_json::json!({ "key": crate::controllers::node::NOT_READY, "effect": "NoSchedule" });
-    one(node.info.ready || is_tolerated(pod, &taint), "node(s) were not ready")
-}
-
-fn node_selector(pod: &Pod<'_>, node: &Node<'_>) -> Vec<String> {
-    let fits = json::at(pod.object, "spec.nodeSelector")
-        .as_object()
+pub fn objections<'a>(pod: &'a Pod<'_>, cluster: &'a Cluster, node: usize) -> impl Iterator<Item = Objection<'a>> {
+    against_node(pod.spec, &cluster.nodes[node])
         .into_iter()
-        .flatten()
-        .all(|(key, value)| node.info.labels.get(key).map(String::as_str) == value.as_str());
-    one(fits, "node(s) didn't match Pod's node affinity/selector")
+        .chain(FILTERS.iter().filter_map(move |filter| filter(pod, cluster, node)))
 }
 
-fn host_ports(pod: &Pod<'_>, node: &Node<'_>) -> Vec<String> {
-    let free = pod.request.ports.iter().all(|port| !node.load.ports.keys().any(|taken| clash(port, taken)));
-    one(free, "node(s) didn't have free ports for the requested pod ports")
-}
-
-/// Two host ports clash on one address, or where one of them is on all addresses.
-fn clash(a: &str, b: &str) -> bool {
-    let parts = |port: &str| {
-        let mut parts = port.splitn(3, '/').map(str::to_owned);
-        (parts.next(), parts.next(), parts.next())
+fn host_ports<'a>(pod: &'a Pod<'_>, cluster: &'a Cluster, node: usize) -> Option<Objection<'a>> {
+    // Two clash on one address, or where one of them is on all addresses.
+    let clash = |a: &str, b: &str| {
+        a.split('/').zip(b.split('/')).all(|(a, b)| a == b || [a, b].iter().any(|one| matches!(*one, "" | "0.0.0.0")))
     };
-    let ((protocol, address, port), (other_protocol, other_address, other_port)) = (parts(a), parts(b));
-    let every = |address: &Option<String>| matches!(address.as_deref(), None | Some("" | "0.0.0.0"));
-    protocol == other_protocol
-        && port == other_port
-        && (address == other_address || every(&address) || every(&other_address))
+    let taken = &cluster.nodes[node].load.ports;
+    pod.resident
+        .request
+        .ports
+        .iter()
+        .find(|port| taken.keys().any(|taken| clash(port, taken)))
+        .map(|port| Objection::Port(port))
 }
 
-fn resources(pod: &Pod<'_>, node: &Node<'_>) -> Vec<String> {
-    let (info, load, request) = (node.info, node.load, pod.request);
-    let mut reasons = one(load.pods < info.pods, "Too many pods");
-    if request.cpu_milli > 0 {
-        reasons.extend(one(load.cpu_milli + request.cpu_milli <= info.cpu_milli, "Insufficient cpu"));
-    }
-    if request.memory > 0 {
-        reasons.extend(one(load.memory + request.memory <= info.memory, "Insufficient memory"));
-    }
-    for (resource, amount) in &request.other {
-        let [taken, offered] = [&load.other, &info.other].map(|amounts| amounts.get(resource).copied().unwrap_or(0));
-        reasons.extend(one(taken + amount <= offered, &format!("Insufficient {resource}")));
-    }
-    reasons
+/// Each resource of which too little is free, with what is asked for and what is free.
+pub fn shortages<'a>(
+    request: &'a Request,
+    offer: &'a Offer,
+    load: &'a Load,
+) -> impl Iterator<Item = (&'a str, i64, i64)> {
+    let free = |at: usize| offer.cpu_memory[at] - load.cpu_memory[at];
+    let usual = [
+        ("pods", 1, offer.pods - load.pods),
+        ("cpu", request.cpu_memory[0], free(0)),
+        ("memory", request.cpu_memory[1], free(1)),
+    ];
+    let other = request.other.iter().map(|(name, asked)| {
+        (name.as_str(), *asked, offer.other.get(name).unwrap_or(&0) - load.other.get(name).unwrap_or(&0))
+    });
+    usual.into_iter().chain(other).filter(|(_, asked, free)| *asked > 0 && asked > free)
 }
 
-fn volumes(pod: &Pod<'_>, node: &Node<'_>) -> Vec<String> {
-    super::volumes::choose(pod.claims, node.info).err().map(str::to_owned).into_iter().collect()
+fn resources<'a>(pod: &'a Pod<'_>, cluster: &'a Cluster, node: usize) -> Option<Objection<'a>> {
+    let Node { offer, load, .. } = &cluster.nodes[node];
+    shortages(&pod.resident.request, offer, load).next().map(|_| Objection::Resources)
+}
+
+fn claims<'a>(pod: &'a Pod<'_>, cluster: &'a Cluster, node: usize) -> Option<Objection<'a>> {
+    volumes::choose(&pod.claims, cluster, node).err().map(|(claim, why)| Objection::Volume(claim, why))
+}
+
+fn spread<'a>(pod: &'a Pod<'_>, cluster: &'a Cluster, node: usize) -> Option<Objection<'a>> {
+    pod.company.spreads.iter().find_map(|spread| {
+        let tally = &cluster.shared.tallies[spread.tally];
+        let Some(around) = tally.around(node) else {
+            // Else another filter, or another constraint, says why it takes no part.
+            return (!cluster.nodes[node].offer.labels.contains_key(&tally.topology))
+                .then_some(Objection::NoTopology(tally));
+        };
+        let skew = around + spread.own - if tally.domains.count < spread.domains_min { 0 } else { tally.least() };
+        (skew > spread.skew_max).then_some(Objection::Skew(tally, skew))
+    })
+}
+
+fn affinity<'a>(pod: &'a Pod<'_>, cluster: &'a Cluster, node: usize) -> Option<Objection<'a>> {
+    pod.company.needed.iter().find_map(|(tally, is_one)| {
+        let tally = &cluster.shared.tallies[*tally];
+        let holds = tally.around(node).is_some_and(|around| around > 0 || (*is_one && tally.most() == 0));
+        (!holds).then_some(Objection::Affinity(tally))
+    })
+}
+
+fn anti_affinity<'a>(pod: &'a Pod<'_>, cluster: &'a Cluster, node: usize) -> Option<Objection<'a>> {
+    pod.company.shunned.iter().find_map(|(tally, theirs)| {
+        let tally = &cluster.shared.tallies[*tally];
+        (tally.around(node) > Some(0)).then_some(Objection::AntiAffinity(tally, *theirs))
+    })
 }

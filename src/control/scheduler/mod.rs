@@ -1,53 +1,63 @@
 //! Places pods on nodes: filters say which nodes can take a pod and why others cannot, scores which of them is best.
 //!
-//! It only ever writes a pod's `spec.nodeName` and its PodScheduled condition, and which volume a claim gets that waited for
-//! the pod. Making pods, and moving them by deleting them, is the controllers' work; that a bound pod never moves is a rule of
-//! `apply`.
+//! Making pods is the controllers' work; that a bound pod never moves is a rule of `apply`.
 //!
 //! ```text
-//! events ─▶ Usage (pending pods, nodes, what their pods ask for)
-//! each pending pod, of the highest priority and oldest first: FILTERS ─▶ nodes that fit ─▶ SCORES ─▶ binding, counted at once for the next pod
-//!                                        └─▶ none: reasons, counted ─▶ condition and event
+//! events ─▶ Cluster (nodes, their pods, tallies) and Queue
+//! each pod in its turn: candidates of its sort ─▶ FILTERS ─▶ the first that fit ─▶ scores ─▶ binding, counted at once
+//!                                                    └─▶ none: preempt, and keep the room ─▶ or rest with its equals
 //! ```
 //!
 //! **Invariant:** a binding expects the revision of the pod it was decided on, and a pass counts its own bindings, so no
 //! pass gives away more than a node has.
 
-mod cache;
+mod cluster;
+mod deschedule;
+mod explain;
 mod filters;
+mod node;
+mod pod;
+mod preempt;
+mod queue;
 mod scores;
 #[cfg(test)]
 mod tests;
+mod topology;
 mod volumes;
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde_json::Value;
-use state::{Command, Expect, Key, Record, State};
+use state::{Command, Event, Expect, Key, Record, Revision, State};
 
 use crate::emit::{self, Notice};
 use crate::json::Condition;
-use crate::{Context, json, record, storage};
+use crate::{Context, json, placement, record, storage};
+use cluster::{Cluster, Tier};
+pub use explain::{Explanation, explain};
+use node::Resident;
+use pod::Pod;
+use preempt::{Preemptions, Room};
+use queue::{News, Queue, Turn};
 
-pub use cache::Usage;
-use cache::{Load, NodeInfo, Request};
-
-/// The `spec.schedulerName` of pods placed here.
-const NAME: &str = "default-scheduler";
-/// Pods looked at in one pass; the rest come in the next.
+/// Pods written in one pass; the rest come in the next.
 const BATCH: usize = 1000;
+/// Of those, so many get an Event, which costs as much as the binding.
+const TOLD_MAX: usize = 100;
+/// Nodes that fit are compared. The search for the next pod goes on behind them.
+const COMPARED_MAX: usize = 100;
 
 /// What became of one pending pod.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Decision {
     /// Bound to this node.
     Bind(String),
-    /// No node takes it: the reasons as event and condition word them.
+    /// No node takes it now: the reasons as event and condition word them.
     Refuse(String),
 }
 
-/// The answer for one pod. The commands put the binding, or the condition when it changed, and the Event.
+/// The answer for one pod. The commands put the binding, or the condition when it changed and what makes room, and the Event.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Placement {
     pub pod: Key,
@@ -55,179 +65,287 @@ pub struct Placement {
     pub commands: Vec<Command>,
 }
 
-/// A pod on its way to a node, as filters and scores see it.
-pub(crate) struct Pod<'a> {
-    pub object: &'a Value,
-    pub request: &'a Request,
-    claims: &'a [volumes::Claim<'a>],
-}
-
-/// A node as filters and scores see it, with the pods placed earlier in this pass counted.
-#[derive(Clone, Copy)]
-pub(crate) struct Node<'a> {
-    pub info: &'a NodeInfo,
-    pub load: &'a Load,
-}
-
-/// Places these pods, with a usage computed from scratch. The leader keeps a [`Scheduler`] instead.
-pub fn plan(root: &State, pending: &[Key], cx: &mut Context) -> Vec<Placement> {
-    let mut usage = Usage::default();
-    usage.follow(root);
-    place_all(root, &usage, pending.to_vec(), cx)
-}
-
 /// Whether a change of this object can change a placement.
 pub fn depends_on(key: &Key) -> bool {
     matches!(
         (key.group.as_str(), key.resource.as_str()),
-        ("", "pods" | "nodes" | storage::CLAIMS | storage::VOLUMES) | storage::CLASSES
+        ("", "pods" | "nodes" | "namespaces" | storage::CLAIMS | storage::VOLUMES) | storage::CLASSES
     )
 }
 
-/// The scheduler with what it derived from earlier roots. A fresh one decides the same, only slower.
+/// The scheduler with what it derived from earlier roots. A fresh one decides as well, only slower.
 #[derive(Debug, Default)]
 pub struct Scheduler {
-    usage: Usage,
+    cluster: Cluster,
+    queue: Queue,
+    revision: Option<Revision>,
+    /// Deleted nodes, whose places stay empty until all is read anew.
+    gone: usize,
+}
+
+#[derive(Default)]
+struct Pass {
+    preemptions: Preemptions,
+    /// Why, by `pod::likeness`.
+    refused: BTreeMap<String, String>,
+    written: usize,
+}
+
+enum Verdict {
+    /// With what its claims need.
+    Fits(usize, Command),
+    Waits(Room, String),
+    Refused(String),
 }
 
 impl Scheduler {
-    /// Places every pending pod of `root`. `root` must contain the outcomes of all commands of the plan before.
-    /// Pods that nothing changed for since they were refused are left out.
+    /// Places pending pods of `root`, which must contain the outcomes of all commands of the plan before. Pods that nothing changed
+    /// for since they were refused are left out.
     pub fn plan(&mut self, root: &State, cx: &mut Context) -> Vec<Placement> {
-        self.usage.follow(root);
-        let mut all = Vec::new();
-        loop {
-            let pending: Vec<Key> = self.usage.pending().take(BATCH).cloned().collect();
-            let placements = place_all(root, &self.usage, pending, cx);
-            for placement in &placements {
-                // Refused, and its condition says so already: what could not be written is decided again.
-                if placement.commands.is_empty() {
-                    self.usage.refuse(&placement.pod);
+        self.follow(root);
+        let (mut pass, mut placements, mut open) = (Pass::default(), Vec::new(), Vec::new());
+        while pass.written < BATCH
+            && let Some(turn) = self.queue.due.pop_first()
+        {
+            let Some(present) = root.get(&turn.3) else { continue };
+            let (placement, rests) = self.place(root, &turn, present, &mut pass, cx);
+            pass.written += placement.commands.len();
+            placements.push(placement);
+            // What could not be written is decided again.
+            open.extend((!rests).then_some(turn));
+        }
+        self.queue.due.extend(open);
+        self.cluster.forget_assumed();
+        placements
+    }
+
+    /// How many pods no node takes.
+    pub fn unschedulable(&self) -> usize {
+        self.queue.resting()
+    }
+
+    /// Catches up with the root: by its events where history reaches back, else from scratch.
+    fn follow(&mut self, root: &State) {
+        let known =
+            self.revision.filter(|revision| *revision <= root.revision() && self.gone <= self.cluster.nodes.len() / 2);
+        if let Some(Ok(events)) = known.map(|revision| root.events_after(revision)) {
+            let news = events.filter(|event| depends_on(&event.key)).map(|event| self.apply(root, event)).max();
+            self.queue.wake(news.unwrap_or_default());
+        } else {
+            *self = Self { cluster: Cluster::of(root), ..Self::default() };
+            self.queue.due.extend(root.list("", "pods", None).filter_map(|(key, pod)| Turn::of(key, pod)));
+        }
+        self.revision = Some(root.revision());
+    }
+
+    fn apply(&mut self, root: &State, event: &Event) -> News {
+        match event.key.resource.as_str() {
+            "pods" => return self.pod_changed(root, event),
+            "nodes" if !self.cluster.set_node(&event.key.name, event.new.as_deref()) => return News::None,
+            "nodes" => self.gone += usize::from(event.new.is_none()),
+            "namespaces" => self.cluster.namespaces_changed(root),
+            _ => {}
+        }
+        News::Room
+    }
+
+    fn pod_changed(&mut self, root: &State, Event { key, old, new, .. }: &Event) -> News {
+        let [waited, waits] = [old, new].map(|pod| Turn::of(key, pod.as_ref()?));
+        let [had, has] = [old, new].map(|pod| {
+            pod.as_ref().filter(|pod| cluster::occupies(pod)).map(|pod| (&pod.header.node, Resident::of(key, pod)))
+        });
+        // It may have had room kept for it, or have been woken for its equals.
+        let gave_way = waited.is_some()
+            && waits != waited
+            && (has.is_none() || old.iter().any(|old| !emit::field(old, "status.nominatedNodeName").is_empty()));
+        waited.iter().for_each(|turn| self.queue.remove(turn));
+        self.queue.due.extend(waits);
+        if had == has {
+            return if gave_way { News::Room } else { News::None };
+        }
+        if let Some((node, _)) = &had {
+            let node = self.cluster.place_of(node);
+            self.cluster.remove(node, key);
+        }
+        if let Some((node, pod)) = has {
+            let node = self.cluster.place_of(node);
+            self.cluster.add(root, node, pod.into());
+        }
+        if had.is_some() || gave_way { News::Room } else { News::Company }
+    }
+
+    /// With whether the pod rests from now on.
+    fn place(
+        &mut self,
+        root: &State,
+        turn: &Turn,
+        present: &Record,
+        pass: &mut Pass,
+        cx: &mut Context,
+    ) -> (Placement, bool) {
+        let (key, mut object) = (&turn.3, record::parse(present));
+        let resident = Arc::new(Resident::of(key, present));
+        let likeness =
+            (self.queue.any_rest() || !pass.refused.is_empty()).then(|| pod::likeness(&resident, &object["spec"]));
+        let verdict = match likeness.as_ref().and_then(|likeness| pass.refused.get(likeness)) {
+            Some(why) => Verdict::Refused(why.clone()),
+            None => self.judge(root, (resident.clone(), present), &object, &mut pass.preemptions),
+        };
+        let (decision, command) = self.write(root, (key, present), &mut object, &verdict, pass.written < TOLD_MAX, cx);
+        let rests = command.is_none() && matches!(verdict, Verdict::Refused(_));
+        match verdict {
+            Verdict::Fits(node, _) | Verdict::Waits(Room { node, .. }, _) => {
+                self.cluster.assume(root, node, resident);
+                likeness.iter().filter(|_| command.is_some()).for_each(|likeness| self.queue.wake_next(likeness, true));
+            }
+            Verdict::Refused(why) => {
+                let likeness = likeness.unwrap_or_else(|| pod::likeness(&resident, &object["spec"]));
+                let aloof =
+                    resident.affinity.is_empty() && json::items(&object, "spec.topologySpreadConstraints").is_empty();
+                match rests {
+                    true => self.queue.rest(turn.clone(), &likeness, if aloof { News::Room } else { News::Company }),
+                    false => self.queue.wake_next(&likeness, false),
                 }
+                pass.refused.insert(likeness, why);
             }
-            // A pass that writes is followed by another; one that only refused must not hide the pods behind it.
-            let quiet = !placements.is_empty() && placements.iter().all(|placement| placement.commands.is_empty());
-            all.extend(placements);
-            if !quiet {
-                return all;
+        }
+        (Placement { pod: key.clone(), decision, commands: Vec::from_iter(command) }, rests)
+    }
+
+    fn judge(
+        &mut self,
+        root: &State,
+        pod: (Arc<Resident>, &Record),
+        object: &Value,
+        preemptions: &mut Preemptions,
+    ) -> Verdict {
+        let pod = match Pod::read(root, &mut self.cluster, pod, &object["spec"]) {
+            Ok(pod) => pod,
+            Err(why) => {
+                return Verdict::Refused(format!("0/{} nodes are available: {why}.", self.cluster.existing().count()));
             }
+        };
+        let nominated = self.cluster.by_name.get(json::text(object, "status.nominatedNodeName")).copied();
+        let nominated = nominated.filter(|node| filters::against_node(pod.spec, &self.cluster.nodes[*node]).is_none());
+        let chosen =
+            nominated.filter(|node| filters::against_company(&pod, &self.cluster, *node).is_none()).or_else(|| {
+                let fits = self.search(&pod);
+                scores::best(&pod, &self.cluster, &fits).map(|(node, _)| node)
+            });
+        if let Some(node) = chosen {
+            return Verdict::Fits(node, volumes::bind(&pod.claims, &self.cluster, node));
+        }
+        let coming = nominated.and_then(|node| preemptions.room_on(root, &mut self.cluster, &pod, node));
+        if let Some((room, said)) =
+            coming.filter(|room| room.victims.is_empty()).zip(json::condition(object, "PodScheduled"))
+        {
+            return Verdict::Waits(room, json::text(said, "message").to_owned());
+        }
+        let why = explain::summary(&pod, &self.cluster);
+        if pod.spec["preemptionPolicy"] == "Never"
+            || self.cluster.priorities.range(..pod.resident.priority).next().is_none()
+        {
+            return Verdict::Refused(why);
+        }
+        let nodes = self.with_candidates(&pod, |_, tiers| tiers.iter().flat_map(|tier| tier.nodes.clone()).collect());
+        match preemptions.make_room(root, &mut self.cluster, &pod, nodes) {
+            Some(room) => Verdict::Waits(room, why),
+            None => Verdict::Refused(why),
         }
     }
-}
 
-fn place_all(root: &State, usage: &Usage, pending: Vec<Key>, cx: &mut Context) -> Vec<Placement> {
-    let mut pods: Vec<_> = pending.into_iter().filter_map(|key| Some((root.get(&key)?.clone(), key))).collect();
-    pods.retain(|(pod, _)| cache::is_pending(pod));
-    pods.sort_by(|(a, a_key), (b, b_key)| {
-        let rank = |pod: &Record| (Reverse(cache::priority(pod)), pod.header.creation_ms);
-        (rank(a), a_key).cmp(&(rank(b), b_key))
-    });
-    let mut loads = Loads { before: usage.loads(), changed: BTreeMap::new() };
-    let mut placements = Vec::with_capacity(pods.len());
-    for (present, key) in pods {
-        let mut object = record::parse(&present);
-        let request = Request::of(&key, &present);
-        let claims = request.claims.iter().map(|claim| volumes::Claim::read(root, claim, loads.holders(claim)));
-        let claims: Result<Vec<_>, String> = claims.collect();
-        let decision = match &claims {
-            Ok(claims) => place(&Pod { object: &object, request: &request, claims }, usage.nodes(), &loads),
-            Err(why) => Decision::Refuse(format!("0/{} nodes are available: {why}.", usage.nodes().len())),
-        };
-        if let Decision::Bind(node) = &decision {
-            loads.add(node, &request);
+    fn with_candidates<T>(&mut self, pod: &Pod<'_>, work: impl FnOnce(&Cluster, &mut [Tier]) -> T) -> T {
+        let cluster = &mut self.cluster;
+        if let Some(name) = placement::named_node(pod.spec) {
+            return work(cluster, &mut cluster.tiers(pod.spec, cluster.by_name.get(name).copied().into_iter()));
         }
-        let commands = match &decision {
+        let known = cluster.shared.candidates.remove_entry(&pod.sort);
+        let (sort, mut tiers) =
+            known.unwrap_or_else(|| (pod.sort.clone(), cluster.tiers(pod.spec, cluster.existing())));
+        let done = work(cluster, &mut tiers);
+        cluster.shared.candidates.insert(sort, tiers);
+        done
+    }
+
+    /// Nodes that fit, those first that the pod likes best. All of them, where it looks for something that few may have.
+    fn search(&mut self, pod: &Pod<'_>) -> Vec<scores::Fit> {
+        let seeks = pod.profile.packs || pod.company.liked.iter().any(|(_, worth)| *worth > 0);
+        self.with_candidates(pod, |cluster, tiers| {
+            let mut fits = Vec::with_capacity(COMPARED_MAX);
+            for Tier { liking, nodes, next } in tiers {
+                for at in (*next..nodes.len()).chain(0..*next) {
+                    if fits.len() == COMPARED_MAX && !seeks {
+                        *next = at;
+                        return fits;
+                    }
+                    fits.extend(
+                        filters::against_company(pod, cluster, nodes[at]).is_none().then_some((nodes[at], *liking)),
+                    );
+                }
+                // So that equals take turns.
+                *next = (*next + usize::from(!pod.profile.packs)) % nodes.len();
+            }
+            fits
+        })
+    }
+
+    /// No command where the pod says all this already.
+    fn write(
+        &self,
+        root: &State,
+        (key, present): (&Key, &Record),
+        object: &mut Value,
+        verdict: &Verdict,
+        tells: bool,
+        cx: &mut Context,
+    ) -> (Decision, Option<Command>) {
+        let component = emit::field(present, "spec.schedulerName");
+        json::remove(object, "status.nominatedNodeName");
+        let (decision, beside) = match verdict {
+            Verdict::Refused(why) => (Decision::Refuse(why.clone()), Command::default()),
+            Verdict::Fits(node, claims) => {
+                let (node, mut beside) = (&self.cluster.nodes[*node].name, claims.clone());
+                json::set(object, "spec.nodeName", node.as_str().into());
+                beside.expects.push(Expect::exists(Key::node(node)));
+                (Decision::Bind(node.clone()), beside)
+            }
+            Verdict::Waits(room, why) => {
+                json::set(object, "status.nominatedNodeName", self.cluster.nodes[room.node].name.as_str().into());
+                let all = room.victims.iter().map(|victim| preempt(root, &victim.key, present, cx));
+                (Decision::Refuse(why.clone()), all.fold(Command::default(), emit::told))
+            }
+        };
+        let (status, reason, message) = match &decision {
+            Decision::Bind(_) => ("True", "", ""),
+            Decision::Refuse(why) => ("False", "Unschedulable", why.as_str()),
+        };
+        json::set_condition(object, &Condition { kind: "PodScheduled", status, reason, message }, "", &cx.time());
+        let command = emit::update(key, present, object).or_else(|| (!beside.ops.is_empty()).then(Command::default));
+        let said = match &decision {
+            _ if !tells || command.is_none() => None,
             Decision::Bind(node) => {
-                let (claims, bindings) =
-                    (claims.unwrap_or_default(), bind(root, &key, present.revision, &mut object, node, cx));
-                bindings.into_iter().map(|binding| volumes::bind(binding, &claims, &usage.nodes()[node])).collect()
+                let message = format!("Successfully assigned {}/{} to {node}", key.namespace, key.name);
+                emit::tell(root, object, (component, "Scheduled"), &message, cx)
             }
-            Decision::Refuse(message) => refuse(root, &key, &present, &mut object, message, cx),
+            Decision::Refuse(_) => emit::notice(
+                root,
+                object,
+                &Notice { component, kind: "Warning", reason: "FailedScheduling", message },
+                cx,
+            ),
         };
-        placements.push(Placement { pod: key, decision, commands });
-    }
-    placements
-}
-
-/// The loads of one pass: those before it, and those of the nodes that it placed pods on.
-struct Loads<'a> {
-    before: &'a BTreeMap<String, Load>,
-    changed: BTreeMap<String, Load>,
-}
-
-impl Loads<'_> {
-    fn of(&self, node: &str) -> Option<&Load> {
-        self.changed.get(node).or_else(|| self.before.get(node))
-    }
-
-    /// The nodes on which pods use a claim.
-    fn holders(&self, claim: &Key) -> Vec<String> {
-        let all = self.before.iter().chain(&self.changed);
-        all.filter(|(_, load)| load.claims.contains_key(claim)).map(|(node, _)| node.clone()).collect()
-    }
-
-    fn add(&mut self, node: &str, request: &Request) {
-        if !self.changed.contains_key(node) {
-            self.changed.insert(node.to_owned(), self.before.get(node).cloned().unwrap_or_default());
-        }
-        if let Some(load) = self.changed.get_mut(node) {
-            load.add(request);
-        }
+        (decision, command.map(|command| emit::told(emit::told(command, Some(beside)), said)))
     }
 }
 
-/// The best node for one pod, or why there is none.
-fn place(pod: &Pod<'_>, nodes: &BTreeMap<String, NodeInfo>, loads: &Loads<'_>) -> Decision {
-    let idle = Load::default();
-    let mut fitting: Vec<Node<'_>> = Vec::new();
-    let mut reasons: BTreeMap<String, usize> = BTreeMap::new();
-    for (name, info) in nodes {
-        let node = Node { info, load: loads.of(name).unwrap_or(&idle) };
-        let against = filters::reasons(pod, &node);
-        if against.is_empty() {
-            fitting.push(node);
-        }
-        for reason in against {
-            *reasons.entry(reason).or_default() += 1;
-        }
-    }
-    match scores::best(pod, &fitting) {
-        Some(node) => Decision::Bind(node.info.name.clone()),
-        None if nodes.is_empty() => Decision::Refuse("no nodes available to schedule pods".to_owned()),
-        None => {
-            let mut parts: Vec<String> = reasons.into_iter().map(|(reason, n)| format!("{n} {reason}")).collect();
-            parts.sort_unstable();
-            Decision::Refuse(format!("0/{} nodes are available: {}.", nodes.len(), parts.join(", ")))
-        }
-    }
-}
-
-fn bind(root: &State, key: &Key, revision: u64, object: &mut Value, node: &str, cx: &mut Context) -> Vec<Command> {
-    json::set(object, "spec.nodeName", node.into());
-    let condition = Condition { kind: "PodScheduled", status: "True", reason: "", message: "" };
-    json::set_condition(object, &condition, "", &cx.time());
-    let Some(put) = emit::kind("", "pods").and_then(|kind| record::put(kind, object).ok()) else { return Vec::new() };
-    let expects = vec![Expect::revision(key.clone(), revision), Expect::exists(Key::node(node))];
-    let bound = Command { expects, ops: vec![state::Op::put(put)], ..Command::default() };
-    let message = format!("Successfully assigned {}/{} to {node}", key.namespace, key.name);
-    let notice = Notice { component: NAME, kind: "Normal", reason: "Scheduled", message: &message };
-    vec![emit::told(bound, emit::notice(root, object, &notice, cx))]
-}
-
-/// Says why not, once per reason.
-fn refuse(
-    root: &State,
-    key: &Key,
-    present: &Record,
-    object: &mut Value,
-    message: &str,
-    cx: &mut Context,
-) -> Vec<Command> {
-    let condition = Condition { kind: "PodScheduled", status: "False", reason: "Unschedulable", message };
-    if !json::set_condition(object, &condition, "", &cx.time()) {
-        return Vec::new();
-    }
-    let Some(command) = emit::update(key, present, object) else { return Vec::new() };
-    let notice = Notice { component: NAME, kind: "Warning", reason: "FailedScheduling", message };
-    vec![emit::told(command, emit::notice(root, object, &notice, cx))]
+fn preempt(root: &State, victim: &Key, by: &Record, cx: &mut Context) -> Option<Command> {
+    let (present, scheduler) = (root.get(victim)?, emit::field(by, "spec.schedulerName"));
+    let message = format!("{scheduler}: preempting to accommodate a higher priority pod");
+    let why =
+        Condition { kind: "DisruptionTarget", status: "True", reason: "PreemptionByScheduler", message: &message };
+    let deleted = emit::delete_with(victim, present, cx, |pod| {
+        json::set_condition(pod, &why, "", &cx.time());
+    })?;
+    let message = format!("Preempted by pod {} on node {}", by.header.uid, present.header.node);
+    Some(emit::told(deleted, emit::tell(root, &record::parse(present), (scheduler, "Preempted"), &message, cx)))
 }

@@ -1,59 +1,139 @@
-//! Which of the nodes that fit is best: the sum of weighted scores from 0 to 100. To add one: a function and a row.
+//! Which of the nodes that fit is best: the sum of weighted scores from 0 to 100. To add one: a function and a row in each profile.
 
-use super::filters::is_tolerated;
-use super::{Node, Pod};
-use crate::json;
+use serde_json::Value;
+use state::Record;
 
-/// What a score knows beside the node itself.
-struct Field {
-    /// The most pods of this pod's controller that any fitting node has.
-    siblings_max: usize,
+use super::cluster::Cluster;
+use super::node::Node;
+use super::pod::Pod;
+use super::topology::Counted;
+use crate::{emit, json, placement};
+
+/// Images below the first are as good as pulled, those above the second count no more. As in Kubernetes.
+const IMAGE_BYTES: (i64, i64) = (23 << 20, 1000 << 20);
+
+/// What a pod thinks of a node whatever runs there; more is better.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Liking {
+    taints: i64,
+    affinity: i64,
 }
 
-type Score = fn(&Pod<'_>, &Node<'_>, &Field) -> i64;
-
-/// Weight and score.
-const SCORES: &[(i64, Score)] = &[(1, least_allocated), (2, spread), (3, preferred_taints)];
-
-/// The best of the nodes; between equals the pod's uid decides, so that pods without owner spread too.
-pub fn best<'a>(pod: &Pod<'_>, nodes: &[Node<'a>]) -> Option<Node<'a>> {
-    let siblings_max = nodes.iter().map(|node| siblings(pod, node)).max().unwrap_or(0);
-    let field = Field { siblings_max };
-    let uid = json::text(pod.object, "metadata.uid");
-    nodes.iter().copied().max_by_key(|node| {
-        let score: i64 = SCORES.iter().map(|(weight, score)| weight * score(pod, node, &field)).sum();
-        (score, json::fnv32(format!("{uid}/{}", node.info.name).as_bytes()))
-    })
-}
-
-/// The share of cpu and memory that stays free.
-fn least_allocated(_pod: &Pod<'_>, node: &Node<'_>, _field: &Field) -> i64 {
-    let free = |whole: i64, used: i64| if whole <= 0 { 0 } else { ((whole - used).max(0) * 100) / whole };
-    let cpu = free(node.info.cpu_milli, node.load.cpu_weighed_milli);
-    let memory = free(node.info.memory >> 10, node.load.memory_weighed >> 10);
-    (cpu + memory) / 2
-}
-
-/// Few pods of the same controller.
-fn spread(pod: &Pod<'_>, node: &Node<'_>, field: &Field) -> i64 {
-    let here = siblings(pod, node);
-    match field.siblings_max {
-        0 => 100,
-        max => i64::try_from((max - here) * 100 / max).unwrap_or(0),
+impl Liking {
+    pub fn of(spec: &Value, node: &Node) -> Self {
+        let preferred = json::items(&spec["affinity"]["nodeAffinity"], placement::PREFERRED).iter();
+        let met = preferred.filter(|one| placement::term_selects(&one["preference"], &node.name, &node.offer.labels));
+        let taints = placement::untolerated(spec, &node.offer.taints, &["PreferNoSchedule"]).map(|_| -1).sum();
+        Self { taints, affinity: met.map(|one| json::count(one, "weight")).sum() }
     }
 }
 
-fn siblings(pod: &Pod<'_>, node: &Node<'_>) -> usize {
-    node.load.owners.get(&pod.request.owner).copied().unwrap_or(0)
+/// A node that fits.
+pub type Fit = (usize, Liking);
+
+type Score = fn(&Pod<'_>, &Cluster, Fit) -> i64;
+
+#[derive(Clone, Copy)]
+enum Scale {
+    /// From 0 to 100 by itself.
+    Percent,
+    /// The worst of the nodes gets 0, the best 100.
+    Relative,
 }
 
-/// No taint that asks to stay away.
-fn preferred_taints(pod: &Pod<'_>, node: &Node<'_>, _field: &Field) -> i64 {
-    let against = node
-        .info
-        .taints
+use Scale::{Percent, Relative};
+
+pub struct Profile {
+    /// `spec.schedulerName`.
+    pub name: &'static str,
+    /// It fills the same nodes as long as they fit.
+    pub packs: bool,
+    /// With their weights, beside [`WISHES`].
+    scores: &'static [(i64, Scale, Score)],
+}
+
+/// What the pod asks for in so many words weighs more than what a profile thinks good.
+const WISHES: &[(i64, Scale, Score)] = &[
+    (6, Relative, |_, _, (_, liking)| liking.taints),
+    (5, Relative, |_, _, (_, liking)| liking.affinity),
+    (5, Relative, company),
+    (2, Relative, uncrowded),
+];
+
+pub const PROFILES: &[Profile] = &[
+    Profile {
+        name: "default-scheduler",
+        packs: false,
+        scores: &[(1, Percent, free), (2, Relative, apart), (1, Percent, images)],
+    },
+    Profile { name: "hactl-pack", packs: true, scores: &[(-2, Relative, free), (1, Percent, images)] },
+    Profile { name: "hactl-warm", packs: false, scores: &[(1, Percent, free), (3, Relative, images)] },
+];
+
+/// `None`: the pod is another scheduler's.
+pub fn profile(pod: &Record) -> Option<&'static Profile> {
+    let name = emit::field(pod, "spec.schedulerName");
+    PROFILES.iter().find(|profile| name.is_empty() || profile.name == name)
+}
+
+/// Of equals the first.
+pub fn best(pod: &Pod<'_>, cluster: &Cluster, fits: &[Fit]) -> Option<Fit> {
+    let (mut totals, mut scores) = (vec![0; fits.len()], Vec::with_capacity(fits.len()));
+    for (weight, scale, score) in WISHES.iter().chain(pod.profile.scores) {
+        scores.clear();
+        scores.extend(fits.iter().map(|fit| score(pod, cluster, *fit)));
+        let (least, most) = match scale {
+            Percent => (0, 100),
+            Relative => (*scores.iter().min()?, *scores.iter().max()?),
+        };
+        if least < most {
+            totals
+                .iter_mut()
+                .zip(&scores)
+                .for_each(|(total, score)| *total += weight * (score - least) * 100 / (most - least));
+        }
+    }
+    fits.iter().zip(totals).min_by_key(|(_, total)| -total).map(|(fit, _)| *fit)
+}
+
+/// The share of cpu and memory that stays free.
+fn free(pod: &Pod<'_>, cluster: &Cluster, (node, _): Fit) -> i64 {
+    let (Node { offer, load, .. }, asked) = (&cluster.nodes[node], pod.resident.request.weight());
+    (0..2)
+        .map(|at| (offer.cpu_memory[at] - load.weight[at] - asked[at]).max(0) * 100 / offer.cpu_memory[at].max(1))
+        .sum::<i64>()
+        / 2
+}
+
+/// Few pods of the same controller, unless the pod says how it spreads.
+pub fn apart(pod: &Pod<'_>, cluster: &Cluster, (node, _): Fit) -> i64 {
+    let stated = pod
+        .company
+        .crowds
+        .first()
+        .is_some_and(|tally| matches!(cluster.shared.tallies[*tally].counted, Counted::Staying(_)));
+    -pod.resident.owner.filter(|_| !stated).and_then(|owner| cluster.nodes[node].load.owners.get(&owner)).unwrap_or(&0)
+}
+
+pub fn uncrowded(pod: &Pod<'_>, cluster: &Cluster, (node, _): Fit) -> i64 {
+    let crowds = pod.company.crowds.iter().map(|tally| &cluster.shared.tallies[*tally]);
+    let around = crowds.map(|tally| match tally.counted {
+        Counted::Owned(..) => tally.around(node).unwrap_or(tally.least()),
+        _ => tally.around(node).unwrap_or(tally.most() + 1),
+    });
+    -around.sum::<i64>()
+}
+
+pub fn company(pod: &Pod<'_>, cluster: &Cluster, (node, _): Fit) -> i64 {
+    pod.company
+        .liked
         .iter()
-        .filter(|taint| json::text(taint, "effect") == "PreferNoSchedule" && !is_tolerated(pod, taint))
-        .count();
-    100 / (1 + i64::try_from(against).unwrap_or(i64::MAX - 1))
+        .map(|(tally, worth)| worth * cluster.shared.tallies[*tally].around(node).unwrap_or(0))
+        .sum()
+}
+
+fn images(pod: &Pod<'_>, cluster: &Cluster, (node, _): Fit) -> i64 {
+    let ((least, most), there) = (IMAGE_BYTES, &cluster.nodes[node].images);
+    let bytes = pod.images.iter().filter_map(|image| there.get(image)).fold(0, |sum, bytes| most.min(sum + bytes));
+    (bytes - least).max(0) * 100 / (most - least)
 }

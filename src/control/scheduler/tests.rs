@@ -2,7 +2,10 @@ use serde_json::{Value, json};
 use state::Key;
 
 use super::*;
-use crate::harness::{World, deployment, node, pod};
+use crate::harness::{World, deployment, named, node, pick, pod, with};
+use crate::placement::{REQUIRED, ZONE};
+
+const HOST: &str = "kubernetes.io/hostname";
 
 /// Places one pod on these nodes; the node, or the reason.
 fn placed(nodes: Vec<Value>, spec: Value) -> String {
@@ -11,18 +14,13 @@ fn placed(nodes: Vec<Value>, spec: Value) -> String {
         world.create("", "nodes", node);
     }
     world.settle();
-    let key = world.create("", "pods", pod("it", spec));
+    world.create("", "pods", pod("it", spec));
     let mut cx = world.cx();
-    match &plan(&world.root, &[key], &mut cx)[..] {
+    match &Scheduler::default().plan(&world.root, &mut cx)[..] {
         [Placement { decision: Decision::Bind(node), .. }] => node.clone(),
         [Placement { decision: Decision::Refuse(reason), .. }] => reason.clone(),
         other => panic!("{other:?}"),
     }
-}
-
-fn with(mut object: Value, path: &str, value: Value) -> Value {
-    json::set(&mut object, path, value);
-    object
 }
 
 fn container(part: Value) -> Value {
@@ -82,10 +80,12 @@ fn filters_and_their_reasons() {
 fn one_pass_counts_its_own_bindings() {
     let mut world = World::with_nodes(2);
     let spec = container(json!({ "ports": [{ "containerPort": 80, "hostPort": 80 }] }));
-    let keys: Vec<Key> =
-        ["p1", "p2", "p3"].iter().map(|name| world.create("", "pods", pod(name, spec.clone()))).collect();
+    for name in ["p1", "p2", "p3"] {
+        world.create("", "pods", pod(name, spec.clone()));
+    }
     let mut cx = world.cx();
-    let decisions: Vec<Decision> = plan(&world.root, &keys, &mut cx).into_iter().map(|p| p.decision).collect();
+    let decisions: Vec<Decision> =
+        Scheduler::default().plan(&world.root, &mut cx).into_iter().map(|p| p.decision).collect();
     let bound = decisions.iter().filter(|decision| matches!(decision, Decision::Bind(_))).count();
     assert_eq!(bound, 2, "{decisions:?}");
     assert!(decisions.contains(&Decision::Refuse(
@@ -96,9 +96,11 @@ fn one_pass_counts_its_own_bindings() {
 #[test]
 fn a_binding_happens_with_its_event_or_not_at_all() {
     let mut world = World::with_nodes(1);
-    let keys: Vec<Key> = ["p1", "p2"].iter().map(|name| world.create("", "pods", pod(name, json!({})))).collect();
+    for name in ["p1", "p2"] {
+        world.create("", "pods", pod(name, json!({})));
+    }
     let mut cx = world.cx();
-    for placement in plan(&world.root, &keys, &mut cx) {
+    for placement in Scheduler::default().plan(&world.root, &mut cx) {
         let [command] = placement.commands.as_slice() else { panic!("{} has several commands", placement.pod) };
         let resources = command.ops.iter().map(|op| match &op.kind {
             Some(state::op::Kind::Put(put)) => put.key.resource.as_str(),
@@ -138,24 +140,6 @@ fn pods_of_one_owner_spread() {
 }
 
 #[test]
-fn usage_by_events_is_usage_from_scratch() {
-    let mut world = World::with_nodes(2);
-    let mut usage = Usage::default();
-    usage.follow(&world.root);
-    let web = world.create("apps", "deployments", deployment("web", 5));
-    world.settle();
-    usage.follow(&world.root);
-    world.edit(&web, |web| web["spec"]["replicas"] = 2.into());
-    world.create("", "pods", pod("big", container(json!({ "resources": { "requests": { "cpu": "64" } } }))));
-    world.remove(&Key::node("node-2"));
-    world.settle();
-    usage.follow(&world.root);
-    let mut fresh = Usage::default();
-    fresh.follow(&world.root);
-    assert_eq!(usage, fresh);
-}
-
-#[test]
 fn the_pod_that_matters_most_is_placed_first() {
     let mut world = World::new();
     world.create("", "nodes", with(node("a"), "status.allocatable.pods", "1".into()));
@@ -167,4 +151,213 @@ fn the_pod_that_matters_most_is_placed_first() {
     world.settle();
     let node_of = |key: &Key| world.root.get(key).expect("there").header.node.clone();
     assert_eq!((node_of(&low), node_of(&high)), (String::new(), "a".into()));
+}
+
+/// Nodes `n0`, `n1`, … in these zones, with room for so many pods.
+fn zoned(zones: &str, room: usize) -> World {
+    let mut world = World::new();
+    for (at, zone) in zones.char_indices() {
+        let mut node = with(node(&format!("n{at}")), "status.allocatable.pods", room.to_string().into());
+        node["metadata"]["labels"][ZONE] = zone.to_string().into();
+        world.create("", "nodes", node);
+    }
+    world.create("scheduling.k8s.io", "priorityclasses", json!({"metadata": {"name": "high"}, "value": 10}));
+    world.settle();
+    world
+}
+
+fn term(app: &str, topology: &str) -> Value {
+    json!({"labelSelector": {"matchLabels": {"app": app}}, "topologyKey": topology})
+}
+
+fn near(app: &str, topology: &str) -> Value {
+    json!({"affinity": {"podAffinity": {REQUIRED: [term(app, topology)]}}})
+}
+
+fn apart(app: &str, topology: &str) -> Value {
+    json!({"affinity": {"podAntiAffinity": {REQUIRED: [term(app, topology)]}}})
+}
+
+fn spread(app: &str, topology: &str) -> Value {
+    let constraint = with(with(term(app, topology), "maxSkew", 1.into()), "whenUnsatisfiable", "DoNotSchedule".into());
+    json!({"topologySpreadConstraints": [constraint]})
+}
+
+fn deploy(world: &mut World, name: &str, replicas: i64, spec: Value) -> Key {
+    let key = world.create(
+        "apps",
+        "deployments",
+        with(deployment(name, replicas), "spec.template.spec", pod("", spec)["spec"].take()),
+    );
+    world.settle();
+    key
+}
+
+/// Of the pods of `app`, sorted; `-` for one that waits.
+fn zones_of(world: &World, app: &str) -> String {
+    let pods = world.pods().into_iter().filter(|(_, pod)| pod.header.labels.get("app") == Some(app));
+    let zone = |pod: &Record| world.root.get(&Key::node(&pod.header.node))?.header.labels.get(ZONE);
+    let mut zones = Vec::from_iter(pods.map(|(_, pod)| zone(&pod).unwrap_or("-")));
+    zones.sort_unstable();
+    zones.concat()
+}
+
+#[test]
+fn pods_keep_apart_together_and_spread() {
+    let preferred = |kind: &str, field: &str, term: Value| json!({"affinity": {kind: {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, field: term}]}}});
+    let in_b = json!({"matchExpressions": [{"key": ZONE, "operator": "In", "values": ["b"]}]});
+    for (replicas, spec, zones) in [
+        (4, apart("web", ZONE), "-abc"),
+        (6, apart("web", HOST), "-aaabc"),
+        (9, spread("web", ZONE), "aaabbbccc"),
+        (12, spread("web", ZONE), "-aaaabbbbccc"),
+        (2, near("db", ZONE), "cc"),
+        (2, near("nobody", ZONE), "--"),
+        (2, json!({"affinity": {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [in_b]}}}}), "bb"),
+        (1, preferred("nodeAffinity", "preference", in_b.clone()), "b"),
+        (1, preferred("podAffinity", "podAffinityTerm", term("db", HOST)), "c"),
+        (3, json!({"schedulerName": "hactl-pack"}), "ccc"),
+        (1, json!({"schedulerName": "another"}), "-"),
+    ] {
+        let mut world = zoned("aaabc", 4);
+        world.create("", "pods", pod("db", json!({"nodeName": "n4"})));
+        deploy(&mut world, "web", replicas, spec.clone());
+        assert_eq!(zones_of(&world, "web"), zones, "{spec}");
+    }
+}
+
+#[test]
+fn a_pod_is_placed_when_its_company_comes_or_its_gate_opens() {
+    let mut world = zoned("ab", 9);
+    deploy(&mut world, "web", 3, near("db", ZONE));
+    let db = world.create(
+        "",
+        "pods",
+        pod("db", json!({"schedulingGates": [{"name": "later"}], "nodeSelector": {ZONE: "b"}})),
+    );
+    world.settle();
+    assert_eq!(
+        (zones_of(&world, "web"), world.condition(&db, "PodScheduled")),
+        ("---".into(), "False: SchedulingGated".into())
+    );
+    world.change(&db, "spec.schedulingGates", json!([]));
+    assert_eq!(zones_of(&world, "web"), "bbb");
+}
+
+#[test]
+fn preemption_takes_one_pod_spares_budgets_and_keeps_the_room() {
+    for (guarded, other, node) in [("a", "b", "n1"), ("b", "a", "n0")] {
+        let mut world = zoned("ab", 2);
+        for zone in ["a", "b"] {
+            deploy(&mut world, zone, 2, json!({"nodeSelector": {ZONE: zone}}));
+        }
+        world.create(
+            "policy",
+            "poddisruptionbudgets",
+            named("all", json!({"minAvailable": 2, "selector": {"matchLabels": {"app": guarded}}})),
+        );
+        world.dead.insert(node.into());
+        let high = world.create("", "pods", pod("high", json!({"priorityClassName": "high"})));
+        world.settle();
+        assert_eq!(world.object(&high)["status"]["nominatedNodeName"], node);
+        world.assert_nothing_to_plan();
+        world.dead.clear();
+        world.settle();
+        assert_eq!(
+            [guarded, other, "high"].map(|app| zones_of(&world, app)),
+            [guarded.repeat(2), format!("-{other}"), other.into()]
+        );
+    }
+}
+
+#[test]
+fn only_pods_that_ask_are_descheduled_and_within_their_budget() {
+    let mut world = zoned("ab", 20);
+    world.change(&Key::node("n1"), "spec.unschedulable", true.into());
+    deploy(&mut world, "stays", 4, json!({}));
+    let web = deploy(&mut world, "web", 4, json!({}));
+    world.change(&web, "spec.template.metadata.annotations", json!({"hactl.io/deschedule": "true"}));
+    let budget = world.create(
+        "policy",
+        "poddisruptionbudgets",
+        named("web", json!({"minAvailable": 4, "selector": {"matchLabels": {"app": "web"}}})),
+    );
+    world.change(&Key::node("n1"), "spec.unschedulable", false.into());
+    for (least, evicted, zones) in [(4, 0, "aaaa"), (3, 1, "aaab"), (3, 1, "aabb"), (3, 0, "aabb")] {
+        world.change(&budget, "spec.minAvailable", least.into());
+        let mut cx = world.cx();
+        let commands = Scheduler::default().deschedule(&world.root, &mut cx);
+        commands.iter().for_each(|command| drop(world.apply(command)));
+        world.settle();
+        assert_eq!(
+            (commands.len(), zones_of(&world, "web"), zones_of(&world, "stays")),
+            (evicted, zones.into(), "aaaa".into())
+        );
+    }
+}
+
+#[test]
+fn every_refusal_says_what_would_help() {
+    let mut world = zoned("abc", 9);
+    let port = container(json!({"ports": [{"containerPort": 80, "hostPort": 80}]}));
+    let claim = json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]});
+    world.create(
+        "",
+        storage::CLAIMS,
+        named("data", json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}})),
+    );
+    deploy(&mut world, "db", 1, with(claim.clone(), "nodeSelector", json!({HOST: "n0"})));
+    deploy(&mut world, "it", 1, with(port.clone(), "nodeName", "n0".into()));
+    world.change(&Key::node("n1"), "spec.unschedulable", true.into());
+    world.change(&Key::node("n2"), "spec.taints", json!([{"key": "k", "value": "v", "effect": "NoSchedule"}]));
+    let wants = |name: &str| container(json!({"resources": {"limits": {name: "5"}}}));
+    for (spec, node, said) in [
+        (json!({}), "n1", "NodeUnschedulable: it is cordoned"),
+        (json!({}), "n2", "TaintToleration: it has the taint k=v:NoSchedule"),
+        (json!({"nodeSelector": {"disk": "ssd"}}), "n0", "NodeAffinity: the pod wants disk=ssd"),
+        (wants("cpu"), "n0", "NodeResourcesFit: cpu 5 asked for, 4 free"),
+        (wants("example.com/gpu"), "n0", "NodeResourcesFit: example.com/gpu 5 asked for, 0 free"),
+        (port, "n0", "NodePorts: another pod has the host port"),
+        (claim, "n1", "Volume"),
+        (spread("it", "rack"), "n0", "PodTopologySpread: it has no label rack"),
+        (
+            spread("it", ZONE),
+            "n0",
+            "PodTopologySpread: pods with app=it in its topology.kubernetes.io/zone would be 2 more",
+        ),
+        (near("cache", ZONE), "n0", "InterPodAffinity: there are no pods with app=cache"),
+        (apart("db", HOST), "n0", "InterPodAffinity: there are pods with app=db"),
+    ] {
+        let key = world.create("", "pods", pod("it", spec));
+        let all = &explain(&world.root, &key, world.root.get(&key).expect("there")).nodes[node];
+        assert!(all.iter().any(|one| format!("{}: {}", one.filter, one.cure).starts_with(said)), "{said}: {all:?}");
+        world.remove(&key);
+    }
+}
+
+proptest::proptest! {
+    #![proptest_config(proptest::test_runner::Config::with_cases(48))]
+    /// `explain` reads all anew, so it judges what the scheduler has derived from events.
+    #[test]
+    fn no_pod_waits_that_would_fit_and_no_node_is_overfilled(steps in proptest::collection::vec(0..usize::MAX, 60)) {
+        let mut world = zoned("aabc", 3);
+        for (at, dice) in steps.into_iter().enumerate() {
+            let ([own, other], topology) = ([8, 9].map(|bit| ["x", "y"][dice >> bit & 1]), [HOST, ZONE][dice >> 10 & 1]);
+            let node = Key::node(&format!("n{}", dice >> 11 & 3));
+            match dice % 8 {
+                0 | 1 => pick(world.pods(), dice / 8).iter().for_each(|(key, _)| world.delete(key)),
+                2 => world.edit(&node, |node| node["spec"]["unschedulable"] = (own == other).into()),
+                3 => world.edit(&node, |node| node["metadata"]["labels"][ZONE] = own.into()),
+                kind => {
+                    let spec = [near, apart, spread, |_: &str, _: &str| json!({"priorityClassName": "high"})][kind - 4](other, topology);
+                    world.create("", "pods", with(pod(&format!("p{at}"), spec), "metadata.labels.app", own.into()));
+                }
+            }
+            world.settle();
+            assert!(world.root.on_node(&node.name).count() <= 3);
+            for (key, pod) in world.pods() {
+                assert!(explain(&world.root, &key, &pod).nodes.values().all(|all| !all.is_empty()), "{key} at step {at}");
+            }
+        }
+    }
 }

@@ -1,27 +1,36 @@
-//! What a pod's claims say of its node: where their volumes are, and who holds them.
+//! What a pod's claims say of its node: where their volumes are or can be made, and who holds them.
 
+use objects::meta;
 use serde_json::Value;
-use state::{Command, Expect, Key, State};
+use state::{Command, Expect, Key, Record, State};
 
-use super::NodeInfo;
-use crate::record;
-use crate::storage::{self, Offer, Sharing};
+use super::cluster::Cluster;
+use crate::storage::{self, Offer, SELECTED_NODE, Sharing};
+use crate::{emit, json, placement, record};
 
 /// One claim of a pod that is being placed.
 pub struct Claim<'a> {
+    key: Key,
+    present: &'a Record,
     object: Value,
-    seen: Expect,
-    /// The nodes on which pods use it.
-    holders: Vec<String>,
     /// Its volume, or those it could have.
     offers: Vec<Offer<'a>>,
     is_bound: bool,
+    /// The StorageClass that would make one.
+    maker: Option<Value>,
+}
+
+#[derive(Clone, Copy)]
+pub enum Objection {
+    InUse(Sharing),
+    Elsewhere,
+    NoVolume,
 }
 
 impl<'a> Claim<'a> {
     /// # Errors
     /// Why no node takes a pod with this claim now.
-    pub fn read(root: &'a State, key: &Key, holders: Vec<String>) -> Result<Self, String> {
+    pub fn read(root: &'a State, key: &Key, is_used: bool) -> Result<Self, String> {
         let present = root.get(key).ok_or_else(|| format!("persistentvolumeclaim {:?} not found", key.name))?;
         if present.header.deletion_ms != 0 {
             return Err(format!("persistentvolumeclaim {:?} is being deleted", key.name));
@@ -37,45 +46,63 @@ impl<'a> Claim<'a> {
             None if !storage::waits_for_consumer(root, &object) => {
                 return Err("pod has unbound immediate PersistentVolumeClaims".to_owned());
             }
-            // Another pod of this pass has just chosen its volume.
-            None if !holders.is_empty() => return Err(format!("persistentvolumeclaim {:?} is being bound", key.name)),
+            // Another pod has just chosen its volume, or its node.
+            None if is_used || !meta::annotation(&object, SELECTED_NODE).is_empty() => {
+                return Err(format!("persistentvolumeclaim {:?} is being bound", key.name));
+            }
             None => storage::offers(root, key, &object),
         };
-        Ok(Self { object, seen: Expect::revision(key.clone(), present.revision), holders, offers, is_bound })
+        let maker = storage::maker(root, &object).ok().filter(|_| !offers.iter().any(Offer::is_reserved));
+        Ok(Self { key: key.clone(), present, object, offers, is_bound, maker })
     }
 }
 
-/// The volume of each claim on this node.
+/// The volume of each claim on this node; `None`: one is to be made.
 ///
 /// # Errors
-/// The reason against the node.
-pub fn choose<'a>(claims: &'a [Claim<'a>], node: &NodeInfo) -> Result<Vec<&'a Offer<'a>>, &'static str> {
-    let mut chosen: Vec<&Offer<'_>> = Vec::new();
+/// Which claim is against the node, and why.
+pub fn choose<'a>(
+    claims: &'a [Claim<'a>],
+    cluster: &Cluster,
+    node: usize,
+) -> Result<Vec<Option<&'a Offer<'a>>>, (&'a str, Objection)> {
+    let (node, mut chosen) = (&cluster.nodes[node], Vec::<Option<&Offer<'_>>>::new());
     for claim in claims {
         let sharing = Sharing::of(&claim.object);
-        if !claim.holders.iter().all(|holder| sharing.allows(holder, &node.name)) {
-            return Err(match sharing {
-                Sharing::OnePod => {
-                    "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod"
-                }
-                _ => "node(s) cannot have a ReadWriteOnce claim that is in use on another node",
-            });
+        if !cluster.users(&claim.key).all(|holder| sharing.allows(holder, &node.name)) {
+            return Err((&claim.key.name, Objection::InUse(sharing)));
         }
-        let mut free = claim.offers.iter().filter(|offer| chosen.iter().all(|other| other.key != offer.key));
-        let found = free.find(|offer| storage::reaches(&offer.volume, &node.name, &node.labels));
-        chosen.push(found.ok_or(match claim.is_bound {
-            true => "node(s) didn't match PersistentVolume's node affinity",
-            false => "node(s) didn't find available persistent volumes to bind",
-        })?);
+        let mut free = claim.offers.iter().filter(|offer| chosen.iter().flatten().all(|other| other.key != offer.key));
+        let found = free.find(|offer| {
+            placement::selects(json::at(&offer.volume, "spec.nodeAffinity.required"), &node.name, &node.offer.labels)
+        });
+        if found.is_none() && !claim.maker.as_ref().is_some_and(|class| storage::makes_on(class, &node.offer.labels)) {
+            return Err((&claim.key.name, if claim.is_bound { Objection::Elsewhere } else { Objection::NoVolume }));
+        }
+        chosen.push(found);
     }
     Ok(chosen)
 }
 
-/// The binding of a pod, with those of its claims that waited for it; it holds only while the claims are as they were seen.
-pub fn bind(mut binding: Command, claims: &[Claim<'_>], node: &NodeInfo) -> Command {
-    for (claim, offer) in claims.iter().zip(choose(claims, node).unwrap_or_default()) {
-        binding.expects.push(claim.seen.clone());
-        binding = crate::emit::told(binding, offer.take(&claim.object).filter(|_| !claim.is_bound));
+/// What goes with the binding of a pod for those of its claims that waited for it; it holds only while all are as they were seen.
+pub fn bind(claims: &[Claim<'_>], cluster: &Cluster, node: usize) -> Command {
+    let mut all = Command::default();
+    for (claim, offer) in claims.iter().zip(choose(claims, cluster, node).unwrap_or_default()) {
+        all.expects.push(Expect::revision(claim.key.clone(), claim.present.revision));
+        let more = match offer {
+            Some(offer) => offer.take(&claim.object).filter(|_| !claim.is_bound),
+            None => {
+                let mut object = claim.object.clone();
+                json::set_entry(
+                    &mut object,
+                    "metadata.annotations",
+                    SELECTED_NODE,
+                    cluster.nodes[node].name.as_str().into(),
+                );
+                emit::update(&claim.key, claim.present, &object)
+            }
+        };
+        all = emit::told(all, more);
     }
-    binding
+    all
 }

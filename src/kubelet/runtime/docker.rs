@@ -354,6 +354,19 @@ impl Runtime for Docker {
         path.ok_or_else(|| Error::Refused(format!("the driver {} does not say where volume {name} is", volume.driver)))
     }
 
+    async fn remove_volume(&self, name: &str) -> Result<()> {
+        match self
+            .client()
+            .await?
+            .remove_volume(name, None::<query::RemoveVolumeOptions>)
+            .await
+            .map_err(|e| self.error(e))
+        {
+            Err(Error::NotFound(_)) => Ok(()),
+            other => other,
+        }
+    }
+
     async fn signal(&self, id: &str, signal: &str) -> Result<()> {
         let client = self.client().await?;
         let options = query::KillContainerOptions { signal: signal.to_owned() };

@@ -273,6 +273,10 @@ impl Runtime for Hollow {
         Err(Error::NotFound(format!("get {name}: no such volume")))
     }
 
+    async fn remove_volume(&self, _: &str) -> Result<()> {
+        Ok(())
+    }
+
     /// Whatever is asked for is there, and empty.
     async fn files(&self, id: &str, path: &str) -> Result<BoxStream<'static, Result<Bytes>>> {
         if !self.lock().containers.contains_key(id) {

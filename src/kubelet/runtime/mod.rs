@@ -403,6 +403,8 @@ pub trait Runtime: Send + Sync + 'static {
     async fn update(&self, id: &str, resources: Resources) -> Result<()>;
     /// Where on this machine a volume is while a container holds it mounted.
     async fn volume_path(&self, name: &str) -> Result<PathBuf>;
+    /// With its data. Removing what is gone does nothing; one that is in use is refused.
+    async fn remove_volume(&self, name: &str) -> Result<()>;
     /// Signalling a container that is gone or stopped does nothing.
     async fn signal(&self, id: &str, signal: &str) -> Result<()>;
     /// Removes with force, volumes included. Removing what is gone does nothing.

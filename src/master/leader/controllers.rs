@@ -17,6 +17,11 @@ use super::{Leader, guarded};
 const IN_FLIGHT_MAX: usize = 256;
 /// How many keys are planned before other tasks of the thread get their turn.
 const PLANS_PER_TURN: usize = 16;
+/// A key whose plan took longer rests [`RESTS`] times as long before its next: the events of a large workload gather meanwhile,
+/// and cost one look at all its pods instead of one each.
+const LONG_PLAN: Duration = Duration::from_millis(2);
+const RESTS: u32 = 8;
+const REST_MAX: Duration = Duration::from_secs(1);
 
 /// What came of one key's proposals.
 struct Done {
@@ -52,7 +57,15 @@ pub async fn run(rows: &'static [Row], leader: Leader, term: Term, ended: Cancel
             };
             metrics::histogram!("hactl_controller_plan_seconds", "controller" => name)
                 .record(started.elapsed().as_secs_f64());
-            flights.push(carry_out(leader.clone(), term, name, (row, key), plan.commands, plan.again));
+            // The time of one that does much went into what it does.
+            let looked = started.elapsed() / (1 + plan.commands.len() as u32 / 50);
+            let rested = (looked > LONG_PLAN).then(|| Instant::now() + REST_MAX.min(looked * RESTS));
+            let flight = carry_out(leader.clone(), term, name, (row, key), plan.commands, plan.again);
+            flights.push(async move {
+                let done = flight.await;
+                futures::future::OptionFuture::from(rested.map(tokio::time::sleep_until)).await;
+                done
+            });
         }
         metrics::gauge!("hactl_controller_queue").set(queue.due() as f64);
         if queue.due() > 0 && flights.len() < IN_FLIGHT_MAX {

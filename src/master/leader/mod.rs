@@ -4,6 +4,7 @@
 //! ```text
 //! leadership: leading = Some(term) ──▶ run_term ─┬─ controllers   events ─▶ keys ─▶ plans ─▶ proposals
 //!                                                ├─ scheduling    pending pods ─▶ bindings
+//!                                                ├─ autoscaling   samples ─▶ replicas
 //!                                                ├─ nodes         silence ─▶ readiness, taints, evictions, Leases
 //!                                                ├─ history       compaction
 //!                                                └─ quota         the bound on the store, put into the state
@@ -13,6 +14,7 @@
 //! **Invariant:** the loops propose only on their own member and stamped with their term, so a deposed leader writes
 //! nothing. They keep nothing that a new leader would miss.
 
+mod autoscaling;
 mod controllers;
 mod history;
 mod nodes;
@@ -49,6 +51,8 @@ pub struct Leader {
     /// Every plan takes one.
     pub seeds: Arc<Seeds>,
     pub bounds: StoreBounds,
+    /// What nodes use, and their traffic.
+    pub usages: Arc<dyn apiserver::Usages>,
 }
 
 impl Leader {
@@ -153,6 +157,7 @@ impl Leader {
         let mut loops = JoinSet::new();
         loops.spawn(controllers::run(ALL, self.clone(), term, ended.clone()));
         loops.spawn(scheduling::run(self.clone(), term, ended.clone()));
+        loops.spawn(autoscaling::run(self.clone(), term));
         loops.spawn(nodes::run(self.clone(), term, ended.clone()));
         loops.spawn(history::run(self.clone(), term, ended.clone()));
         loops.spawn(quota::run(self.clone(), term, ended.clone()));
@@ -185,6 +190,7 @@ mod tests {
 
     pub fn leader(replica: Replica) -> Leader {
         Leader {
+            usages: Arc::new(()),
             replica,
             settings: watch::channel(Arc::new(Settings::default())).1,
             heard: Heard::default(),

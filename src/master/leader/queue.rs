@@ -32,7 +32,10 @@ struct Entry {
 
 pub struct Queue {
     rows: &'static [Row],
-    ready: VecDeque<Item>,
+    /// By row and namespace. These take turns, so that a flood of one holds up no other.
+    ready: BTreeMap<(usize, String), VecDeque<Key>>,
+    turns: VecDeque<(usize, String)>,
+    due: usize,
     entries: BTreeMap<Item, Entry>,
     timers: BTreeMap<(Instant, Item), ()>,
 }
@@ -40,7 +43,14 @@ pub struct Queue {
 impl Queue {
     /// For the keys of these rows.
     pub fn new(rows: &'static [Row]) -> Self {
-        Self { rows, ready: VecDeque::new(), entries: BTreeMap::new(), timers: BTreeMap::new() }
+        Self {
+            rows,
+            ready: BTreeMap::new(),
+            turns: VecDeque::new(),
+            due: 0,
+            entries: BTreeMap::new(),
+            timers: BTreeMap::new(),
+        }
     }
 
     /// Something about the key may have changed: it is due.
@@ -51,13 +61,24 @@ impl Queue {
         } else if !entry.queued {
             entry.queued = true;
             entry.due_since = Some(Instant::now());
-            self.ready.push_back(item);
+            let line = self.ready.entry((item.0, item.1.namespace.clone())).or_default();
+            self.turns.extend(line.is_empty().then(|| (item.0, item.1.namespace.clone())));
+            line.push_back(item.1);
+            self.due += 1;
         }
     }
 
     /// The next due key, which is in flight from now on.
     pub fn take(&mut self) -> Option<Item> {
-        let item = self.ready.pop_front()?;
+        let turn = self.turns.pop_front()?;
+        let line = self.ready.get_mut(&turn)?;
+        let item = (turn.0, line.pop_front()?);
+        self.due -= 1;
+        if line.is_empty() {
+            self.ready.remove(&turn);
+        } else {
+            self.turns.push_back(turn);
+        }
         if let Some(entry) = self.entries.get_mut(&item) {
             entry.queued = false;
             entry.in_flight = true;
@@ -80,7 +101,7 @@ impl Queue {
         let dirty = std::mem::take(&mut entry.dirty);
         let backoff = failed.then(|| BACKOFF_MAX.min(BACKOFF_MIN * 2u32.saturating_pow(entry.failures.min(16) - 1)));
         let wait = match (backoff, again) {
-            (Some(backoff), Some(again)) => Some(backoff.min(again)),
+            (Some(backoff), Some(again)) => Some(backoff.min(again.max(Duration::from_secs(1)))),
             (one, other) => one.or(other),
         };
         if let Some(wait) = wait {
@@ -117,7 +138,7 @@ impl Queue {
     }
 
     pub fn due(&self) -> usize {
-        self.ready.len()
+        self.due
     }
 }
 

@@ -14,13 +14,25 @@ use super::{Leader, guarded};
 const RETRY: Duration = Duration::from_millis(50);
 /// How long after a pass that a bug broke off.
 const BROKEN: Duration = Duration::from_secs(1);
+const DESCHEDULE_EVERY: Duration = Duration::from_secs(15);
 
 pub async fn run(leader: Leader, term: Term, ended: CancellationToken) {
     let mut applied = leader.replica.applied();
     let mut scheduler = Scheduler::default();
-    let mut position = None;
-
+    let (mut position, mut deschedule_at) = (None, Instant::now() + DESCHEDULE_EVERY);
     loop {
+        if deschedule_at <= Instant::now() {
+            deschedule_at = Instant::now() + DESCHEDULE_EVERY;
+            let evictions = guarded("descheduler", "all pods", || {
+                scheduler.deschedule(&leader.replica.root(), &mut leader.context())
+            });
+            if evictions.is_none() {
+                scheduler = Scheduler::default();
+            }
+            // One that is refused is thought over in the next round.
+            futures::future::join_all(evictions.into_iter().flatten().map(|command| leader.propose(term, command)))
+                .await;
+        }
         let root = leader.replica.root();
         let mut retry = false;
         if position.is_none_or(|position| concerns_us(&root, position)) {
@@ -39,7 +51,7 @@ pub async fn run(leader: Leader, term: Term, ended: CancellationToken) {
             metrics::histogram!("hactl_scheduler_pass_seconds").record(started.elapsed().as_secs_f64());
             let bound = placements.iter().filter(|p| matches!(p.decision, Decision::Bind(_))).count();
             metrics::counter!("hactl_scheduler_bindings_total").increment(bound as u64);
-            metrics::gauge!("hactl_scheduler_unschedulable_pods").set((placements.len() - bound) as f64);
+            metrics::gauge!("hactl_scheduler_unschedulable_pods").set(scheduler.unschedulable() as f64);
             let commands = placements.into_iter().flat_map(|placement| placement.commands);
             for outcome in futures::future::join_all(commands.map(|command| leader.propose(term, command))).await {
                 match outcome {
@@ -63,6 +75,7 @@ pub async fn run(leader: Leader, term: Term, ended: CancellationToken) {
                 }
             }
             () = tokio::time::sleep(RETRY), if retry => {}
+            () = tokio::time::sleep_until(deschedule_at) => {}
         }
     }
 }

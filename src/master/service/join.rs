@@ -243,11 +243,15 @@ fn node_uid(cluster_id: &str, request: &pb::JoinRequest) -> String {
 fn shared_settings(settings: &control::Settings) -> std::collections::HashMap<String, String> {
     let text = |time: Duration| format!("{}ms", time.as_millis());
     let toleration = Duration::from_secs(u64::try_from(settings.toleration_s).unwrap_or(0));
-    BTreeMap::from([("node-silence", text(settings.node_grace)), ("eviction-after", text(toleration))])
-        .into_iter()
-        .map(|(name, value)| (name.to_owned(), value))
-        .chain(crate::config::network_settings(settings))
-        .collect()
+    BTreeMap::from([
+        ("node-silence", text(settings.node_grace)),
+        ("eviction-after", text(toleration)),
+        ("eviction-nodes", settings.eviction_nodes.to_string()),
+    ])
+    .into_iter()
+    .map(|(name, value)| (name.to_owned(), value))
+    .chain(crate::config::network_settings(settings))
+    .collect()
 }
 
 fn another_machine(name: &str) -> Status {

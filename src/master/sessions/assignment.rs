@@ -75,6 +75,7 @@ impl Assigned {
         let claims = self.references.values().flat_map(|(_, keys)| keys).filter(|key| key.resource == storage::CLAIMS);
         self.volumes = claims.filter_map(|claim| storage::volume_of(root.get(claim)?)).collect();
         wanted.extend(self.referred());
+        wanted.extend(storage::to_reclaim(root, node).into_iter().map(|(key, _)| key.clone()));
         for namespace in &namespaces {
             wanted.extend(root.list("", "services", Some(namespace)).map(|(key, _)| key.clone()));
         }

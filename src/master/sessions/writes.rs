@@ -51,6 +51,7 @@ impl Sessions {
                 Ask::NodeStatus(json) => node_status(&self.root(), node, uid, json),
                 Ask::PodStatus(status) => pod_status(&self.root(), node, status),
                 Ask::PodGone(gone) => pod_gone(&self.root(), node, gone),
+                Ask::VolumeGone(uid) => Ok(control::storage::reclaimed(&self.root(), node, uid)),
                 Ask::Event(json) => self.event(node, json),
                 Ask::Mirror(asked) => super::mirrors::mirror(&self.root(), (node, uid), asked, &mut self.context()),
             };

@@ -54,7 +54,6 @@ pub(super) const KIND: Kind = Kind {
     short_names: &["ds"],
     categories: &["all"],
     status: true,
-    kept_only: true,
     columns: COLUMNS,
     rules: Rules {
         typed: Typed::of::<DaemonSet>(),

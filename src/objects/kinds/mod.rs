@@ -51,6 +51,7 @@ mod template;
 mod tests;
 mod views;
 mod volume;
+pub mod workload;
 
 use std::collections::BTreeMap;
 
@@ -63,12 +64,13 @@ use crate::{At, Errors, FieldError, meta, names, patch};
 use decode::{Typed, decode};
 
 pub use decode::unfit;
+pub use node::GIVEN_UP;
 pub use pod::{Amounts, References, amounts, annotations, pod_amounts, pod_references};
 pub use printed::{human_duration, is_default_class};
 pub use priorityclass::SYSTEM as SYSTEM_PRIORITIES;
 pub use reviews::Review;
 pub use views::View;
-pub use volume::class as storage_class;
+pub use volume::{DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM, class as storage_class};
 
 /// Selectable and planned-on fields by their JSON path.
 pub type Fields = BTreeMap<String, String>;
@@ -203,8 +205,6 @@ pub struct Kind {
     pub graceful: bool,
     /// What it owns lives on when a DELETE names no policy.
     pub orphans: bool,
-    /// It is validated, stored and shown, and no controller acts on it yet.
-    kept_only: bool,
     /// Since which version of Kubernetes it is not to be used any more, and what is: `v1.33+; use …`. Empty where it may be.
     deprecated: &'static str,
     columns: &'static [Column],
@@ -289,7 +289,6 @@ impl Kind {
         versioned_update: false,
         graceful: false,
         orphans: false,
-        kept_only: false,
         deprecated: "",
         columns: printed::NAME_AND_CREATED,
         rules: Rules::NONE,
@@ -315,15 +314,14 @@ impl Kind {
         if self.group.is_empty() { self.kind.to_owned() } else { format!("{}.{}", self.kind, self.group) }
     }
 
-    /// What whoever makes one of this kind should know: that nothing acts on it yet.
-    pub fn warning(&self) -> Option<String> {
-        self.kept_only.then(|| format!("hactl keeps this {} and does not act on it yet", self.kind))
-    }
-
     /// What whoever uses this kind should know: that there is a newer one.
     pub fn deprecation(&self) -> Option<String> {
         let since = Some(self.deprecated).filter(|since| !since.is_empty())?;
         Some(format!("{} {} is deprecated in {since}", self.api_version(), self.kind))
+    }
+
+    fn is_workload(&self) -> bool {
+        self.scale || matches!(self.plural, "daemonsets" | "jobs")
     }
 
     /// Whether `metadata.generation` counts the changes of this kind's objects.
@@ -351,6 +349,9 @@ impl Kind {
         let new = At::root(new);
         let old = old.map(At::root);
         metadata::validate(self, &new, old.as_ref(), &mut errors);
+        if self.is_workload() {
+            workload::validate(&new, &mut errors);
+        }
         (self.rules.validate)(&new, old.as_ref(), &mut errors);
         errors
     }
@@ -476,6 +477,9 @@ impl Kind {
             fields.insert("metadata.namespace".to_owned(), meta::namespace(object).to_owned());
         }
         (self.rules.fields)(object, &mut fields);
+        if self.is_workload() {
+            workload::fields(object, &mut fields);
+        }
         fields
     }
 

@@ -7,6 +7,8 @@ use serde_json::{Value, json};
 use super::{Column, Fields, Kind, PROXY, Rules, Subresource, Typed, printed};
 use crate::{At, Errors, meta, names, patch, quantity};
 
+/// The annotation that says since when the pods of a failed node may be evicted.
+pub const GIVEN_UP: &str = "hactl.io/given-up";
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
 const ROLE_LABEL: &str = "kubernetes.io/role";
 
@@ -119,6 +121,10 @@ fn fields(object: &Value, fields: &mut Fields) {
         _ => "unknown",
     };
     fields.insert("ready".into(), ready.into());
+    fields.insert("taints".into(), meta::canonical(meta::list(object, &["spec", "taints"]).into()));
+    if let Some(since) = meta::time(object, &["metadata", "annotations", GIVEN_UP]) {
+        fields.insert("given-up".into(), since.as_millisecond().to_string());
+    }
     fields.insert("spec.podCIDR".into(), meta::text(object, &["spec", "podCIDR"]).into());
 }
 

@@ -29,7 +29,6 @@ pub(super) const KIND: Kind = Kind {
     scale: true,
     selectable: &["status.replicas"],
     orphans: true,
-    kept_only: true,
     columns: COLUMNS,
     rules: Rules {
         typed: Typed::of::<ReplicationController>(),

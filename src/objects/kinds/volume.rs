@@ -4,6 +4,13 @@ use serde_json::{Value, json};
 
 use crate::{At, Errors, meta, names, quantity};
 
+/// Provisioner and `csi.driver` of a directory in a node's data dir; `volumeHandle` is its name.
+pub const LOCAL_DRIVER: &str = "local.hactl.io";
+/// Likewise of a Docker volume: of `volumeAttributes`, `driver` names Docker's driver and the others are its options.
+pub const DOCKER_DRIVER: &str = "docker.hactl.io";
+/// The label of a volume whose data the node of this uid is to remove.
+pub const RECLAIM: &str = "hactl.io/reclaim";
+
 /// The modes and the letters they are printed as, in that order.
 const ACCESS_MODES: &[(&str, &str)] =
     &[("ReadWriteOnce", "RWO"), ("ReadOnlyMany", "ROX"), ("ReadWriteMany", "RWX"), ("ReadWriteOncePod", "RWOP")];

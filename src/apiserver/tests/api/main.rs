@@ -312,7 +312,7 @@ async fn refusals_are_worded_as_in_kubernetes() {
 }
 
 #[tokio::test]
-async fn kinds_of_every_group_are_kept_explained_and_warned_of() {
+async fn kinds_of_every_group_are_kept_and_explained() {
     let api = Api::new().await;
     let template = json!({
         "metadata": {"labels": {"a": "b"}},
@@ -322,8 +322,6 @@ async fn kinds_of_every_group_are_kept_explained_and_warned_of() {
     let made = api.post("/apis/batch/v1/namespaces/default/jobs", job).await;
     assert_eq!(made.status, StatusCode::CREATED, "{}", made.text);
     assert_eq!(made.body["spec"]["completions"], 1, "{}", made.text);
-    let warned = made.headers.get("warning").and_then(|text| text.to_str().ok()).unwrap_or_default();
-    assert!(warned.contains("hactl keeps this Job and does not act on it yet"), "{warned}");
     let uid = &made.body["metadata"]["uid"];
     assert_eq!(&made.body["spec"]["selector"]["matchLabels"]["batch.kubernetes.io/controller-uid"], uid);
     let index = api.get("/openapi/v3").await;

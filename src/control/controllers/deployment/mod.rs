@@ -14,6 +14,7 @@
 //! available pods below replicas − maxUnavailable.
 
 mod revisions;
+mod rollback;
 mod rollout;
 mod status;
 #[cfg(test)]
@@ -30,6 +31,7 @@ use crate::{Context, Plan, Row, json, record};
 
 use super::keys_of;
 
+pub(super) use revisions::hash as template_hash;
 pub(super) use rollout::share;
 
 const COMPONENT: &str = "deployment-controller";
@@ -179,6 +181,10 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
         return plan;
     }
 
+    if let Some(undone) = rollback::undo(root, (key, present), &deployment, &sets, cx, &mut plan) {
+        plan.commands.push(undone);
+        return plan;
+    }
     let paused = json::flag(&deployment, "spec.paused");
     status::note_pause(&mut deployment, paused, cx);
     revisions::sync(&mut deployment, &mut sets, cx);

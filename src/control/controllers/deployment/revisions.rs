@@ -16,7 +16,10 @@ pub const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
 pub const MAX: &str = "deployment.kubernetes.io/max-replicas";
 pub const HASH_LABEL: &str = "pod-template-hash";
 /// Annotations of a Deployment that its sets do not take over.
-const NOT_COPIED: [&str; 6] = [
+const NOT_COPIED: [&str; 9] = [
+    objects::kinds::workload::SEEN,
+    super::rollback::UNDONE,
+    super::rollback::RESTORED,
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
     REVISION_HISTORY,
@@ -29,7 +32,7 @@ const HISTORY_BYTES_MAX: usize = 2000;
 const NAME_LETTERS: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 
 /// The template without the label that its ReplicaSet adds.
-fn unlabelled(template: &Value) -> Value {
+pub fn unlabelled(template: &Value) -> Value {
     let mut template = template.clone();
     if let Some(labels) = template.pointer_mut("/metadata/labels").and_then(Value::as_object_mut) {
         labels.shift_remove(HASH_LABEL);

@@ -11,11 +11,11 @@ use serde_json::Value;
 use super::{Goal, Set, Sets, condition};
 use crate::{Context, json};
 
-const PROGRESSING: &str = "Progressing";
+pub const PROGRESSING: &str = "Progressing";
 const FAILURE: &str = "ReplicaFailure";
 const AVAILABLE: &str = "Available";
 const NEW_SET_AVAILABLE: &str = "NewReplicaSetAvailable";
-const TIMED_OUT: &str = "ProgressDeadlineExceeded";
+pub const TIMED_OUT: &str = "ProgressDeadlineExceeded";
 /// The deadline of a Deployment that wants none.
 const NO_DEADLINE: i64 = i32::MAX as i64;
 
@@ -101,7 +101,8 @@ pub fn is_complete(sets: &Sets, goal: &Goal) -> bool {
 pub fn sync(deployment: &mut Value, sets: &Sets, goal: &Goal, rolling_out: bool, cx: &Context) -> Option<Duration> {
     let before = Progress::read(deployment);
     count(deployment, sets, goal, cx);
-    take_over_failure(deployment, sets, cx);
+    take_over(deployment, FAILURE, sets.new.iter().chain(&sets.old), cx);
+    take_over(deployment, crate::controllers::startorder::STARTED, sets.new.iter(), cx);
     if !rolling_out {
         return None;
     }
@@ -137,16 +138,14 @@ pub fn sync(deployment: &mut Value, sets: &Sets, goal: &Goal, rolling_out: bool,
     None
 }
 
-/// Says what the new set says about pods that cannot be made.
-fn take_over_failure(deployment: &mut Value, sets: &Sets, cx: &Context) {
-    let failure = sets.new.iter().chain(&sets.old).find_map(|set| json::condition(&set.object, FAILURE)).cloned();
-    match failure {
-        Some(failure) => {
-            let of = |name: &str| json::text(&failure, name).to_owned();
-            put(deployment, FAILURE, &of("status"), &of("reason"), &of("message"), false, cx);
-        }
-        None => json::drop_condition(deployment, FAILURE),
-    }
+/// Says what the first of the sets says about pods that are not made.
+fn take_over<'a>(deployment: &mut Value, kind: &str, mut sets: impl Iterator<Item = &'a Set>, cx: &Context) {
+    let Some(said) = sets.find_map(|set| json::condition(&set.object, kind)) else {
+        return json::drop_condition(deployment, kind);
+    };
+    let [status, reason, message] = ["status", "reason", "message"].map(|name| json::text(said, name));
+    let reworded = json::condition(deployment, kind).is_some_and(|present| json::text(present, "message") != message);
+    put(deployment, kind, status, reason, message, reworded, cx);
 }
 
 /// Milliseconds until the deadline; `None` when no clock runs.

@@ -48,18 +48,28 @@ pub(super) const KIND: Kind = Kind {
     categories: &["all"],
     status: true,
     columns: COLUMNS,
-    kept_only: true,
     rules: Rules {
         typed: Typed::of::<HorizontalPodAutoscaler>(),
         default,
         validate,
         create: |object| meta::set(object, &["status"], json!({"desiredReplicas": 0})),
+        fields,
         row: cells::row,
         lists: &patch::CONDITIONED,
         ..Rules::NONE
     },
     ..Kind::BASE
 };
+
+/// `target`, and `usage` where it needs what kubelets measure.
+fn fields(object: &Value, fields: &mut super::Fields) {
+    let target = ["kind", "name"].map(|field| meta::text(object, &["spec", "scaleTargetRef", field]));
+    fields.insert("target".into(), target.join("/"));
+    let usage = meta::list(object, &["spec", "metrics"])
+        .iter()
+        .any(|metric| meta::text(metric, &["type"]).ends_with("Resource"));
+    fields.insert("usage".into(), usage.to_string());
+}
 
 fn default(object: &mut Value) {
     meta::set_absent(object, &["spec", "minReplicas"], json!(1));
@@ -72,8 +82,10 @@ fn default(object: &mut Value) {
 fn validate(new: &At<'_>, _old: Option<&At<'_>>, errors: &mut Errors) {
     let spec = new.field("spec");
     let (min, max) = (spec.field("minReplicas"), spec.field("maxReplicas"));
-    if min.int().is_some_and(|n| n < 1) {
-        errors.push(min.invalid("must be greater than or equal to 1"));
+    let without_pods =
+        spec.field("metrics").items().any(|metric| matches!(metric.field("type").text(), "Object" | "External"));
+    if min.int().is_some_and(|n| n < i64::from(!without_pods)) {
+        errors.push(min.invalid("must be greater than or equal to 1, or 0 with an Object or External metric"));
     }
     let most = max.int().unwrap_or(0);
     if most < 1 {

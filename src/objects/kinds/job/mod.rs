@@ -39,7 +39,6 @@ pub(super) const KIND: Kind = Kind {
     selectable: &["status.successful"],
     columns: COLUMNS,
     orphans: true,
-    kept_only: true,
     rules: Rules {
         typed: Typed::of::<Job>(),
         default,
@@ -166,6 +165,11 @@ fn validate_selector(job: &At<'_>, errors: &mut Errors) {
 fn fields(object: &Value, fields: &mut Fields) {
     let succeeded = meta::int(object, &["status", "succeeded"]).unwrap_or(0);
     fields.insert("status.successful".into(), succeeded.to_string());
+    let holding = meta::list(object, &["status", "conditions"]).iter().filter(|one| one["status"] == "True");
+    if let Some(end) = holding.map(|one| meta::text(one, &["type"])).find(|kind| matches!(*kind, "Complete" | "Failed"))
+    {
+        fields.insert("finished".into(), end.into());
+    }
     template::demand(object, &["spec", "selector", "matchLabels"], fields);
 }
 

@@ -20,9 +20,18 @@ pub const GRANT_SECONDS_RANGE: RangeInclusive<u64> = 5..=86_400;
 pub const MIRROR: &str = "kubernetes.io/config.mirror";
 pub const FIXED: [&str; 3] = [AT_MOST_ONCE, GRANT_SECONDS, MIRROR];
 
-/// Header fields `grant-seconds` and `mirror`.
+/// `"true"`: the pod is evicted when another node suits it better. It may change.
+pub const DESCHEDULE: &str = "hactl.io/deschedule";
+const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
+
+/// Their header fields.
 pub(super) fn insert(pod: &Value, fields: &mut Fields) {
-    for (field, annotation) in [("grant-seconds", GRANT_SECONDS), ("mirror", MIRROR)] {
+    for (field, annotation) in [
+        ("grant-seconds", GRANT_SECONDS),
+        ("mirror", MIRROR),
+        ("deschedule", DESCHEDULE),
+        ("deletion-cost", DELETION_COST),
+    ] {
         let value = meta::annotation(pod, annotation);
         if !value.is_empty() {
             fields.insert(field.into(), value.into());
@@ -43,6 +52,7 @@ pub(super) fn validate(new: &At<'_>, old: Option<&At<'_>>, errors: &mut Errors) 
         return;
     }
     once.one_of(&["false", "true"], false, errors);
+    all.key(DESCHEDULE).one_of(&["false", "true"], false, errors);
     if seconds.is_set() && once.text() != "true" {
         errors.push(seconds.forbidden(format!("only for a pod with {AT_MOST_ONCE}: \"true\"")));
     } else if seconds.is_set() && !seconds.text().parse().is_ok_and(|seconds| GRANT_SECONDS_RANGE.contains(&seconds)) {

@@ -10,6 +10,7 @@ mod naming;
 mod references;
 mod requests;
 mod resize;
+mod scheduling;
 mod security;
 mod unsupported;
 mod update;
@@ -51,6 +52,7 @@ pub(super) const KIND: Kind = Kind {
         Subresource { name: "portforward", verbs: STREAM, group: "", version: "v1", kind: "PodPortForwardOptions" },
         Subresource { name: "proxy", verbs: PROXY, group: "", version: "v1", kind: "PodProxyOptions" },
         Subresource { name: "resize", verbs: PART_VERBS, group: "", version: "v1", kind: "Pod" },
+        Subresource { name: "why", verbs: &["get"], group: "", version: "v1", kind: "Pod" },
     ],
     selectable: &[
         "spec.nodeName",
@@ -73,6 +75,7 @@ pub(super) const KIND: Kind = Kind {
         create: |object| {
             let qos = qos_class(object.pointer("/spec").unwrap_or(&Value::Null));
             meta::set(object, &["status"], json!({"phase": "Pending", "qosClass": qos}));
+            scheduling::prepare(object);
         },
         update: |new, old, part| {
             if part == Part::Status && meta::text(new, &["status", "qosClass"]).is_empty() {
@@ -141,6 +144,13 @@ fn fields(pod: &Value, fields: &mut Fields) {
     }
     requests::insert(pod, fields);
     annotations::insert(pod, fields);
+    scheduling::insert(pod, fields);
+    let statuses =
+        ["initContainerStatuses", "containerStatuses"].into_iter().flat_map(|list| meta::list(pod, &["status", list]));
+    let restarts = statuses.filter_map(|status| meta::int(status, &["restartCount"])).fold(0, i64::saturating_add);
+    if restarts > 0 {
+        fields.insert("restarts".into(), restarts.to_string());
+    }
     let claims = Vec::from_iter(references::claims(pod));
     if !claims.is_empty() {
         fields.insert("volume-claims".into(), claims.join(","));

@@ -28,16 +28,12 @@ const NO_HUGE_PAGES: &str = "Docker cannot limit huge pages";
 const NO_CLAIMS: &str = "dynamic resource allocation is not supported";
 
 static ROWS: &[Row] = &[
-    ("affinity", Set, "affinity is not scheduled by yet; use nodeSelector"),
     ("hostUsers", Not(&["true"]), "Docker has user namespaces for a whole engine only (userns-remap)"),
     ("os.name", Not(&["linux"]), "nodes run Linux"),
     ("resourceClaims", Set, NO_CLAIMS),
     ("resources", Set, "Docker limits single containers only; set them on its containers"),
-    ("schedulerName", Not(&["default-scheduler"]), "there is one scheduler, default-scheduler"),
-    ("schedulingGates", Set, "scheduling gates are not supported yet"),
     ("schedulingGroup", Set, "scheduling groups are not supported"),
     ("securityContext.windowsOptions", Set, "nodes run Linux"),
-    ("topologySpreadConstraints", Set, "spread constraints are not scheduled by yet"),
     // Containers.
     ("containers[].env[].valueFrom.fileKeyRef", Present, "variables from files are not supported yet"),
     ("containers[].resources.claims", Set, NO_CLAIMS),
@@ -57,7 +53,7 @@ static ROWS: &[Row] = &[
     ("volumes[].cephfs", Present, OTHER_VOLUME),
     ("volumes[].cinder", Present, OTHER_VOLUME),
     ("volumes[].csi", Present, OTHER_VOLUME),
-    ("volumes[].ephemeral", Present, "no volumes are provisioned yet; use an emptyDir or a persistentVolumeClaim"),
+    ("volumes[].ephemeral", Present, "no claim is made for a pod yet; use an emptyDir or a persistentVolumeClaim"),
     ("volumes[].fc", Present, OTHER_VOLUME),
     ("volumes[].flexVolume", Present, OTHER_VOLUME),
     ("volumes[].flocker", Present, OTHER_VOLUME),
@@ -196,6 +192,10 @@ mod tests {
                 "dnsConfig",
                 "dnsPolicy",
                 "enableServiceLinks",
+                "affinity",
+                "schedulerName",
+                "schedulingGates",
+                "topologySpreadConstraints",
                 "ephemeralContainers",
                 "hostAliases",
                 "hostIPC",

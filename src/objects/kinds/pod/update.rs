@@ -18,6 +18,7 @@ pub(super) fn validate(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     let deadline = "activeDeadlineSeconds";
     lifecycle::validate_deadline_change(&new.field(deadline), &old.field(deadline), errors);
     let mut same = new.value.clone();
+    super::scheduling::validate_change(new, old, &mut same, errors);
     meta::copy(&mut same, old.value, &["tolerations"]);
     meta::copy(&mut same, old.value, &[deadline]);
     for list in ["containers", "initContainers"] {

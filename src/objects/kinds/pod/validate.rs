@@ -62,6 +62,7 @@ pub(in crate::kinds) fn validate_spec(spec: &At<'_>, errors: &mut Errors) {
     }
     security::of_pod(spec, errors);
     naming::validate(spec, errors);
+    super::scheduling::validate(spec, errors);
     for toleration in spec.field("tolerations").items() {
         validate_toleration(&toleration, errors);
     }

@@ -1,0 +1,102 @@
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::*;
+use crate::harness::{World, deployment, named, with};
+use crate::traffic::REQUESTS;
+
+/// Four pods that request 100m each, behind a Service.
+struct Scaled {
+    world: World,
+    autoscaler: Autoscaler,
+    key: Key,
+}
+
+impl Scaled {
+    fn new(spec: Value) -> Self {
+        let (mut world, mut web) = (World::with_nodes(1), deployment("web", 4));
+        web["spec"]["template"]["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "100m"}});
+        world.create("apps", "deployments", web);
+        world.create("", "services", named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]})));
+        let spec = with(spec, "scaleTargetRef", json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}));
+        let key = world.create(AUTOSCALERS.0, AUTOSCALERS.1, named("web", with(spec, "maxReplicas", 20.into())));
+        world.settle();
+        Self { world, autoscaler: Autoscaler::default(), key }
+    }
+
+    /// The pods after so many seconds and one look at a load, in millicores and in requests, that they share.
+    fn after(&mut self, seconds: u64, load: f64) -> usize {
+        self.world.advance(Duration::from_secs(seconds));
+        let (pods, mut cx) = (self.world.pods(), self.world.cx());
+        let each = load / pods.len().max(1) as f64;
+        let served = pods.iter().map(|(key, _)| key.name.clone()).chain(pods.is_empty().then(String::new));
+        let flows =
+            served.map(|pod| Flow { namespace: "default".into(), service: "web".into(), pod, rates: [each; 5] });
+        let samples = Samples {
+            usage: pods.iter().map(|(_, pod)| (pod.header.uid.clone(), vec![("c".into(), [each; 2])])).collect(),
+            traffic: Some([("default".into(), flows.collect())].into()),
+        };
+        if let Some(command) = self.autoscaler.plan(&self.world.root, &self.key, &samples, &mut cx) {
+            assert_eq!(self.world.apply(&command).refusal, None);
+        }
+        self.world.settle();
+        self.world.pods().len()
+    }
+}
+
+fn source(metric: &str) -> Value {
+    json!({"metric": {"name": metric}, "target": {"type": "AverageValue", "averageValue": "50"}})
+}
+
+fn external(metric: &str) -> Value {
+    json!({"type": "External", "external": source(metric)})
+}
+
+#[test]
+fn every_type_of_metric_scales_up_at_once_and_down_after_its_window() {
+    let cpu = json!({"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 50}});
+    let service = json!({"apiVersion": "v1", "kind": "Service", "name": "web"});
+    for metric in [
+        json!({"type": "Resource", "resource": cpu}),
+        json!({"type": "ContainerResource", "containerResource": with(cpu, "container", "c".into())}),
+        json!({"type": "Pods", "pods": source(REQUESTS)}),
+        json!({"type": "Object", "object": with(source(REQUESTS), "describedObject", service)}),
+        external(REQUESTS),
+    ] {
+        let mut web = Scaled::new(json!({"metrics": [metric]}));
+        let sizes = [(20, 215.0), (20, 290.0), (20, 90.0), (300, 90.0), (20, 0.0), (300, 0.0)]
+            .map(|(seconds, load)| web.after(seconds, load));
+        assert_eq!(sizes, [4, 6, 6, 2, 2, 1], "{metric}");
+    }
+}
+
+#[test]
+fn policies_bound_each_step_down_to_zero_and_traffic_wakes() {
+    let down =
+        json!({"stabilizationWindowSeconds": 0, "policies": [{"type": "Pods", "value": 15, "periodSeconds": 60}]});
+    let mut web =
+        Scaled::new(json!({"metrics": [external(REQUESTS)], "minReplicas": 0, "behavior": {"scaleDown": down}}));
+    assert_eq!([3, 3, 16, 16].map(|seconds| web.after(seconds, 9000.0)), [8, 8, 16, 20]);
+    assert_eq!(web.world.condition(&web.key, "ScalingLimited"), "True: TooManyReplicas");
+    assert_eq!([61, 3, 61].map(|seconds| web.after(seconds, 0.0)), [5, 5, 0]);
+    assert_eq!(web.after(3, 1.0), 1);
+}
+
+#[test]
+fn what_is_missing_is_told_and_takes_no_pod_away() {
+    let mut web = Scaled::new(json!({"metrics": [external(REQUESTS), external("queue")]}));
+    assert_eq!([0.0, 0.0, 300.0, 0.0, 0.0].map(|load| web.after(400, load)), [4, 4, 6, 6, 6]);
+    assert_eq!(web.world.condition(&web.key, "ScalingActive"), "False: FailedGetExternalMetric");
+    web.world.change(&web.key, "spec.scaleTargetRef.name", "nothing".into());
+    web.after(3, 0.0);
+    assert!(web.world.was_told("web", "FailedGetScale"));
+}
+
+#[test]
+fn a_new_leader_waits_out_the_window() {
+    let mut web = Scaled::new(json!({"metrics": [external(REQUESTS)]}));
+    assert_eq!(web.after(3, 400.0), 8);
+    web.autoscaler = Autoscaler::default();
+    assert_eq!([3, 200, 200].map(|seconds| web.after(seconds, 0.0)), [8, 8, 1]);
+}

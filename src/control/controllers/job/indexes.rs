@@ -1,0 +1,63 @@
+//! Sets of completion indexes, written as `1,3-5`.
+
+use std::collections::BTreeMap;
+
+/// First and last of each run.
+#[derive(Debug, Default)]
+pub struct Indexes(BTreeMap<usize, usize>);
+
+impl Indexes {
+    /// Those below `end`.
+    pub fn parse(text: &str, end: usize) -> Self {
+        let runs = text.split(',').filter_map(|run| {
+            let (first, last) = run.split_once('-').unwrap_or((run, run));
+            Some((first.parse().ok()?, last.parse::<usize>().ok()?.min(end.checked_sub(1)?)))
+        });
+        let mut all = Self::default();
+        runs.filter(|(first, last)| first <= last).for_each(|(first, last)| all.join(first, last));
+        all
+    }
+
+    /// The first from this one on that is not among them.
+    pub fn skip(&self, index: usize) -> usize {
+        self.0.range(..=index).next_back().map_or(index, |(_, last)| index.max(last + 1))
+    }
+
+    pub fn contains(&self, index: usize) -> bool {
+        self.skip(index) != index
+    }
+
+    pub fn insert(&mut self, index: usize) {
+        if !self.contains(index) {
+            self.join(index, index);
+        }
+    }
+
+    fn join(&mut self, first: usize, last: usize) {
+        let last = self.0.remove(&(last + 1)).unwrap_or(last);
+        let before = self.0.range(..first).next_back().filter(|(_, last)| **last + 1 == first);
+        self.0.insert(before.map_or(first, |(first, _)| *first), last);
+    }
+
+    pub fn count(&self) -> usize {
+        self.0.iter().map(|(first, last)| last - first + 1).sum()
+    }
+
+    /// How many are among both.
+    pub fn common(&self, other: &Self) -> usize {
+        let within = |(from, to): (&usize, &usize)| {
+            let meeting = other.0.range(..=to).rev().take_while(|(_, last)| *last >= from);
+            meeting.map(|(first, last)| last.min(to) - first.max(from) + 1).sum::<usize>()
+        };
+        self.0.iter().map(within).sum()
+    }
+
+    pub fn text(&self) -> String {
+        let runs = self.0.iter().map(|(first, last)| match last - first {
+            0 => first.to_string(),
+            1 => format!("{first},{last}"),
+            _ => format!("{first}-{last}"),
+        });
+        Vec::from_iter(runs).join(",")
+    }
+}

@@ -1,0 +1,308 @@
+//! StatefulSets, DaemonSets, CronJobs, what annotations ask for, and zones, each with all other controllers at work.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use state::Key;
+
+use crate::harness::{World, deployment, job_spec, named, node, pick, pod, with};
+use crate::{emit, json, placement, storage};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+fn set(world: &mut World, resource: &str, name: &str, mut spec: Value) -> Key {
+    let mut web = deployment(name, 0);
+    (spec["selector"], spec["template"]) = (web["spec"]["selector"].take(), web["spec"]["template"].take());
+    world.create("apps", resource, named(name, spec))
+}
+
+fn set_image(world: &mut World, key: &Key, tag: usize) {
+    world.edit(key, |set| set["spec"]["template"]["spec"]["containers"][0]["image"] = format!("image:{tag}").into());
+}
+
+/// Of the pods in the order of their names, once settled.
+fn tags(world: &mut World) -> String {
+    world.settle();
+    world
+        .pods()
+        .iter()
+        .map(|(key, _)| json::text(&world.object(key)["spec"]["containers"][0], "image").replace("image:", ""))
+        .collect()
+}
+
+fn names(world: &World, group: &str, resource: &str) -> String {
+    Vec::from_iter(world.list(group, resource, "default").into_iter().map(|(key, _)| key.name)).join(" ")
+}
+
+fn annotated(name: &str, annotation: &str, value: &str) -> Value {
+    with(deployment(name, 2), "metadata.annotations", json!({format!("hactl.io/{annotation}"): value}))
+}
+
+#[test]
+fn a_stateful_set_goes_in_order_up_to_its_partition_and_back() {
+    let mut world = World::with_nodes(2);
+    world.broken_images.extend(["image:1".into(), "image:3".into()]);
+    let db = set(&mut world, "statefulsets", "db", json!({"replicas": 3, "revisionHistoryLimit": 1}));
+    assert_eq!(tags(&mut world), "1", "the second waits for the first");
+    world.broken_images.remove("image:1");
+    world.change(&db, "spec.updateStrategy.rollingUpdate.partition", 1.into());
+    set_image(&mut world, &db, 2);
+    world.delete(&world.pods()[0].0);
+    assert_eq!((tags(&mut world), names(&world, "", "pods")), ("122".into(), "db-0 db-1 db-2".into()));
+    world.change(&db, "spec.updateStrategy.rollingUpdate.partition", 0.into());
+    for (tag, expected) in [(3, "223"), (2, "222")] {
+        set_image(&mut world, &db, tag);
+        assert_eq!(tags(&mut world), expected);
+    }
+    let status = &world.object(&db)["status"];
+    assert_eq!(status["currentRevision"], status["updateRevision"]);
+    assert_eq!(world.list("apps", "controllerrevisions", "default").len(), 2);
+    world.settle_quietly();
+}
+
+#[test]
+fn claims_are_provisioned_grow_and_stay_as_the_policy_says() {
+    let (both, claim) = (
+        "data-db-0 data-db-1",
+        json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}),
+    );
+    for (policy, scaled, deleted) in [
+        (json!({}), both, both),
+        (json!({"whenScaled": "Delete"}), "data-db-0", "data-db-0"),
+        (json!({"whenDeleted": "Delete"}), both, ""),
+    ] {
+        let mut world = World::with_nodes(2);
+        let spec = json!({"replicas": 2, "volumeClaimTemplates": [named("data", claim.clone())], "persistentVolumeClaimRetentionPolicy": policy});
+        let (db, first) =
+            (set(&mut world, "statefulsets", "db", spec), Key::new("", storage::CLAIMS, "default", "data-db-0"));
+        world.settle_quietly();
+        world.change(&first, "spec.resources.requests.storage", "2Gi".into());
+        assert_eq!(world.object(&first)["status"]["capacity"]["storage"], "2Gi");
+        world.remove(&Key::node(&world.pods()[0].1.header.node));
+        world.remove(&world.pods()[0].0);
+        world.settle();
+        world.delete(&first);
+        world.advance(MINUTE);
+        assert!(emit::is_ready(&world.pods()[0].1), "with a new claim for the one that was lost with its node");
+        world.change(&db, "spec.replicas", 1.into());
+        assert_eq!(names(&world, "", storage::CLAIMS), scaled);
+        world.delete(&db);
+        world.settle();
+        assert_eq!(names(&world, "", storage::CLAIMS), deleted);
+        let kept = world.root.list("", storage::VOLUMES, None).filter(|(_, volume)| volume.header.deletion_ms == 0);
+        assert_eq!(kept.count(), deleted.split_whitespace().count());
+    }
+}
+
+#[test]
+fn a_daemon_set_follows_nodes_and_rolls_within_its_bounds() {
+    for (surge, unavailable, stuck) in [(0, 2, [2, 2]), (1, 0, [4, 1])] {
+        let mut world = World::with_nodes(3);
+        let agent = set(
+            &mut world,
+            "daemonsets",
+            "agent",
+            json!({"updateStrategy": {"rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}}}),
+        );
+        assert_eq!(tags(&mut world), "111");
+        let late = world.create("", "nodes", with(node("late"), "spec.unschedulable", true.into()));
+        for (effect, expected) in [
+            ("PreferNoSchedule", "1111"),
+            ("NoSchedule", "1111"),
+            ("NoExecute", "111"),
+            ("NoSchedule", "111"),
+            ("PreferNoSchedule", "1111"),
+        ] {
+            world.change(&late, "spec.taints", json!([{"key": "k", "effect": effect}]));
+            assert_eq!(tags(&mut world), expected, "{effect}");
+        }
+        world.broken_images.insert("image:2".into());
+        set_image(&mut world, &agent, 2);
+        assert_eq!(['1', '2'].map(|tag| tags(&mut world).matches(tag).count()), stuck);
+        set_image(&mut world, &agent, 3);
+        assert_eq!(tags(&mut world), "3333");
+        world.settle_quietly();
+    }
+}
+
+proptest::proptest! {
+    #![proptest_config(proptest::test_runner::Config::with_cases(64))]
+    #[test]
+    fn no_pod_is_too_many_or_too_few_whenever_leaders_die(kind in 0..5_usize, steps in proptest::collection::vec(0..usize::MAX, 60)) {
+        let (mut world, mut wanted, mut tag) = (World::with_nodes(3), 3, 1);
+        let (resource, spec) = [
+            ("daemonsets", json!({})),
+            ("daemonsets", json!({"updateStrategy": {"rollingUpdate": {"maxSurge": 2, "maxUnavailable": 0}}})),
+            ("statefulsets", json!({"replicas": 3})),
+            ("statefulsets", json!({"replicas": 3, "podManagementPolicy": "Parallel"})),
+            ("deployments", json!({"replicas": 3})),
+        ][kind].clone();
+        let key = set(&mut world, resource, "it", spec);
+        for dice in steps {
+            match (dice % 13, dice / 13) {
+                (0, dice) => pick(world.pods(), dice).iter().for_each(|(key, _)| world.delete(key)),
+                (1, dice) => pick(world.pods(), dice).iter().for_each(|(key, _)| world.exit(key, 1)),
+                (2, dice) => {
+                    tag = dice % 3;
+                    set_image(&mut world, &key, tag);
+                }
+                (3, dice) if resource != "daemonsets" => {
+                    wanted = dice % 6;
+                    world.edit(&key, |set| set["spec"]["replicas"] = wanted.into());
+                }
+                (_, dice) => world.stumble(dice),
+            }
+        }
+        world.settle();
+        world.advance(MINUTE * 20);
+        assert_eq!(tags(&mut world), tag.to_string().repeat(wanted));
+        assert!(world.pods().iter().all(|(_, pod)| emit::is_ready(pod)));
+        world.settle_quietly();
+    }
+}
+
+#[test]
+fn a_replication_controller_adopts_and_counts() {
+    let mut world = World::with_nodes(1);
+    world.create("", "pods", pod("web", json!({})));
+    let web = world.create(
+        "",
+        "replicationcontrollers",
+        named("web", json!({"replicas": 3, "template": deployment("web", 0)["spec"]["template"]})),
+    );
+    assert_eq!((tags(&mut world).len(), json::count(&world.object(&web), "status.readyReplicas")), (3, 3));
+}
+
+fn cron(world: &mut World, name: &str, spec: Value) -> Key {
+    world.create("batch", "cronjobs", named(name, with(spec, "jobTemplate.spec", job_spec(json!({})))))
+}
+
+/// The clock begins at 03:04:05 UTC, in the minute 29455384.
+#[test]
+fn cron_jobs_keep_their_times_and_policies() {
+    for (spec, away, jobs) in [
+        (json!({"schedule": "* * * * *"}), false, "5 6 7"),
+        (json!({"schedule": "* * * * *"}), true, "7"),
+        (json!({"schedule": "* * * * *", "startingDeadlineSeconds": 2}), true, ""),
+        (json!({"schedule": "* * * * *", "concurrencyPolicy": "Forbid"}), false, "5"),
+        (json!({"schedule": "* * * * *", "concurrencyPolicy": "Replace"}), false, "7"),
+        (json!({"schedule": "* * * * *", "suspend": true}), false, ""),
+        (json!({"schedule": "36 8 * * fri", "timeZone": "Asia/Kolkata"}), false, "6"),
+        (json!({"schedule": "0 0 30 2 *"}), false, ""),
+    ] {
+        let mut world = World::with_nodes(1);
+        cron(&mut world, "c", spec.clone());
+        world.settle();
+        world.now += MINUTE * if away { 3 } else { 0 };
+        world.advance(MINUTE * if away { 0 } else { 3 });
+        assert_eq!(names(&world, "batch", "jobs").replace("c-2945538", ""), jobs, "{spec}");
+        world.settle_quietly();
+    }
+}
+
+#[test]
+fn a_rollout_that_misses_its_deadline_is_undone_where_that_is_asked_for() {
+    for asks in [true, false] {
+        let mut world = World::with_nodes(1);
+        world.broken_images.insert("image:2".into());
+        let web = world.create("apps", "deployments", annotated("web", "auto-rollback", &asks.to_string()));
+        world.settle();
+        set_image(&mut world, &web, 2);
+        assert!(tags(&mut world).contains('2'));
+        world.advance(MINUTE * 11);
+        assert_eq!((tags(&mut world) == "11", world.was_told("web", "RolledBack")), (asks, asks));
+        world.assert_nothing_to_plan();
+    }
+}
+
+#[test]
+fn a_finished_rollout_is_undone_when_its_pods_crash() {
+    let mut world = World::with_nodes(1);
+    let web = world.create("apps", "deployments", annotated("web", "auto-rollback", "true"));
+    world.settle();
+    set_image(&mut world, &web, 2);
+    assert_eq!(tags(&mut world), "22");
+    for _ in 0..2 {
+        let key = &world.pods()[0].0;
+        let crashed = with(world.object(key), "status.containerStatuses", json!([{"name": "c", "restartCount": 3}]));
+        world.put(&with(crashed, "status.conditions", json!([{"type": "Ready", "status": "False"}])), key);
+        assert_eq!(tags(&mut world), "11", "and never forth again");
+    }
+}
+
+#[test]
+fn new_data_restarts_and_nothing_else_does() {
+    let mut world = World::with_nodes(1);
+    let map =
+        world.create("", "configmaps", json!({"metadata": {"name": "m", "namespace": "default"}, "data": {"a": "1"}}));
+    let volumes = json!([{"name": "v", "configMap": {"name": "m"}}]);
+    world.create(
+        "apps",
+        "deployments",
+        with(annotated("web", "restart-on-change", "true"), "spec.template.spec.volumes", volumes),
+    );
+    world.settle();
+    for (path, restarts) in [("metadata.labels.a", false), ("data.a", true)] {
+        let before = names(&world, "", "pods");
+        world.change(&map, path, "2".into());
+        assert_eq!(names(&world, "", "pods") != before, restarts, "{path}");
+    }
+    world.settle_quietly();
+}
+
+#[test]
+fn workloads_start_in_order_and_a_circle_is_told() {
+    let mut world = World::with_nodes(1);
+    for (name, after) in [("web", "job/migrate"), ("hen", "deployment/egg"), ("egg", "deployment/hen")] {
+        world.create("apps", "deployments", annotated(name, "start-after", after));
+    }
+    let job = world.create("batch", "jobs", named("migrate", job_spec(json!({}))));
+    assert_eq!(tags(&mut world), "1");
+    world.exit(&world.pods()[0].0, 0);
+    world.advance(Duration::from_secs(3));
+    assert_eq!(tags(&mut world), "11");
+    assert!(world.was_told("web", "WaitingForPredecessors") && world.was_told("hen", "CircularStartOrder"));
+    world.delete(&job);
+    set_image(&mut world, &Key::new("apps", "deployments", "default", "web"), 2);
+    assert_eq!(tags(&mut world), "22", "what has begun goes on");
+}
+
+#[test]
+fn evictions_stop_while_most_of_a_zone_is_silent_and_then_go_node_by_node() {
+    let mut world = World::new();
+    world.settings.eviction_nodes = 1;
+    for name in ["a1", "a2", "a3", "a4", "b1"] {
+        world.create("", "nodes", with(node(name), "metadata.labels", json!({placement::ZONE: name[..1]})));
+        world.create("", "pods", pod(name, json!({"nodeName": name})));
+    }
+    world.settle();
+    world.hear(&["a1", "a2", "a3", "b1"].map(|name| (name, 60_000)));
+    world.settle();
+    world.advance(MINUTE * 10);
+    assert_eq!(names(&world, "", "pods"), "a1 a2 a3 a4", "a zone that is lost as a whole is left");
+    assert!(world.was_told("a1", "EvictionsStopped"));
+    let back = Key::node("a3");
+    world.put(&with(world.object(&back), "status", node("a3")["status"].take()), &back);
+    world.settle();
+    for left in ["a2 a3 a4", "a3 a4"] {
+        world.advance(Duration::from_secs(11));
+        assert_eq!(names(&world, "", "pods"), left);
+    }
+}
+
+#[test]
+fn what_one_pod_wakes_does_not_grow_with_the_cluster() {
+    let [small, large] = [1, 30].map(|size| {
+        let mut world = World::with_nodes(size);
+        for (at, resource) in ["deployments", "statefulsets"].repeat(size).into_iter().enumerate() {
+            set(&mut world, resource, &format!("app-{at}"), json!({"replicas": 2}));
+        }
+        world.settle();
+        let before = world.root.revision();
+        world.delete(&world.pods()[0].0);
+        let woken = world.waiting().len();
+        world.settle();
+        (woken, world.root.revision() - before)
+    });
+    assert_eq!(small, large);
+}

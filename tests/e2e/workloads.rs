@@ -1,0 +1,117 @@
+//! Every controller on real pods, with the leader killed in the midst of its work.
+
+use serde_json::{Value, json};
+
+use crate::pods::{IDLE, Kubectl, deployment, pod};
+use crate::support::tools::{IMAGE, Tools};
+use crate::support::{Local, eventually};
+
+fn workload(kind: &str, pod: &Value, mut spec: Value) -> Value {
+    let mut like = deployment(pod, 0);
+    spec["template"] = like["spec"]["template"].take();
+    if kind == "ReplicationController" {
+        like["apiVersion"] = "v1".into();
+    } else {
+        spec["selector"] = like["spec"]["selector"].take();
+    }
+    (like["kind"], like["spec"]) = (kind.into(), spec);
+    like
+}
+
+fn kill_leader(local: &Local) {
+    let leader = local.leader();
+    local.ok(&["local", "kill", &leader]);
+    local.ok(&["local", "start", &leader]);
+}
+
+fn sorted(text: &str) -> String {
+    let mut words = Vec::from_iter(text.split_whitespace());
+    words.sort_unstable();
+    words.join(" ")
+}
+
+#[test]
+fn sets_and_jobs_do_their_work_once_while_leaders_die() {
+    let _tools = Tools::load();
+    let local = Local::calm(3, 2);
+    let kubectl = Kubectl(local.kubeconfig());
+    let diary = "trap 'echo -$V >> /data/diary; exit' TERM; echo +$V >> /data/diary; sleep 100000 & wait";
+    let db = pod("db", diary, json!({"volumeMounts": [{"name": "data", "mountPath": "/data"}]}), json!({}));
+    let claim = json!({"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
+    let idle = |name| pod(name, IDLE, json!({}), json!({}));
+    kubectl.create(&[
+        workload("StatefulSet", &db, json!({"replicas": 2, "volumeClaimTemplates": [claim]})),
+        workload("DaemonSet", &idle("agent"), json!({})),
+        workload("ReplicationController", &idle("old"), json!({"replicas": 2})),
+    ]);
+    kubectl.run("create cronjob tick --image", &[IMAGE, "--schedule=* * * * *", "--", "sh", "-c", ":"]);
+    kubectl.apply(&include_str!("../../docs/split-work.yaml").replace("debian:12-slim", IMAGE));
+    for step in ["get sts/db", "set env sts/db ds/agent V=2", "rollout undo sts/db ds/agent"] {
+        kubectl.run(step, &[]);
+        kill_leader(&local);
+        kubectl.says("rollout status --watch=false sts/db", "complete");
+        kubectl.says("rollout status --watch=false ds/agent", "successfully rolled out");
+    }
+    for pod in ["db-0", "db-1"] {
+        kubectl.says(&format!("exec {pod} -- cat /data/diary"), "+\n-\n+2\n-2\n+\n");
+    }
+    assert_eq!(sorted(&kubectl.get("pods -l app=agent", "{..spec.nodeName}")), "node-1 node-2");
+    kubectl.is("pods -l app=old", "{..phase}", "Running Running");
+    kubectl.is("job/reverse", "{.status.conditions[?(@.type=='Complete')].status}", "True");
+    assert_eq!(
+        sorted(&kubectl.run("logs -l job-name=upper", &[])).replace(".txt", ""),
+        "ant bee cat dog eel fox gnu hen"
+    );
+    assert_eq!(sorted(&kubectl.run("logs -l job-name=reverse", &[])), "EEB GOD LEE NEH TAC TNA UNG XOF");
+
+    let (node, volume) =
+        (kubectl.get("pod/db-1", "{.spec.nodeName}"), kubectl.get("pvc/data-db-1", "{.spec.volumeName}"));
+    let data = local.dir().join(node).join("volumes").join(&volume);
+    kubectl.run("scale sts/db --replicas=1", &[]);
+    kubectl.says("get pod db-1", "not found");
+    assert!(data.join("diary").exists(), "it stays with its claim");
+    kubectl.run("delete pvc data-db-1", &[]);
+    kubectl.says(&format!("get pv {volume}"), "not found");
+    assert!(!data.exists());
+    kubectl.says("get cronjob tick -o yaml", "lastSuccessfulTime");
+}
+
+#[test]
+fn load_brings_pods_and_one_that_waits_is_explained() {
+    let _tools = Tools::load();
+    let local = Local::calm(1, 1);
+    let kubectl = Kubectl(local.kubeconfig());
+    kubectl.run("create deployment web --image=hactl.local/sample:1", &[]);
+    kubectl.run("expose deployment web --port=80 --target-port=8080", &[]);
+    local.ok(&["autoscale", "web", "--connections-per-second=1", "--min=0", "--max=2"]);
+    kubectl.run("patch hpa web -p", &[r#"{"spec": {"behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}}}}"#]);
+    kubectl.is("pods -l app=web", "{.items}", "[]");
+    let call = r#"while sleep 0.1; do perl -e 'socket S, 2, 1, 0; alarm 1; connect S, pack "SnC4x8", 2, 80, split /\./, $ENV{WEB_SERVICE_HOST}'; done"#;
+    kubectl
+        .create(&[deployment(&pod("caller", call, json!({"resources": {"requests": {"cpu": "1m"}}}), json!({})), 1)]);
+    kubectl.run("autoscale deployment caller --cpu-percent=10 --max=2", &[]);
+    kubectl.is("deploy/web deploy/caller", "{..status.readyReplicas}", "2 2");
+
+    let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "docker"}, "provisioner": "docker.hactl.io"});
+    let wanted = json!({"storageClassName": "docker", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let claim =
+        json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data"}, "spec": wanted});
+    let spec = json!({"nodeSelector": {"disk": "ssd"}, "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]});
+    kubectl.create(&[
+        class,
+        claim,
+        pod("picky", IDLE, json!({"volumeMounts": [{"name": "data", "mountPath": "/data"}]}), spec),
+    ]);
+    eventually("the refusal is explained", || {
+        let why = local.ok(&["why", "picky"]);
+        if why.contains("node-1") && why.contains("the pod wants disk=ssd") { Ok(()) } else { Err(why) }
+    });
+    kubectl.run("label node node-1 disk=ssd", &[]);
+    kubectl.sh("picky", "echo > /data/file");
+    let volume = kubectl.get("pvc/data", "{.spec.volumeName}");
+    let is_there = || crate::support::run("docker", &["volume", "ls", "-q"]).contains(&volume);
+    assert!(is_there());
+    kubectl.run("delete pod/picky pvc/data", &[]);
+    kubectl.is("pv", "{.items}", "[]");
+    assert!(!is_there());
+}
