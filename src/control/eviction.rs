@@ -116,7 +116,10 @@ pub(crate) fn note_allowed(budget: &mut Value, cx: &Context) {
         0 => ("False", "InsufficientPods"),
         _ => ("True", "SufficientPods"),
     };
-    note(budget, &Condition { kind: ALLOWED, status, reason, message: "" }, cx);
+    let [needed, all] = ["status.desiredHealthy", "status.expectedPods"].map(|path| json::count(budget, path));
+    let never =
+        (all > 0 && needed >= all).then(|| format!("it needs {needed} of {all} pods: none can ever be evicted"));
+    note(budget, &Condition { kind: ALLOWED, status, reason, message: &never.unwrap_or_default() }, cx);
 }
 
 /// Sets a condition in the form of a `metav1.Condition`, which names the generation it is about.

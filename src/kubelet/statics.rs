@@ -49,8 +49,10 @@ pub async fn run(shared: Arc<Shared>, config: Config, shutdown: CancellationToke
     let (mut files, mut wanted) = (None, shared.objects_of(RESOURCE));
     let mut mirrors = Mirrors::default();
     loop {
-        let folder = config.static_pods.clone();
-        let found = blocking::call(move || folder.map_or(Ok(Files::new()), read)).await.ok();
+        let found = match config.static_pods.clone() {
+            Some(folder) => blocking::call(move || read(folder)).await.ok(),
+            None => Some(Ok(Files::new())),
+        };
         if let Some(found) = found.filter(|found| files.as_ref() != Some(found)) {
             let complaints;
             (wanted, complaints) = pods(files.insert(found), wanted, &config);

@@ -145,6 +145,12 @@ const ALL: &[Metric] = &[
     row("hactl_scheduler_pass_seconds", Seconds, "", "Time to place all pods that wait"),
     row("hactl_scheduler_bindings_total", Counter, "", "Pods placed on a node"),
     row("hactl_scheduler_unschedulable_pods", Gauge, "", "Pods that no node takes"),
+    row(
+        "hactl_node_events_dropped_total",
+        Counter,
+        "",
+        "Events of nodes that gave way to the status of pods, on a master with many writes under way",
+    ),
     row("hactl_kubelet_pods", Gauge, "", "Pods this node runs"),
     row("hactl_kubelet_containers_started_total", Counter, "", "Containers started"),
     row("hactl_kubelet_image_pulls_total", Counter, "outcome", "Images pulled, or not"),

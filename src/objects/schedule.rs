@@ -39,7 +39,10 @@ impl Schedule {
         let parser =
             CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).sloppy_ranges(true).build();
         let text = text.replace("@midnight", "@daily").replace('?', "*");
-        parser.parse(&text).map(|cron| Self::Cron(cron.into())).map_err(|error| error.to_string())
+        parser
+            .parse(&text)
+            .map(|cron| Self::Cron(cron.into()))
+            .map_err(|error| format!("{error} (minute 0-59, hour 0-23, day 1-31, month 1-12, weekday 0-6)"))
     }
 
     /// The last time after `since` that has come by `now`, and the first that has not. A schedule may name no day that exists.

@@ -46,11 +46,16 @@ fn sets_and_jobs_do_their_work_once_while_leaders_die() {
     ]);
     kubectl.run("create cronjob tick --image", &[IMAGE, "--schedule=* * * * *", "--", "sh", "-c", ":"]);
     kubectl.apply(&include_str!("../../docs/split-work.yaml").replace("debian:12-slim", IMAGE));
-    for step in ["get sts/db", "set env sts/db ds/agent V=2", "rollout undo sts/db ds/agent"] {
-        kubectl.run(step, &[]);
+    for step in 0..3 {
+        match step {
+            0 => {}
+            1 => drop(kubectl.run("set env sts/db ds/agent V=2", &[])),
+            _ => drop((local.ok(&["rollout", "undo", "sts/db"]), kubectl.run("rollout undo ds/agent", &[]))),
+        }
         kill_leader(&local);
-        kubectl.says("rollout status --watch=false sts/db", "complete");
-        kubectl.says("rollout status --watch=false ds/agent", "successfully rolled out");
+        for set in ["sts/db", "ds/agent"] {
+            local.ok(&["rollout", "status", "--timeout=3m", set]);
+        }
     }
     for pod in ["db-0", "db-1"] {
         kubectl.says(&format!("exec {pod} -- cat /data/diary"), "+\n-\n+2\n-2\n+\n");

@@ -119,7 +119,7 @@ pub async fn why(call: &Call) -> Result<Response> {
     static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let turn = ONE_AT_A_TIME.lock().await;
     let (root, key) = (call.replica().read().await?, call.key());
-    let pod = root.get(&key).cloned().ok_or_else(|| Failure::unknown_object("", "pods", &key.name))?;
+    let pod = root.get(&key).cloned().ok_or_else(|| Failure::not_found(call.kind, &key.name))?;
     let said = tokio::task::spawn_blocking(move || {
         let _turn = turn;
         serde_json::json!(control::scheduler::explain(&root, &key, &pod)).to_string()

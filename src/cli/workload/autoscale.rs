@@ -50,6 +50,13 @@ impl Autoscale {
         let (catalog, namespace) = (Catalog::load(&client).await?, self.scope.namespace(&client));
         let (resource, name) = catalog.object(&self.what)?;
         let target = read(&client, &resource.object(namespace, name)).await?;
+        anyhow::ensure!(target["spec"]["replicas"].is_number(), "{} cannot be scaled", resource.label(name));
+        let mut containers = items(&target, "spec.template.spec.containers").iter().map(|one| &one["resources"]);
+        if self.cpu_percent.is_some()
+            && containers.any(|one| one["requests"]["cpu"].is_null() && one["limits"]["cpu"].is_null())
+        {
+            note("warning: --cpu-percent is a share of resources.requests.cpu, which not every container has");
+        }
         let list = async |plural| read(&client, &catalog.named(plural)?.collection(Some(namespace))).await;
         let cpu = self
             .cpu_percent
@@ -96,7 +103,7 @@ impl Autoscale {
         match Vec::from_iter(items(services, "items").iter().filter(is_meant).map(meta::name))[..] {
             [one] => Ok(one.to_owned()),
             [] => bail!(
-                "traffic is counted by Service, and {} has no such one; `hactl expose` makes one",
+                "traffic is counted by Service, and none is found for {}; `hactl expose` makes one",
                 meta::name(target)
             ),
             ref several => bail!("the Services {} select its pods; choose one with --service", several.join(", ")),

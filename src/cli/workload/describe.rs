@@ -57,7 +57,7 @@ impl Server<'_> {
             .chain([("Labels", labels(&object["metadata"]["labels"])), ("Owned by", self.owners(&object).await?)])
         {
             if let Some(text) = text.filter(|text| !text.is_empty()) {
-                page.push_str(&format!("{:<20}{text}\n", format!("{title}:")));
+                page.push_str(&format!("{:<19} {text}\n", format!("{title}:")));
             }
         }
         let below = self.below(resource, &object).await?;

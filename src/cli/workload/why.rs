@@ -20,12 +20,13 @@ pub struct Why {
 
 impl Why {
     pub async fn run(self) -> Result<()> {
-        let client = self.scope.client().await?;
-        let path = format!(
-            "/api/v1/namespaces/{}/pods/{}/why",
-            self.scope.namespace(&client),
-            encoded(self.pod.trim_start_matches("pod/"))
+        let name = self.pod.trim_start_matches("pod/");
+        anyhow::ensure!(
+            !name.contains('/'),
+            "{name} is no pod; `hactl describe {name}` shows its pods, and what it waits for"
         );
+        let client = self.scope.client().await?;
+        let path = format!("/api/v1/namespaces/{}/pods/{}/why", self.scope.namespace(&client), encoded(name));
         let Explanation { summary, nodes } = serde_json::from_value(read(&client, &path).await?)?;
         println!("{summary}");
         let mut alike = BTreeMap::<_, Vec<_>>::new();

@@ -138,7 +138,7 @@ impl Objection<'_> {
             }
             Self::NotReady => ("NodeReady", "it is not Ready: `kubectl describe node` says why".into()),
             Self::Selector => {
-                ("NodeAffinity", format!("the pod wants {}: label the node, or ask for less", unmet(pod.spec, node)))
+                ("NodeAffinity", format!("the pod wants {}: ask for less, or label a node", unmet(pod.spec, node)))
             }
             Self::Port(port) => {
                 ("NodePorts", format!("another pod has the host port {port}: choose another, or use a Service"))

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::queue::{Item, Queue};
-use super::{Leader, guarded};
+use super::{Leader, aside, guarded};
 
 /// How many keys may have proposals under way at once.
 const IN_FLIGHT_MAX: usize = 256;
@@ -60,7 +60,9 @@ pub async fn run(rows: &'static [Row], leader: Leader, term: Term, ended: Cancel
             // The time of one that does much went into what it does.
             let looked = started.elapsed() / (1 + plan.commands.len() as u32 / 50);
             let rested = (looked > LONG_PLAN).then(|| Instant::now() + REST_MAX.min(looked * RESTS));
-            let flight = carry_out(leader.clone(), term, name, (row, key), plan.commands, plan.again);
+            let item = (row, key);
+            queue.charge(&item, plan.commands.len());
+            let flight = carry_out(leader.clone(), term, name, item, plan.commands, plan.again);
             flights.push(async move {
                 let done = flight.await;
                 futures::future::OptionFuture::from(rested.map(tokio::time::sleep_until)).await;
@@ -68,11 +70,10 @@ pub async fn run(rows: &'static [Row], leader: Leader, term: Term, ended: Cancel
             });
         }
         metrics::gauge!("hactl_controller_queue").set(queue.due() as f64);
-        if queue.due() > 0 && flights.len() < IN_FLIGHT_MAX {
+        let can_plan = queue.next_turn().is_some() && flights.len() < IN_FLIGHT_MAX;
+        if can_plan {
             tokio::task::yield_now().await;
         }
-
-        let can_plan = queue.due() > 0 && flights.len() < IN_FLIGHT_MAX;
         let timer = queue.next_timer();
         tokio::select! {
             () = ended.cancelled() => return,
@@ -114,7 +115,9 @@ async fn sleep_until(time: Option<Instant>) {
 /// Everything there is to look at; the revision the keys were read at.
 fn wake_everything(rows: &[Row], root: &State, queue: &mut Queue) -> Revision {
     for (row, controller) in rows.iter().enumerate() {
-        for key in guarded(controller.name, "all keys", || (controller.resync)(root)).unwrap_or_default() {
+        for key in
+            guarded(controller.name, "all keys", || aside(root, || (controller.resync)(root))).unwrap_or_default()
+        {
             queue.wake((row, key));
         }
     }
@@ -148,7 +151,7 @@ async fn carry_out(
     commands: Vec<Command>,
     again: Option<Duration>,
 ) -> Done {
-    let outcomes = futures::future::join_all(commands.into_iter().map(|command| leader.propose(term, command))).await;
+    let outcomes = leader.propose_all(term, commands).await;
     let (mut failed, mut deposed) = (false, false);
     for outcome in outcomes {
         match outcome {

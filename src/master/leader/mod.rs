@@ -27,6 +27,7 @@ use std::sync::Arc;
 
 use control::controllers::ALL;
 use control::{Context, Seeds, Settings};
+use futures::StreamExt as _;
 use replica::{Error, Replica, Term};
 use state::{Command, Outcome};
 use tokio::sync::watch;
@@ -72,6 +73,15 @@ impl Leader {
             Err(Error::Unknown(_)) => Err(Error::Deposed(term)),
             outcome => outcome,
         }
+    }
+
+    /// In their order and side by side, but so few at a time that others' writes need not wait long behind them.
+    async fn propose_all(&self, term: Term, commands: Vec<Command>) -> Vec<Result<Outcome, Error>> {
+        futures::stream::iter(commands)
+            .map(|command| self.propose(term, command))
+            .buffered(PROPOSALS_MAX)
+            .collect()
+            .await
     }
 
     /// Waits until all that this term has proposed so far is in the root or never will be: an empty command stands behind
@@ -176,6 +186,19 @@ fn guarded<T>(of: &'static str, about: impl std::fmt::Display, decide: impl FnOn
     said
 }
 
+/// For work that grows with the cluster: in a large one the thread's other tasks, heartbeats among them, go on elsewhere.
+fn aside<T>(root: &state::State, work: impl FnOnce() -> T) -> T {
+    let has_threads = tokio::runtime::Handle::current().runtime_flavor() == tokio::runtime::RuntimeFlavor::MultiThread;
+    if has_threads && root.list("", "pods", None).nth(FEW_PODS).is_some() {
+        tokio::task::block_in_place(work)
+    } else {
+        work()
+    }
+}
+
+const FEW_PODS: usize = 500;
+/// Of one plan, under way at once.
+const PROPOSALS_MAX: usize = 256;
 /// How long a leader waits before it starts its loops again after one of them failed.
 const RESTART_PAUSE: std::time::Duration = std::time::Duration::from_secs(1);
 /// Between two tries to get a command behind those whose outcome is unknown.

@@ -124,9 +124,7 @@ pub async fn run(leader: Leader, term: Term, ended: CancellationToken) {
         let mut commands = commands.unwrap_or_default();
         commands.extend(fence.plan(&root, begun.elapsed(), &mut context));
         drop(root);
-        for outcome in
-            futures::future::join_all(commands.into_iter().map(|command| leader.propose(term, command))).await
-        {
+        for outcome in leader.propose_all(term, commands).await {
             match outcome {
                 // A refused one lost against another writer: judged again in a second.
                 Ok(_) => {}

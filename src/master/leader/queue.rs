@@ -17,8 +17,13 @@ pub type Item = (usize, Key);
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
+/// A row with so many commands under way plans no more: they would go stale in line, and crowd out all other writes.
+const COMMANDS_MAX: usize = 256;
+
 #[derive(Debug, Default)]
 struct Entry {
+    /// Of its plan in flight.
+    commands: usize,
     queued: bool,
     in_flight: bool,
     /// Woken while in flight.
@@ -36,6 +41,8 @@ pub struct Queue {
     ready: BTreeMap<(usize, String), VecDeque<Key>>,
     turns: VecDeque<(usize, String)>,
     due: usize,
+    /// In flight, by row.
+    commands: Vec<usize>,
     entries: BTreeMap<Item, Entry>,
     timers: BTreeMap<(Instant, Item), ()>,
 }
@@ -48,6 +55,7 @@ impl Queue {
             ready: BTreeMap::new(),
             turns: VecDeque::new(),
             due: 0,
+            commands: vec![0; rows.len()],
             entries: BTreeMap::new(),
             timers: BTreeMap::new(),
         }
@@ -68,9 +76,22 @@ impl Queue {
         }
     }
 
+    /// The plan of a key in flight has so many commands.
+    pub fn charge(&mut self, item: &Item, commands: usize) {
+        if let Some(entry) = self.entries.get_mut(item) {
+            entry.commands = commands;
+            self.commands[item.0] += commands;
+        }
+    }
+
+    /// `None` while no key can be taken.
+    pub fn next_turn(&self) -> Option<usize> {
+        self.turns.iter().position(|(row, _)| self.commands[*row] < COMMANDS_MAX)
+    }
+
     /// The next due key, which is in flight from now on.
     pub fn take(&mut self) -> Option<Item> {
-        let turn = self.turns.pop_front()?;
+        let turn = self.turns.remove(self.next_turn()?)?;
         let line = self.ready.get_mut(&turn)?;
         let item = (turn.0, line.pop_front()?);
         self.due -= 1;
@@ -97,6 +118,7 @@ impl Queue {
     pub fn done(&mut self, item: Item, failed: bool, again: Option<Duration>, now: Instant) {
         let Some(entry) = self.entries.get_mut(&item) else { return };
         entry.in_flight = false;
+        self.commands[item.0] -= std::mem::take(&mut entry.commands);
         entry.failures = if failed { entry.failures.saturating_add(1) } else { 0 };
         let dirty = std::mem::take(&mut entry.dirty);
         let backoff = failed.then(|| BACKOFF_MAX.min(BACKOFF_MIN * 2u32.saturating_pow(entry.failures.min(16) - 1)));
@@ -148,6 +170,18 @@ mod tests {
 
     fn item(name: &str) -> Item {
         (0, Key::new("", "pods", "default", name))
+    }
+
+    #[test]
+    fn a_row_with_much_under_way_lets_others_pass() {
+        let mut queue = Queue::new(control::controllers::ALL);
+        let all = [(0, "a"), (0, "b"), (1, "c"), (1, "d")].map(|(row, name)| (row, Key::node(name)));
+        all.iter().for_each(|item| queue.wake(item.clone()));
+        let large = queue.take().expect("due");
+        queue.charge(&large, COMMANDS_MAX);
+        assert_eq!(Vec::from_iter(std::iter::from_fn(|| queue.take())), all[2..]);
+        queue.done(large, false, None, Instant::now());
+        assert_eq!(queue.take().as_ref(), Some(&all[1]));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use state::{Revision, State};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::{Leader, guarded};
+use super::{Leader, aside, guarded};
 
 /// How long after a refused or failed binding the pass is run again though nothing changed.
 const RETRY: Duration = Duration::from_millis(50);
@@ -30,16 +30,15 @@ pub async fn run(leader: Leader, term: Term, ended: CancellationToken) {
                 scheduler = Scheduler::default();
             }
             // One that is refused is thought over in the next round.
-            futures::future::join_all(evictions.into_iter().flatten().map(|command| leader.propose(term, command)))
-                .await;
+            leader.propose_all(term, evictions.unwrap_or_default()).await;
         }
         let root = leader.replica.root();
         let mut retry = false;
         if position.is_none_or(|position| concerns_us(&root, position)) {
             let started = Instant::now();
-            let Some(placements) =
-                guarded("scheduler", "all pods that wait", || scheduler.plan(&root, &mut leader.context()))
-            else {
+            let Some(placements) = guarded("scheduler", "all pods that wait", || {
+                aside(&root, || scheduler.plan(&root, &mut leader.context()))
+            }) else {
                 // What it had derived may be half made.
                 scheduler = Scheduler::default();
                 position = None;
@@ -53,7 +52,7 @@ pub async fn run(leader: Leader, term: Term, ended: CancellationToken) {
             metrics::counter!("hactl_scheduler_bindings_total").increment(bound as u64);
             metrics::gauge!("hactl_scheduler_unschedulable_pods").set(scheduler.unschedulable() as f64);
             let commands = placements.into_iter().flat_map(|placement| placement.commands);
-            for outcome in futures::future::join_all(commands.map(|command| leader.propose(term, command))).await {
+            for outcome in leader.propose_all(term, commands.collect()).await {
                 match outcome {
                     Ok(outcome) => retry |= outcome.refusal.is_some(),
                     Err(Error::Deposed(_)) => return,

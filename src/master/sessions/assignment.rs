@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use control::seal::{self, Sealer};
 use control::storage;
-use objects::meta;
 use rpc::pb;
 use state::{Key, Record, Revision, State};
 
@@ -125,9 +124,7 @@ impl Assigned {
 
 /// The CIDR that the leader allotted to the node; empty until then.
 pub fn pod_cidr(root: &State, node: &str) -> String {
-    root.get(&Key::node(node))
-        .map(|record| meta::text(&control::record::parse(record), &["spec", "podCIDR"]).to_owned())
-        .unwrap_or_default()
+    root.get(&Key::node(node)).map(|record| control::emit::field(record, "spec.podCIDR").to_owned()).unwrap_or_default()
 }
 
 fn name_of(key: &Key, record: &Record) -> pb::ObjectName {

@@ -90,6 +90,7 @@ struct Inner {
     traffic: usage::Held,
     dismissal: Mutex<CancellationToken>,
     serial: AtomicU64,
+    writing: tokio::sync::Semaphore,
 }
 
 /// One node's session, as others on this master reach it.
@@ -111,6 +112,7 @@ impl Sessions {
             waiting: streams::Waiting::default(),
             usages: usage::Held::default(),
             serial: AtomicU64::new(1),
+            writing: tokio::sync::Semaphore::new(writes::AT_ONCE),
         }))
     }
 
@@ -280,10 +282,11 @@ impl Session<'_> {
         }
         parts.heard.heard(self.name, Duration::ZERO);
         let mut node_json = hello.node_json;
+        let order = tokio::sync::Mutex::new(());
         let mut writes = FuturesUnordered::new();
         let mut grants = FuturesUnordered::new();
         let registration = pb::Write { id: 0, write: Some(pb::write::Write::NodeStatus(node_json.clone())) };
-        writes.push(self.sessions.write(self.name, self.uid, registration));
+        writes.push(self.write(&order, registration));
 
         let silence = tokio::time::sleep(SILENCE_MAX);
         tokio::pin!(silence);
@@ -319,7 +322,7 @@ impl Session<'_> {
                             if let Some(pb::write::Write::NodeStatus(json)) = &write.write {
                                 node_json.clone_from(json);
                             }
-                            writes.push(self.sessions.write(self.name, self.uid, write));
+                            writes.push(self.write(&order, write));
                         }
                         Some(Up::Usage(usage)) => self.sessions.0.usages.keep(self.name, self.uid, usage),
                         Some(Up::Hello(_)) | None => return "an unexpected message".into(),
@@ -347,7 +350,7 @@ impl Session<'_> {
                 () = due(register_at) => {
                     register_at = None;
                     let again = pb::Write { id: 0, write: Some(pb::write::Write::NodeStatus(node_json.clone())) };
-                    writes.push(self.sessions.write(self.name, self.uid, again));
+                    writes.push(self.write(&order, again));
                 }
                 changed = watched.changed() => {
                     let root = self.sessions.root();
@@ -389,6 +392,15 @@ impl Session<'_> {
                 }
             }
         }
+    }
+
+    /// Reports of the Node keep their order: an older one that is tried again would overwrite the newer.
+    async fn write(&self, order: &tokio::sync::Mutex<()>, write: pb::Write) -> pb::WriteResult {
+        let _turn = match write.write {
+            Some(pb::write::Write::NodeStatus(_)) => Some(order.lock().await),
+            _ => None,
+        };
+        self.sessions.write(self.name, self.uid, write).await
     }
 
     /// `None` without a quorum: the node's next heartbeat asks again.

@@ -14,6 +14,8 @@ use super::Sessions;
 
 /// How often a write that lost to another one is made again.
 const TRIES: usize = 8;
+/// Writes of all nodes that one master has under way; others wait in their sessions.
+pub const AT_ONCE: usize = 256;
 /// What a kubelet says of its certificate and of what it trusts: JSON, see `kubelet::certificate`.
 pub const CERTIFICATE: &str = "hactl.io/certificate";
 
@@ -45,6 +47,14 @@ impl Sessions {
         let answer = |code, message| pb::WriteResult { id, code, message };
         let Some(ask) = write.write else {
             return answer(400, "write: empty".into());
+        };
+        let _place = match ask {
+            Ask::Event(_) if self.0.writing.available_permits() < AT_ONCE / 2 => {
+                metrics::counter!("hactl_node_events_dropped_total").increment(1);
+                return answer(200, String::new());
+            }
+            Ask::NodeStatus(_) => None,
+            _ => self.0.writing.acquire().await.ok(),
         };
         for _ in 0..TRIES {
             let decision = match &ask {

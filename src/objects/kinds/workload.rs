@@ -31,6 +31,8 @@ pub(super) fn validate(object: &At<'_>, errors: &mut Errors) {
     for name in [RESTART_ON_CHANGE, AUTO_ROLLBACK] {
         all.key(name).one_of(&["false", "true"], false, errors);
     }
+    let of_pods = object.fields(&["spec", "template", "metadata", "annotations"]);
+    of_pods.key(super::annotations::DESCHEDULE).one_of(&["false", "true"], false, errors);
     let after = all.key(START_AFTER);
     if after.text().split_terminator(',').any(|one| predecessor(one).is_none()) {
         errors.push(

@@ -1,4 +1,4 @@
-//! `hactl rollout history` and `undo`: the templates that a deployment had, as its replica sets keep them.
+//! `hactl rollout history` and `undo`: the templates that a workload had, as its replica sets or controller revisions keep them.
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Map, Value, json};
@@ -20,7 +20,7 @@ const OWN: [&str; 6] = [
     "deprecated.deployment.rollback.to",
 ];
 
-/// Show the templates that a deployment had
+/// Show the templates that a workload had
 #[derive(Debug, clap::Args)]
 pub struct History {
     #[command(flatten)]
@@ -30,7 +30,7 @@ pub struct History {
     revision: Option<i64>,
 }
 
-/// Go back to a template that a deployment had
+/// Go back to a template that a workload had
 #[derive(Debug, clap::Args)]
 pub struct Undo {
     #[command(flatten)]
@@ -49,7 +49,11 @@ pub fn revision_of(object: &Value) -> Option<i64> {
 async fn revisions(found: &Found, resource: &Resource, deployment: &Value) -> Result<Vec<(i64, Value)>> {
     let none = Map::new();
     let labels = deployment["spec"]["selector"]["matchLabels"].as_object().unwrap_or(&none);
-    let sets = found.catalog.named("replicasets.apps")?;
+    let sets = found.catalog.named(if resource.kind == "Deployment" {
+        "replicasets.apps"
+    } else {
+        "controllerrevisions.apps"
+    })?;
     let path = format!("{}?labelSelector={}", sets.collection(Some(&found.namespace)), encoded(&selector_of(labels)));
     let mut list = read(&found.client, &path).await?;
     let uid = &deployment["metadata"]["uid"];
@@ -58,7 +62,13 @@ async fn revisions(found: &Found, resource: &Resource, deployment: &Value) -> Re
         owners.iter().any(|owner| owner["uid"] == *uid && owner["kind"] == resource.kind.as_str())
     };
     let sets = list["items"].as_array_mut().map(std::mem::take).unwrap_or_default();
-    let numbered = sets.into_iter().filter(owned).filter_map(|set| Some((revision_of(&set)?, set)));
+    let numbered = sets.into_iter().filter(owned).filter_map(|mut set| {
+        let Some(revision) = set["revision"].as_i64() else { return Some((revision_of(&set)?, set)) };
+        // A ControllerRevision, which is given the form of a replica set.
+        set["spec"] = set.pointer_mut("/data/spec")?.take();
+        objects::meta::remove(&mut set, &["spec", "template", "$patch"]);
+        Some((revision, set))
+    });
     let mut all: Vec<(i64, Value)> = numbered.collect();
     all.sort_by_key(|(revision, _)| *revision);
     Ok(all)
@@ -67,7 +77,7 @@ async fn revisions(found: &Found, resource: &Resource, deployment: &Value) -> Re
 impl History {
     pub async fn run(self) -> Result<()> {
         let found = self.target.find().await?;
-        let (resource, name) = found.deployment(&self.target.what)?;
+        let (resource, name) = found.workload(&self.target.what)?;
         let label = resource.label(name);
         let deployment = found.get(resource, name).await.with_context(|| format!("cannot show {label}"))?;
         let all = revisions(&found, resource, &deployment).await?;
@@ -169,7 +179,7 @@ fn or_none(parts: &[String], between: &str) -> String {
 impl Undo {
     pub async fn run(self) -> Result<()> {
         let found = self.target.find().await?;
-        let (resource, name) = found.deployment(&self.target.what)?;
+        let (resource, name) = found.workload(&self.target.what)?;
         let label = resource.label(name);
         let done = self.back(&found, resource, name).await;
         println!("{label} {}", done.with_context(|| format!("{label} is not rolled back"))?);
@@ -210,7 +220,9 @@ fn patch(deployment: &Value, set: &Value) -> Option<Value> {
         return None;
     }
     let annotations = |object: &Value| object["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
-    let own = |key: &String| OWN.contains(&key.as_str());
+    let own = |key: &String| {
+        OWN.contains(&key.as_str()) || key.starts_with("hactl.io/") || (set["revision"].is_i64() && key != CHANGE_CAUSE)
+    };
     let mut wanted: Map<String, Value> = annotations(deployment).into_iter().filter(|(key, _)| own(key)).collect();
     wanted.extend(annotations(set).into_iter().filter(|(key, _)| !own(key)));
     let uid = &deployment["metadata"]["uid"];

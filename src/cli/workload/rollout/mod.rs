@@ -1,4 +1,4 @@
-//! `hactl rollout …`: a deployment from one template to the next, and back.
+//! `hactl rollout …`: a workload from one template to the next, and back.
 //!
 //! ```text
 //!   status   follow it to its end          history, undo   (history)   the replica sets that earlier templates left
@@ -75,11 +75,9 @@ impl Target {
 }
 
 impl Found {
-    fn deployment<'a>(&self, what: &'a [String]) -> Result<(&Resource, &'a str)> {
+    fn workload<'a>(&self, what: &'a [String]) -> Result<(&Resource, &'a str)> {
         let (resource, name) = self.catalog.object(what)?;
-        if (resource.group.as_str(), resource.plural.as_str()) != ("apps", "deployments") {
-            bail!("{}: that is there for deployments only", resource.label(name));
-        }
+        check_rolls(resource, name)?;
         Ok((resource, name))
     }
 
@@ -99,9 +97,7 @@ impl Plain {
         let found = self.target.find().await?;
         for (resource, name) in found.catalog.objects(&self.target.what)? {
             let label = resource.label(name);
-            if !["deployments", "daemonsets", "statefulsets"].contains(&resource.plural.as_str()) {
-                bail!("{label} has no rollout");
-            }
+            check_rolls(resource, name)?;
             let changed = async {
                 let patch = patch(&found.get(resource, name).await?)?;
                 found.patch(resource, name, "strategic-merge-patch+json", &patch).await
@@ -111,6 +107,13 @@ impl Plain {
         }
         Ok(())
     }
+}
+
+fn check_rolls(resource: &Resource, name: &str) -> Result<()> {
+    if !["deployments", "daemonsets", "statefulsets"].contains(&resource.plural.as_str()) {
+        bail!("{} has no rollout", resource.label(name));
+    }
+    Ok(())
 }
 
 fn is_paused(object: &Value) -> bool {

@@ -1,4 +1,4 @@
-//! `hactl rollout status`: follows a deployment until all its pods are of its template and available.
+//! `hactl rollout status`: follows a workload until all its pods are of its template and available.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ enum Stand {
 impl Status {
     pub async fn run(self) -> Result<()> {
         let found = self.target.find().await?;
-        let (resource, name) = found.deployment(&self.target.what)?;
+        let (resource, name) = found.workload(&self.target.what)?;
         let followed = self.follow(&found, resource, name);
         match self.timeout {
             None => followed.await,
@@ -99,6 +99,10 @@ impl Status {
 fn stand(object: &Value, revision: Option<i64>) -> Stand {
     let name = object["metadata"]["name"].as_str().unwrap_or_default();
     let number = |pointer: &str| object.pointer(pointer).and_then(Value::as_i64).unwrap_or(0);
+    let kind = object["kind"].as_str().unwrap_or("Deployment").to_lowercase();
+    if object["spec"]["updateStrategy"]["type"] == "OnDelete" {
+        return Stand::Failed("with the strategy OnDelete there is no rollout to follow".into());
+    }
     if let Some(wanted) = revision {
         let present = super::history::revision_of(object).unwrap_or(0);
         if wanted != present {
@@ -108,27 +112,33 @@ fn stand(object: &Value, revision: Option<i64>) -> Stand {
         }
     }
     if number("/metadata/generation") > number("/status/observedGeneration") {
-        return Stand::Waiting("Waiting for deployment spec update to be observed...".to_owned());
+        return Stand::Waiting(format!("Waiting for {kind} spec update to be observed..."));
     }
     let conditions = object["status"]["conditions"].as_array().map_or(&[][..], Vec::as_slice);
     if conditions.iter().any(|c| c["type"] == "Progressing" && c["reason"] == "ProgressDeadlineExceeded") {
         return Stand::Failed(format!("deployment {name:?} exceeded its progress deadline"));
     }
-    let wanted = object["spec"]["replicas"].as_i64().unwrap_or(1);
-    let [updated, all, available] =
-        ["updatedReplicas", "replicas", "availableReplicas"].map(|field| number(&format!("/status/{field}")));
-    let waiting =
-        |what: String| Stand::Waiting(format!("Waiting for deployment {name:?} rollout to finish: {what}..."));
-    if updated < wanted {
-        return waiting(format!("{updated} out of {wanted} new replicas have been updated"));
+    let (wanted, counts) = match kind.as_str() {
+        "daemonset" => (
+            number("/status/desiredNumberScheduled"),
+            ["updatedNumberScheduled", "currentNumberScheduled", "numberAvailable"],
+        ),
+        _ => (object["spec"]["replicas"].as_i64().unwrap_or(1), ["updatedReplicas", "replicas", "availableReplicas"]),
+    };
+    let [updated, all, available] = counts.map(|field| number(&format!("/status/{field}")));
+    let waiting = |what: String| Stand::Waiting(format!("Waiting for {kind} {name:?} rollout to finish: {what}..."));
+    let rolled = wanted - number("/spec/updateStrategy/rollingUpdate/partition");
+    if updated < rolled {
+        return waiting(format!("{updated} out of {rolled} new replicas have been updated"));
     }
+    let updated = updated.max(wanted);
     if all > updated {
         return waiting(format!("{} old replicas are pending termination", all - updated));
     }
     if available < updated {
         return waiting(format!("{available} of {updated} updated replicas are available"));
     }
-    Stand::Done(format!("deployment {name:?} successfully rolled out"))
+    Stand::Done(format!("{kind} {name:?} successfully rolled out"))
 }
 
 #[cfg(test)]
