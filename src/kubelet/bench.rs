@@ -79,6 +79,9 @@ fn hollow_out(mut message: pb::MasterMessage) -> pb::MasterMessage {
 #[async_trait]
 impl Uplink for Hollowing {
     async fn open(&self, up: mpsc::Receiver<pb::NodeMessage>) -> Result<(String, Downs), String> {
+        // Machines shake hands on processors of their own. Here thousands share them, and all would run out of time together.
+        static DIALLING: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(64);
+        let _turn = DIALLING.try_acquire().map_err(|_| "other hollow nodes are dialling")?;
         let (address, down) = self.0.open(up).await?;
         Ok((address, down.map_ok(hollow_out).boxed()))
     }

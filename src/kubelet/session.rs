@@ -177,8 +177,9 @@ impl Session {
                     under_way.put_back(&outbox);
                     return End::Shutdown;
                 }
-                _ = beat.tick() => {
-                    if heard.elapsed() > SILENCE_MAX {
+                due = beat.tick() => {
+                    // By when the beat was due: that this machine is late is no silence of the master's.
+                    if due.saturating_duration_since(heard) > SILENCE_MAX {
                         break format!("{address} has said nothing for {} s", SILENCE_MAX.as_secs());
                     }
                     if under_way.oldest.is_some_and(|oldest| oldest.elapsed() > ANSWER_MAX) {
