@@ -66,8 +66,12 @@ pub fn plan(root: &State, heard: &BTreeMap<String, u64>, cx: &mut Context) -> Ve
 }
 
 fn judge(root: &State, key: &Key, present: &Record, silent: bool, cx: &mut Context) -> Vec<Command> {
-    // Once a second for every node: most are seen to be well without reading their bodies.
-    if !silent && emit::field(present, "ready") != "unknown" {
+    // Once a second for every node: most are seen to be as they should without reading their bodies.
+    let is_settled = match emit::field(present, "ready") {
+        "unknown" => silent && emit::field(present, "taints").contains(controllers::node::UNREACHABLE),
+        _ => !silent,
+    };
+    if is_settled {
         return Vec::new();
     }
     let mut node = record::parse(present);

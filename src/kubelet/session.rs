@@ -31,6 +31,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(3);
 const GRANT_ANSWER_MAX: Duration = Duration::from_millis(1500);
 /// A master that does not welcome within this is passed over; it may be waiting for a leader.
 const WELCOME_MAX: Duration = Duration::from_secs(4);
+/// Where one after the other is too slow, they are given longer, up to this: nodes that begin anew would keep them so for good.
+const WELCOME_SLOW_MAX: Duration = Duration::from_secs(30);
 const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(2);
 /// Writes under way at once; the master takes 64.
@@ -59,6 +61,7 @@ enum End {
     Shutdown,
     /// Why, and whether the session had been welcomed.
     Broken(String, bool),
+    NotWelcomed,
 }
 
 impl Session {
@@ -66,20 +69,24 @@ impl Session {
     pub async fn run(self, shutdown: CancellationToken) {
         let mut wait = RETRY_MIN;
         let mut said = String::new();
+        let mut patience = WELCOME_MAX;
         loop {
-            match self.once(&shutdown).await {
+            let (why, welcomed) = match self.once(patience, &shutdown).await {
                 End::Shutdown => return,
-                End::Broken(why, welcomed) => {
-                    if welcomed {
-                        wait = RETRY_MIN;
-                    }
-                    if welcomed || why != said {
-                        tracing::warn!(%why, "no session with a master; pods run on");
-                        said = why;
-                    }
-                    self.uplink.move_on();
+                End::Broken(why, welcomed) => (why, welcomed),
+                End::NotWelcomed => {
+                    patience = (patience * 3 / 2).min(WELCOME_SLOW_MAX);
+                    ("no master welcomed this node in time".to_owned(), false)
                 }
+            };
+            if welcomed {
+                (wait, patience) = (RETRY_MIN, WELCOME_MAX);
             }
+            if welcomed || why != said {
+                tracing::warn!(%why, "no session with a master; pods run on");
+                said = why;
+            }
+            self.uplink.move_on();
             // Spread, so that all nodes of a dead master do not arrive at the next one together.
             let spread = Duration::from_millis(rand::random_range(0..=u64::try_from(wait.as_millis()).unwrap_or(1000)));
             tokio::select! {
@@ -90,7 +97,7 @@ impl Session {
         }
     }
 
-    async fn once(&self, shutdown: &CancellationToken) -> End {
+    async fn once(&self, patience: Duration, shutdown: &CancellationToken) -> End {
         let opening = async {
             let (up, outgoing) = mpsc::channel(64);
             let (epoch, revision) = self.shared.position();
@@ -117,10 +124,10 @@ impl Session {
         };
         let opened = tokio::select! {
             () = shutdown.cancelled() => return End::Shutdown,
-            opened = tokio::time::timeout(if self.shared.grants.are_held() { GRANT_ANSWER_MAX } else { WELCOME_MAX }, opening) => opened,
+            opened = tokio::time::timeout(if self.shared.grants.are_held() { GRANT_ANSWER_MAX } else { patience }, opening) => opened,
         };
         let (address, up, incoming, welcome) = match opened {
-            Err(_) => return End::Broken("no master welcomed this node in time".to_owned(), false),
+            Err(_) => return End::NotWelcomed,
             Ok(Err(why)) => return End::Broken(why, false),
             Ok(Ok(opened)) => opened,
         };
