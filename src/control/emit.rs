@@ -213,6 +213,11 @@ pub fn is_ready(record: &Record) -> bool {
     field(record, "ready") == "true"
 }
 
+/// Whether the containers of a pod were started again more than twice.
+pub fn keeps_crashing(pod: &Record) -> bool {
+    number(pod, "restarts") > 2
+}
+
 /// Whether the pod is neither finished nor being deleted.
 pub fn is_active(pod: &Record) -> bool {
     pod.header.deletion_ms == 0 && !is_finished(pod)
@@ -351,7 +356,9 @@ pub fn notice(root: &State, object: &Value, notice: &Notice<'_>, cx: &mut Contex
     };
     let what = format!("{uid}/{}/{}/{}/{}", notice.component, notice.kind, notice.reason, notice.message);
     let base: String = meta::name(object).chars().take(200).collect();
-    let name = format!("{base}.{:08x}{:08x}", json::fnv32(what.as_bytes()), json::fnv32(notice.message.as_bytes()));
+    // kubectl shows the Events of one second by name. A kubelet names its own by the time, and `Scheduled` comes before those.
+    let (all, message) = (json::fnv32(what.as_bytes()) >> 4, json::fnv32(notice.message.as_bytes()));
+    let name = format!("{base}.0{all:07x}{message:08x}");
     let key = record::key(kind, namespace, &name);
     if let Some(present) = root.get(&key) {
         let mut event = record::parse(present);

@@ -22,7 +22,7 @@ pub const INGRESS_CONTROLLER: &str = "hactl.io/ingress";
 
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// How machines are connected: `auto`, `routes`, `vxlan`, `wireguard` or `none`.
+    /// How machines are connected: `auto`, `routes`, `vxlan`, `wireguard`, `cloud` or `none`.
     pub mode: String,
     /// For Services of type LoadBalancer.
     pub pool: Ranges,
@@ -126,7 +126,14 @@ pub fn serves(root: &State, ingress: &Value) -> bool {
         .is_some_and(|class| json::text(&record::parse(class), "spec.controller") == INGRESS_CONTROLLER)
 }
 
-/// Whether the Service gets its address from the pool.
+/// The names of the Services that an Ingress leads to.
+pub fn backends(ingress: &Value) -> impl Iterator<Item = &str> {
+    let paths = json::items(ingress, "spec.rules").iter().flat_map(|rule| json::items(rule, "http.paths"));
+    let all = paths.map(|path| &path["backend"]).chain([&ingress["spec"]["defaultBackend"]]);
+    all.filter_map(|backend| backend["service"]["name"].as_str())
+}
+
+/// Whether the Service gets its address from hactl: out of the pool, or of the cloud.
 pub fn is_balanced_here(service: &Value) -> bool {
     json::text(service, "spec.type") == "LoadBalancer" && json::text(service, "spec.loadBalancerClass").is_empty()
 }

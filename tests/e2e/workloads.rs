@@ -35,8 +35,11 @@ fn sets_and_jobs_do_their_work_once_while_leaders_die() {
     let _tools = Tools::load();
     let local = Local::calm(3, 2);
     let kubectl = Kubectl(local.kubeconfig());
-    let diary = "trap 'echo -$V >> /data/diary; exit' TERM; echo +$V >> /data/diary; sleep 100000 & wait";
-    let db = pod("db", diary, json!({"volumeMounts": [{"name": "data", "mountPath": "/data"}]}), json!({}));
+    let diary = "trap 'echo -$V >> /data/diary; exit' TERM; echo +$V >> /data/diary; : > /up; sleep 100000 & wait";
+    let has_written =
+        json!({"exec": {"command": ["sh", "-c", "[ -e /up ]"]}, "periodSeconds": 1, "timeoutSeconds": 30});
+    let container = json!({"volumeMounts": [{"name": "data", "mountPath": "/data"}], "readinessProbe": has_written});
+    let db = pod("db", diary, container, json!({}));
     let claim = json!({"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
     let idle = |name| pod(name, IDLE, json!({}), json!({}));
     kubectl.create(&[
@@ -91,6 +94,7 @@ fn load_brings_pods_and_one_that_waits_is_explained() {
     local.ok(&["autoscale", "web", "--connections-per-second=1", "--min=0", "--max=2"]);
     kubectl.run("patch hpa web -p", &[r#"{"spec": {"behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}}}}"#]);
     kubectl.is("pods -l app=web", "{.items}", "[]");
+    kubectl.run("patch hpa web -p", &[r#"{"spec": {"behavior": {"scaleDown": {"stabilizationWindowSeconds": 300}}}}"#]);
     let call = r#"while sleep 0.1; do perl -e 'socket S, 2, 1, 0; alarm 1; connect S, pack "SnC4x8", 2, 80, split /\./, $ENV{WEB_SERVICE_HOST}'; done"#;
     kubectl
         .create(&[deployment(&pod("caller", call, json!({"resources": {"requests": {"cpu": "1m"}}}), json!({})), 1)]);

@@ -68,10 +68,13 @@ impl Autoscale {
             let Some(rate) = rate else { continue };
             let service = self.service_of(&target, &list("services").await?)?;
             if metric == traffic::REQUESTS
-                && !items(&list("ingresses").await?, "items").iter().any(|one| leads_to(one, &service))
+                && !items(&list("ingresses").await?, "items")
+                    .iter()
+                    .flat_map(control::network::backends)
+                    .any(|one| one == service)
             {
                 note(format!(
-                    "warning: requests are counted at an Ingress, and none leads to {service}; --connections-per-second needs none"
+                    "warning: requests are counted at an Ingress, and none leads to {service}: it keeps its pods until one does; --connections-per-second needs none"
                 ));
             }
             metrics.push(json!({"type": "Object", "object": {
@@ -109,12 +112,4 @@ impl Autoscale {
             ref several => bail!("the Services {} select its pods; choose one with --service", several.join(", ")),
         }
     }
-}
-
-fn leads_to(ingress: &Value, service: &str) -> bool {
-    let paths = items(ingress, "spec.rules").iter().flat_map(|rule| items(rule, "http.paths"));
-    paths
-        .map(|path| &path["backend"])
-        .chain([&ingress["spec"]["defaultBackend"]])
-        .any(|backend| backend["service"]["name"] == service)
 }

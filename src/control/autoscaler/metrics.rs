@@ -11,7 +11,7 @@ use state::{Key, Record, State};
 
 use super::Samples;
 use crate::traffic::{self, Flow};
-use crate::{emit, json, record};
+use crate::{emit, json, network, record};
 
 /// A sample of processor time may be that of a pod's start for so long after it got ready.
 const WARM_UP_MS: i64 = 15_000;
@@ -150,6 +150,20 @@ impl Target<'_> {
         if !self.root.list("", "services", Some(self.namespace)).any(|(key, _)| traffic::selects(&selector, &key.name))
         {
             return Err(format!("the selector ({selector}) takes in no Service; metrics have the one label `service`"));
+        }
+        let is_meant = |service: &str| {
+            traffic::selects(&selector, service)
+                && source["describedObject"]["name"].as_str().is_none_or(|one| one == service)
+        };
+        let ingresses = self.root.list(network::GROUP, "ingresses", Some(self.namespace));
+        let mut served = ingresses.map(|(_, one)| record::parse(one)).filter(|one| network::serves(self.root, one));
+        if [traffic::REQUESTS, traffic::LATENCY].contains(&name)
+            && !served.any(|one| network::backends(&one).any(is_meant))
+        {
+            return Err(format!(
+                "{name} is counted at hactl's Ingresses, and none leads there; {} needs none",
+                traffic::CONNECTIONS
+            ));
         }
         Ok((name, all.into_iter().flatten().filter(|flow| traffic::selects(&selector, &flow.service)).collect()))
     }

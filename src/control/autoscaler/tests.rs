@@ -6,7 +6,7 @@ use super::*;
 use crate::harness::{World, deployment, named, with};
 use crate::traffic::REQUESTS;
 
-/// Four pods that request 100m each, behind a Service.
+/// Four pods that request 100m each, behind a Service and an Ingress.
 struct Scaled {
     world: World,
     autoscaler: Autoscaler,
@@ -19,6 +19,12 @@ impl Scaled {
         web["spec"]["template"]["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "100m"}});
         world.create("apps", "deployments", web);
         world.create("", "services", named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]})));
+        let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+        world.create(
+            crate::network::GROUP,
+            "ingresses",
+            named("web", json!({"ingressClassName": "hactl", "defaultBackend": backend})),
+        );
         let spec = with(spec, "scaleTargetRef", json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}));
         let key = world.create(AUTOSCALERS.0, AUTOSCALERS.1, named("web", with(spec, "maxReplicas", 20.into())));
         world.settle();
@@ -91,6 +97,14 @@ fn what_is_missing_is_told_and_takes_no_pod_away() {
     web.world.change(&web.key, "spec.scaleTargetRef.name", "nothing".into());
     web.after(3, 0.0);
     assert!(web.world.was_told("web", "FailedGetScale"));
+}
+
+#[test]
+fn requests_that_nobody_counts_are_not_taken_for_none() {
+    let mut web = Scaled::new(json!({"metrics": [external(REQUESTS)]}));
+    web.world.remove(&Key::new(crate::network::GROUP, "ingresses", "default", "web"));
+    assert_eq!([0.0; 3].map(|load| web.after(400, load)), [4; 3]);
+    assert_eq!(web.world.condition(&web.key, "ScalingActive"), "False: FailedGetExternalMetric");
 }
 
 #[test]

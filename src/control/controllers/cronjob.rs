@@ -36,7 +36,10 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     let mut jobs = Vec::from_iter(emit::controlled(root, &own.present.header.uid, JOBS.1));
     jobs.sort_by_key(|(_, job)| std::cmp::Reverse(job.created));
     let ended = |how| jobs.iter().copied().filter(move |(_, job)| emit::field(job, "finished") == how);
-    let references = ended("").rev().map(|(key, job)| json!({"apiVersion": "batch/v1", "kind": "Job", "namespace": key.namespace, "name": key.name, "uid": job.header.uid}));
+    // What `kubectl create job --from` makes neither holds a run up nor gives way to one.
+    let is_manual = |job| meta::annotation(&record::parse(job), "cronjob.kubernetes.io/instantiate") == "manual";
+    let active = Vec::from_iter(ended("").filter(|(_, job)| !is_manual(job)));
+    let references = active.iter().rev().map(|(key, job)| json!({"apiVersion": "batch/v1", "kind": "Job", "namespace": key.namespace, "name": key.name, "uid": job.header.uid}));
     json::set(&mut own.object, "status.active", json!(Some(Vec::from_iter(references)).filter(|all| !all.is_empty())));
     let successes =
         ended("Complete").filter_map(|(_, job)| meta::time(&record::parse(job), &["status", "completionTime"]));
@@ -45,7 +48,7 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     for (how, limit) in [("Complete", "spec.successfulJobsHistoryLimit"), ("Failed", "spec.failedJobsHistoryLimit")] {
         ended(how).skip(json::size(&own.object, limit)).for_each(|job| own.delete(job));
     }
-    let started = due(&mut own).and_then(|time| start(&mut own, time, &Vec::from_iter(ended(""))));
+    let started = due(&mut own).and_then(|time| start(&mut own, time, &active));
     own.plan.commands.extend(emit::update(key, own.present, &own.object).map(|status| emit::told(status, started)));
     own.plan
 }

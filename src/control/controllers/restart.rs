@@ -35,11 +35,12 @@ fn asking(root: &State, namespace: Option<&str>) -> Vec<Key> {
     all.filter(|(_, one)| emit::field(one, RESTART_ON_CHANGE) == "true").map(|(key, _)| key.clone()).collect()
 }
 
-/// Keyed with the uid, which only those know who may read the data: nobody else can try passwords against it.
+/// A Secret's is keyed with its uid, which only those know who may read the data: nobody else can try passwords against it.
 fn digest(root: &State, key: &Key, cx: &Context) -> Option<String> {
     let present = root.get(key)?;
     let object = record::parse(&*seal::open(present, cx.settings.sealer.as_deref()).ok()?);
-    let [low, high] = [0, 1].map(|half| SipHasher::new_with_keys(half, 0).hash(present.header.uid.as_bytes()));
+    let salt = if key.resource == "secrets" { present.header.uid.as_str() } else { "" };
+    let [low, high] = [0, 1].map(|half| SipHasher::new_with_keys(half, 0).hash(salt.as_bytes()));
     Some(format!(
         "{:016x}",
         SipHasher::new_with_keys(low, high)

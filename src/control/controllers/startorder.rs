@@ -39,6 +39,18 @@ fn awaited(root: &State, key: &Key) -> Vec<Key> {
         .collect()
 }
 
+/// Whether a workload that has not begun names this one.
+pub fn is_awaited(root: &State, key: &Key) -> bool {
+    let kinds = [("apps", "deployments"), ("apps", "statefulsets"), ("apps", "daemonsets"), ("batch", "jobs")];
+    kinds.into_iter().flat_map(|(group, resource)| root.list(group, resource, Some(&key.namespace))).any(
+        |(other, present)| {
+            !emit::field(present, START_AFTER).is_empty()
+                && predecessors(root, other).contains(key)
+                && json::condition_status(&record::parse(present), STARTED) == "False"
+        },
+    )
+}
+
 fn waits_for_itself(root: &State, key: &Key) -> bool {
     let (mut seen, mut open) = (BTreeSet::new(), vec![key.clone()]);
     while let Some(next) = open.pop() {

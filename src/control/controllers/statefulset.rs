@@ -135,8 +135,8 @@ impl Set<'_, '_> {
                     let ended =
                         emit::is_finished(pod) && self.own.plan.is_due(pod.header.creation_ms + REMAKE_MS, self.own.cx);
                     // Of the current one only where no pod ever ran it well.
-                    let is_proven = is_of(pod, self.current)
-                        && (self.pods.len() > 1 || emit::field(pod, "status.phase") != "Pending");
+                    let fails = emit::field(pod, "status.phase") == "Pending" || emit::keeps_crashing(pod);
+                    let is_proven = is_of(pod, self.current) && (self.pods.len() > 1 || !fails);
                     let stuck = self.rolls
                         && ordinal >= self.partition
                         && !emit::is_ready(pod)

@@ -201,6 +201,21 @@ fn cron_jobs_keep_their_times_and_policies() {
 }
 
 #[test]
+fn a_run_by_hand_is_left_alone_and_holds_nothing_up() {
+    for policy in ["Forbid", "Replace"] {
+        let mut world = World::with_nodes(1);
+        let cron = cron(&mut world, "c", json!({"schedule": "* * * * *", "concurrencyPolicy": policy}));
+        let mut job = named("now", job_spec(json!({})));
+        job["metadata"]["ownerReferences"] = json!([objects::meta::owner_reference(&world.object(&cron))]);
+        job["metadata"]["annotations"] = json!({"cronjob.kubernetes.io/instantiate": "manual"});
+        world.create("batch", "jobs", job);
+        world.settle();
+        world.advance(MINUTE);
+        assert_eq!(names(&world, "batch", "jobs"), "c-29455385 now", "{policy}");
+    }
+}
+
+#[test]
 fn a_rollout_that_misses_its_deadline_is_undone_where_that_is_asked_for() {
     for asks in [true, false] {
         let mut world = World::with_nodes(1);
@@ -216,6 +231,53 @@ fn a_rollout_that_misses_its_deadline_is_undone_where_that_is_asked_for() {
 }
 
 #[test]
+fn a_bad_template_is_undone_each_time_it_comes() {
+    let mut world = World::with_nodes(1);
+    world.broken_images.insert("image:2".into());
+    let web = with(annotated("web", "auto-rollback", "true"), "spec.strategy.type", "Recreate".into());
+    let web = world.create("apps", "deployments", web);
+    world.settle();
+    for _ in 0..2 {
+        set_image(&mut world, &web, 2);
+        assert_eq!(tags(&mut world), "22");
+        world.advance(MINUTE * 11);
+        assert_eq!(tags(&mut world), "11");
+    }
+}
+
+#[test]
+fn a_pause_puts_no_finished_rollout_on_trial_again() {
+    let mut world = World::with_nodes(1);
+    let web = world.create("apps", "deployments", annotated("web", "auto-rollback", "true"));
+    world.settle();
+    set_image(&mut world, &web, 2);
+    world.settle();
+    world.advance(MINUTE * 11);
+    world.broken_images.insert("image:2".into());
+    world.delete(&world.pods()[0].0);
+    world.settle();
+    [true, false].into_iter().for_each(|paused| world.change(&web, "spec.paused", paused.into()));
+    world.advance(MINUTE * 11);
+    assert_eq!(tags(&mut world), "22");
+}
+
+fn crash(world: &mut World) {
+    let key = &world.pods()[0].0;
+    let crashed = with(world.object(key), "status.containerStatuses", json!([{"name": "c", "restartCount": 3}]));
+    world.put(&with(crashed, "status.conditions", json!([{"type": "Ready", "status": "False"}])), key);
+}
+
+#[test]
+fn a_stateful_set_whose_only_pod_crashes_takes_a_mended_template() {
+    let mut world = World::with_nodes(1);
+    let db = set(&mut world, "statefulsets", "db", json!({"replicas": 1}));
+    world.settle();
+    crash(&mut world);
+    set_image(&mut world, &db, 2);
+    assert_eq!(tags(&mut world), "2");
+}
+
+#[test]
 fn a_finished_rollout_is_undone_when_its_pods_crash() {
     let mut world = World::with_nodes(1);
     let web = world.create("apps", "deployments", annotated("web", "auto-rollback", "true"));
@@ -223,9 +285,7 @@ fn a_finished_rollout_is_undone_when_its_pods_crash() {
     set_image(&mut world, &web, 2);
     assert_eq!(tags(&mut world), "22");
     for _ in 0..2 {
-        let key = &world.pods()[0].0;
-        let crashed = with(world.object(key), "status.containerStatuses", json!([{"name": "c", "restartCount": 3}]));
-        world.put(&with(crashed, "status.conditions", json!([{"type": "Ready", "status": "False"}])), key);
+        crash(&mut world);
         assert_eq!(tags(&mut world), "11", "and never forth again");
     }
 }
@@ -247,7 +307,12 @@ fn new_data_restarts_and_nothing_else_does() {
         world.change(&map, path, "2".into());
         assert_eq!(names(&world, "", "pods") != before, restarts, "{path}");
     }
+    let (before, same) =
+        (names(&world, "", "pods"), json!({"metadata": {"name": "m", "namespace": "default"}, "data": {"a": "2"}}));
+    world.remove(&map);
+    world.create("", "configmaps", same);
     world.settle_quietly();
+    assert_eq!(names(&world, "", "pods"), before);
 }
 
 #[test]
@@ -256,13 +321,14 @@ fn workloads_start_in_order_and_a_circle_is_told() {
     for (name, after) in [("web", "job/migrate"), ("hen", "deployment/egg"), ("egg", "deployment/hen")] {
         world.create("apps", "deployments", annotated(name, "start-after", after));
     }
-    let job = world.create("batch", "jobs", named("migrate", job_spec(json!({}))));
+    let job = world.create("batch", "jobs", named("migrate", job_spec(json!({"ttlSecondsAfterFinished": 0}))));
     assert_eq!(tags(&mut world), "1");
     world.exit(&world.pods()[0].0, 0);
     world.advance(Duration::from_secs(3));
     assert_eq!(tags(&mut world), "11");
     assert!(world.was_told("web", "WaitingForPredecessors") && world.was_told("hen", "CircularStartOrder"));
-    world.delete(&job);
+    world.advance(MINUTE);
+    assert!(world.root.get(&job).is_none());
     set_image(&mut world, &Key::new("apps", "deployments", "default", "web"), 2);
     assert_eq!(tags(&mut world), "22", "what has begun goes on");
 }

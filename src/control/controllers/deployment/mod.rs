@@ -186,6 +186,7 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
         return plan;
     }
     let paused = json::flag(&deployment, "spec.paused");
+    rollback::note_pause(present, &deployment, &mut sets);
     status::note_pause(&mut deployment, paused, cx);
     revisions::sync(&mut deployment, &mut sets, cx);
     let rolling_out = !paused && !rollout::is_scaling(&sets, &goal);

@@ -19,7 +19,7 @@ pub const HASH_LABEL: &str = "pod-template-hash";
 const NOT_COPIED: [&str; 9] = [
     objects::kinds::workload::SEEN,
     super::rollback::UNDONE,
-    super::rollback::RESTORED,
+    super::rollback::KEPT,
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
     REVISION_HISTORY,

@@ -15,10 +15,9 @@ use super::{COMPONENT, Set, Sets, status};
 use crate::emit::{self, Notice};
 use crate::{Context, Plan, json, record};
 
-/// On a ReplicaSet: the revision as which it was undone, and as which it was brought back.
+/// On a ReplicaSet: the revision as which it was undone, and as which it never is: it was brought back, or paused when done.
 pub const UNDONE: &str = "hactl.io/undone";
-pub const RESTORED: &str = "hactl.io/restored";
-const RESTARTS_MAX: i64 = 2;
+pub const KEPT: &str = "hactl.io/kept";
 const UNREADY_MS_MAX: i64 = 30_000;
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
@@ -36,7 +35,7 @@ fn has_fallen(root: &State, pod: &Record, cx: &Context) -> bool {
     let relapsed = since_ms
         .zip(started_ms)
         .is_some_and(|(since_ms, started_ms)| started_ms < since_ms && since_ms + UNREADY_MS_MAX <= cx.now_ms());
-    relapsed || emit::number(pod, "restarts") > RESTARTS_MAX
+    relapsed || emit::keeps_crashing(pod)
 }
 
 fn failure(root: &State, deployment: &Value, new: &Set, cx: &Context, plan: &mut Plan) -> Option<String> {
@@ -59,6 +58,16 @@ fn failure(root: &State, deployment: &Value, new: &Set, cx: &Context, plan: &mut
         .then(|| format!("{fallen} of its {} pods keep crashing or lost their readiness", pods.len()))
 }
 
+/// A pause starts the deadline anew, and would put on trial again what was rolled out long ago.
+pub fn note_pause(present: &Record, deployment: &Value, sets: &mut Sets) {
+    let asks = emit::field(present, AUTO_ROLLBACK) == "true" && json::flag(deployment, "spec.paused");
+    if let Some(new) = sets.new.as_mut().filter(|new| asks && status::has_finished(deployment, new))
+        && let Some(revision) = new.annotation(REVISION)
+    {
+        json::set_entry(&mut new.object, "metadata.annotations", KEPT, revision.to_string().into());
+    }
+}
+
 /// What undoes the rollout, where that is due.
 pub fn undo(
     root: &State,
@@ -71,7 +80,7 @@ pub fn undo(
     let is_marked = |set: &Set, mark| set.annotation(mark) == set.annotation(REVISION);
     let is_seen = json::count(deployment, "status.observedGeneration") == present.header.generation;
     let asks = emit::field(present, AUTO_ROLLBACK) == "true" && is_seen && !json::flag(deployment, "spec.paused");
-    let new = sets.new.as_ref().filter(|new| asks && !is_marked(new, RESTORED))?;
+    let new = sets.new.as_ref().filter(|new| asks && !is_marked(new, KEPT))?;
     let good = sets
         .old
         .iter()
@@ -80,7 +89,7 @@ pub fn undo(
     let (why, revision) = (failure(root, deployment, new, cx, plan)?, new.annotation(REVISION)?);
     let mut restored = deployment.clone();
     restored["spec"]["template"] = revisions::unlabelled(&good.object["spec"]["template"]);
-    let marks = [(new, UNDONE, revision), (good, RESTORED, revision + 1)].map(|(set, mark, revision)| {
+    let marks = [(new, UNDONE, revision), (good, KEPT, revision + 1)].map(|(set, mark, revision)| {
         let mut object = set.object.clone();
         json::set_entry(&mut object, "metadata.annotations", mark, revision.to_string().into());
         emit::update(&set.key, set.record.as_ref()?, &object)

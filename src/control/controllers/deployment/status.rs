@@ -56,6 +56,12 @@ pub fn note_pause(deployment: &mut Value, paused: bool, cx: &Context) {
     }
 }
 
+/// Whether the last rollout was this set's, and came to its end.
+pub fn has_finished(deployment: &Value, set: &Set) -> bool {
+    json::condition(deployment, PROGRESSING)
+        .is_some_and(|said| said["reason"] == NEW_SET_AVAILABLE && json::text(said, "message").contains(&set.key.name))
+}
+
 /// Starts the clock when a set for the present template was made, or found and none ran.
 pub fn note_new_set(deployment: &mut Value, new: &Option<Set>, cx: &Context) {
     let (Some(new), true) = (new, deadline_s(deployment).is_some()) else { return };
@@ -63,7 +69,9 @@ pub fn note_new_set(deployment: &mut Value, new: &Option<Set>, cx: &Context) {
     if new.record.is_none() {
         let message = format!("Created new replica set \"{name}\"");
         put(deployment, PROGRESSING, "True", "NewReplicaSetCreated", &message, false, cx);
-    } else if json::condition(deployment, PROGRESSING).is_none() {
+    } else if json::condition(deployment, PROGRESSING).is_none_or(|said| said["reason"] == NEW_SET_AVAILABLE)
+        && !has_finished(deployment, new)
+    {
         let message = format!("Found new replica set \"{name}\"");
         put(deployment, PROGRESSING, "True", "FoundNewReplicaSet", &message, false, cx);
     }

@@ -122,14 +122,18 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     job.finish()
 }
 
-/// `ttlSecondsAfterFinished`.
+/// `ttlSecondsAfterFinished`, but not before those have begun that start after it.
 fn expire(mut own: Workload<'_>) -> Plan {
     let ended_ms = json::condition(&own.object, emit::field(own.present, "finished"))
         .and_then(|end| json::time_ms(end, "lastTransitionTime"));
     if let Some((ended_ms, seconds)) = ended_ms.zip(json::int(&own.object, "spec.ttlSecondsAfterFinished"))
         && own.plan.is_due(ended_ms + seconds * 1000, own.cx)
     {
-        own.plan.commands.extend(emit::delete_after_dependents(own.key, own.present, own.cx));
+        if emit::field(own.present, "finished") == "Complete" && super::startorder::is_awaited(own.root, own.key) {
+            own.plan.look_again(workload::RETRY);
+        } else {
+            own.plan.commands.extend(emit::delete_after_dependents(own.key, own.present, own.cx));
+        }
     }
     own.plan
 }
