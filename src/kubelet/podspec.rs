@@ -120,20 +120,12 @@ pub fn sandbox(
         }
         None => Network::Host,
     };
-    let ports = roles::lasting(pod).flat_map(|container| container.ports.iter().flatten()).filter_map(|port| {
-        Some(Port {
-            container: u16::try_from(port.container_port).ok()?,
-            host: port.host_port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0)?,
-            protocol: port.protocol.as_deref().unwrap_or("TCP").to_lowercase(),
-            host_ip: port.host_ip.clone().unwrap_or_default(),
-        })
-    });
     Ok(Spec {
         name: container_name(hash, pod, "POD", attempt),
         image: crate::images::sandbox(),
         labels,
         hostname: if address.is_some() { naming::hostname(pod)? } else { String::new() },
-        ports: if address.is_some() { ports.collect() } else { Vec::new() },
+        ports: if address.is_some() { host_ports(pod).collect() } else { Vec::new() },
         network,
         processes: if flag(pod, |spec| spec.host_pid) { Processes::Host } else { Processes::Own },
         host_ipc: flag(pod, |spec| spec.host_ipc),
@@ -141,6 +133,17 @@ pub fn sandbox(
         sysctls: security::sysctls(pod),
         runtime: runtime(pod, source)?,
         ..Spec::default()
+    })
+}
+
+pub fn host_ports(pod: &core::Pod) -> impl Iterator<Item = Port> {
+    roles::lasting(pod).flat_map(|container| container.ports.iter().flatten()).filter_map(|port| {
+        Some(Port {
+            container: u16::try_from(port.container_port).ok()?,
+            host: port.host_port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0)?,
+            protocol: port.protocol.as_deref().unwrap_or("TCP").to_lowercase(),
+            host_ip: port.host_ip.clone().unwrap_or_default(),
+        })
     })
 }
 

@@ -2,16 +2,17 @@
 //!
 //! **Invariant:** no container of a pod starts before the kernel holds it to every policy that is older than the pod.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
-use rpc::link::{Enforced, Link, Offer, Pod};
+use rpc::link::{Enforced, HostPort, Link, Offer, Pod};
 use tokio::sync::watch;
 
 use crate::env::Source as _;
 use crate::podspec;
+use crate::saved::PodRecord;
 use crate::shared::Shared;
 
 const ENFORCED_WITHIN: Duration = Duration::from_secs(10);
@@ -25,7 +26,7 @@ impl Proxy {
         self.0.as_ref().map_or_else(|| watch::channel(Some(Ok(Offer::default()))).1, |link| link.offer.subscribe())
     }
 
-    pub fn dns(&self) -> Option<std::net::IpAddr> {
+    pub fn dns(&self) -> Option<IpAddr> {
         self.offers().borrow().as_ref()?.as_ref().ok()?.dns
     }
 
@@ -33,10 +34,18 @@ impl Proxy {
         self.0.as_ref().map(|link| link.metrics.borrow().clone()).unwrap_or_default()
     }
 
-    /// The pod has this address and these labels now.
-    pub fn announce(&self, pod: &core::Pod, address: Option<Ipv4Addr>) -> Option<Arc<Pod>> {
+    /// The pod has this address, these labels and these ports now.
+    pub fn announce(&self, pod: &core::Pod, record: &PodRecord) -> Option<Arc<Pod>> {
         let (link, labels) = (self.0.as_ref()?, pod.metadata.labels.clone().unwrap_or_default());
-        let told = Arc::new(Pod { namespace: podspec::namespace(pod).into(), labels, address: address?.into() });
+        // Those of one that has finished may be another's.
+        let host_ports = podspec::host_ports(pod).filter(|_| !record.finished).map(|port| HostPort {
+            address: port.host_ip.parse().ok().filter(|address: &IpAddr| !address.is_unspecified()),
+            protocol: port.protocol,
+            host: port.host,
+            container: port.container,
+        });
+        let (address, host_ports) = (record.address?.into(), host_ports.collect());
+        let told = Arc::new(Pod { namespace: podspec::namespace(pod).into(), labels, address, host_ports });
         link.pods.send_if_modified(|pods| pods.insert(podspec::uid(pod).into(), told.clone()).as_ref() != Some(&told));
         Some(told)
     }
@@ -47,14 +56,14 @@ impl Proxy {
         }
     }
 
-    /// Waits until the pod's traffic is judged. One that `was_policed` needs no master for that.
-    pub async fn police(&self, pod: &core::Pod, address: Option<Ipv4Addr>, was_policed: bool) -> Result<(), String> {
-        let Some((link, told)) = self.0.as_ref().zip(self.announce(pod, address)) else { return Ok(()) };
+    /// Waits until the pod's traffic is judged. One that was `policed` before needs no master for that.
+    pub async fn police(&self, pod: &core::Pod, record: &PodRecord) -> Result<(), String> {
+        let Some((link, told)) = self.0.as_ref().zip(self.announce(pod, record)) else { return Ok(()) };
         let revision = pod
             .metadata
             .resource_version
             .as_ref()
-            .filter(|_| !was_policed)
+            .filter(|_| !record.policed)
             .and_then(|text| text.parse().ok())
             .unwrap_or(0);
         link.wanted.send_modify(|wanted| *wanted = revision.max(*wanted));
@@ -70,7 +79,7 @@ pub fn begin(shared: &Shared, masters: Option<rpc::client::Masters>) {
     let (Some(link), Some(masters), Ok(address)) = (&shared.proxy.0, masters, shared.host_ip.parse()) else { return };
     for object in shared.pods() {
         if let Ok(pod) = serde_json::from_str(object.json.get()) {
-            shared.proxy.announce(&pod, shared.record(&object.uid).address);
+            shared.proxy.announce(&pod, &shared.record(&object.uid));
         }
     }
     link.site.send_replace(Some(rpc::link::Site { masters, address }));

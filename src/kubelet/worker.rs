@@ -147,7 +147,7 @@ impl Worker {
     /// One look and what follows from it; how long to sleep, unless woken.
     async fn step(&mut self, wanted: &Wanted) -> Option<Duration> {
         if let Some(pod) = &wanted.pod {
-            self.shared.proxy.announce(pod, self.record.address);
+            self.shared.proxy.announce(pod, &self.record);
             if wanted.order != Order::Run && self.memory.drains.is_none() {
                 self.memory.drains = Some(crate::proxy::is_behind_service(&self.shared, pod));
             }

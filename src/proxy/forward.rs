@@ -14,7 +14,7 @@ use crate::sockets;
 
 const CONNECTIONS_MAX: usize = 8192;
 const SUSPECT_FOR: Duration = Duration::from_secs(5);
-/// See [`sockets::tune`]: then the pod's client connects again, to another master.
+/// See [`sockets::Watched`]: then the pod's client connects again, to another master.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Servers that took no connection lately.
@@ -53,8 +53,9 @@ pub(crate) async fn api(shared: Arc<Shared>, listener: TcpListener) {
 }
 
 /// Copies both ways until either ends or the server's machine falls silent.
-pub async fn join(mut client: TcpStream, mut server: TcpStream) {
+pub async fn join(mut client: TcpStream, server: TcpStream) {
     // Neither side's errors matter here: either way both connections end.
-    let _ = client.set_nodelay(true).and(sockets::tune(&server, PATIENCE));
-    let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
+    if let Ok(mut server) = client.set_nodelay(true).and(sockets::Watched::new(server, PATIENCE)) {
+        let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
+    }
 }

@@ -19,7 +19,7 @@ pub enum Mode {
     Routes,
     Vxlan,
     WireGuard,
-    /// The operator routes.
+    /// The operator routes, or the cloud.
     None,
 }
 
@@ -30,6 +30,7 @@ impl Mode {
             ("routes", Self::Routes),
             ("vxlan", Self::Vxlan),
             ("wireguard", Self::WireGuard),
+            ("cloud", Self::None),
             ("none", Self::None),
         ];
         all.into_iter().find(|(known, _)| *known == name).map(|(_, mode)| mode)

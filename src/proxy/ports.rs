@@ -63,7 +63,8 @@ impl Ports {
         for service in services {
             let mut before = self.held.remove(&service).unwrap_or_default();
             for port in self.wanted(&service) {
-                match before.remove(&port).map_or_else(|| self.hold(&service, port), Ok) {
+                let is_ours = before.keys().any(|old| (old.protocol, old.number) == (port.protocol, port.number));
+                match before.remove(&port).map_or_else(|| self.hold(&service, port, is_ours), Ok) {
                     Ok(held) => drop(self.held.entry(service.clone()).or_default().insert(port, held)),
                     Err(error) => {
                         let why = format!(
@@ -103,14 +104,15 @@ impl Ports {
         all
     }
 
-    fn hold(&self, service: &str, port: Port) -> io::Result<AbortOnDropHandle<()>> {
+    /// `is_ours`: it is held yet, for another target.
+    fn hold(&self, service: &str, port: Port, is_ours: bool) -> io::Result<AbortOnDropHandle<()>> {
         let [everywhere, loopback] =
             [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST].map(|ip| SocketAddr::from((ip, port.number)));
         // Fails for whoever has it on any address; also for one who would share it, unless that may be another node.
         let beside =
             self.view.nodes("").any(|(name, _)| name != self.node && self.view.share_machine(name, &self.node));
         let kind = if port.protocol == Protocol::Udp { Type::DGRAM } else { Type::STREAM };
-        sockets::bound(everywhere, kind, beside)?;
+        sockets::bound(everywhere, kind, beside || is_ours)?;
         let socket = sockets::bound(everywhere, kind, true)?;
         let task = match port.leads_to {
             _ if port.protocol == Protocol::Udp => tokio::spawn(async move {

@@ -133,6 +133,7 @@ fn place(config: &Config, view: &View) -> Option<Place> {
 /// # Errors
 /// When it cannot begin. What fails later is a problem of one part, and the others go on.
 async fn serve(shared: &Arc<Shared>, config: &Config, place: &Place, address: IpAddr) -> Result<(), Error> {
+    check_services(place.services)?;
     let nft = Nft::default();
     nft.run(&format!("add table ip {}", table_name(&place.bridge))).await?;
     kernel::prepare().await?;
@@ -155,6 +156,20 @@ async fn serve(shared: &Arc<Shared>, config: &Config, place: &Place, address: Ip
     tracing::info!(subnet = %place.subnet, mode = ?place.mode, mtu, "proxy runs");
     while let Some(ended) = parts.join_next().await {
         ended.map_err(Error::of("a part of the proxy failed"))?;
+    }
+    Ok(())
+}
+
+/// What is sent into that range and is no Service's is refused: the machine would lose its neighbours.
+fn check_services(range: ipnet::IpNet) -> Result<(), Error> {
+    for one in nix::ifaddrs::getifaddrs().map_err(Error::of("the machine's addresses"))? {
+        let address = one.address.and_then(|address| Some(IpAddr::V4(address.as_sockaddr_in()?.ip())));
+        if let Some(address) = address.filter(|address| range.contains(address)) {
+            let name = one.interface_name;
+            return Err(Error(format!(
+                "the address {address} of {name} lies in service-cidr {range}; give the machine another"
+            )));
+        }
     }
     Ok(())
 }

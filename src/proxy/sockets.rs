@@ -3,11 +3,17 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsRawFd as _;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use hyper_util::client::legacy::connect::{Connected, Connection};
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::time::Interval;
 
 const BACKLOG: i32 = 4096;
 /// Out of descriptors, as a rule.
@@ -32,11 +38,75 @@ pub fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::from_std(bound(address, Type::DGRAM, false)?.into())
 }
 
-/// Sends at once, and breaks when the other machine has not answered for about three times `patience`.
-pub fn tune(stream: &TcpStream, patience: Duration) -> io::Result<()> {
+/// Sends at once; while all that was sent has arrived, it breaks after a silence of about three times `patience`.
+fn tune(stream: &TcpStream, patience: Duration) -> io::Result<()> {
     stream.set_nodelay(true)?;
     SockRef::from(stream)
         .set_tcp_keepalive(&TcpKeepalive::new().with_time(patience).with_interval(patience).with_retries(2))
+}
+
+/// A connection whose reads fail when the other machine has been silent for about three times the patience, also with data under
+/// way, which the kernel would send again for a quarter of an hour. `TCP_USER_TIMEOUT` would cut off a server that only reads slowly.
+pub struct Watched {
+    stream: TcpStream,
+    looks: Interval,
+}
+
+impl Watched {
+    pub fn new(stream: TcpStream, patience: Duration) -> io::Result<Self> {
+        let mut looks = tokio::time::interval_at(tokio::time::Instant::now() + patience, patience);
+        looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        tune(&stream, patience).map(|()| Self { stream, looks })
+    }
+
+    fn is_unanswered(&self) -> bool {
+        let mut size = size_of::<libc::tcp_info>() as libc::socklen_t;
+        // SAFETY: it is integers only, and the kernel writes no more of it than `size`. Where the call fails, all stay 0.
+        let info = unsafe {
+            let mut info: libc::tcp_info = std::mem::zeroed();
+            libc::getsockopt(
+                self.stream.as_raw_fd(),
+                libc::IPPROTO_TCP,
+                libc::TCP_INFO,
+                (&raw mut info).cast(),
+                &mut size,
+            );
+            info
+        };
+        info.tcpi_retransmits > 1 && Duration::from_millis(info.tcpi_last_ack_recv.into()) > 2 * self.looks.period()
+    }
+}
+
+impl AsyncRead for Watched {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        while read.is_pending() && self.looks.poll_tick(cx).is_ready() {
+            if self.is_unanswered() {
+                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+            }
+        }
+        read
+    }
+}
+
+impl AsyncWrite for Watched {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+impl Connection for Watched {
+    fn connected(&self) -> Connected {
+        Connected::new()
+    }
 }
 
 /// So many things at once, and for one client no more than are still free: none takes all.
@@ -94,4 +164,18 @@ where
             }
         }
     }
+}
+
+#[tokio::test]
+async fn a_request_to_a_machine_that_has_died_fails() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    let listener = tcp((std::net::Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+    let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let (mut client, (server, _)) =
+        (Watched::new(stream, Duration::from_secs(1)).unwrap(), listener.accept().await.unwrap());
+    let drop_all = socket2::SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, 0);
+    SockRef::from(&server).attach_filter(&[drop_all]).unwrap();
+    client.write_all(b"?").await.unwrap();
+    let read = tokio::time::timeout(Duration::from_secs(60), client.read_u8()).await.expect("it does not hang");
+    assert_eq!(read.unwrap_err().kind(), io::ErrorKind::TimedOut);
 }

@@ -51,6 +51,17 @@ pub struct Pod {
     pub namespace: String,
     pub labels: BTreeMap<String, String>,
     pub address: IpAddr,
+    pub host_ports: Vec<HostPort>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct HostPort {
+    /// Lower case.
+    pub protocol: String,
+    /// `None`: all of the machine's.
+    pub address: Option<IpAddr>,
+    pub host: u16,
+    pub container: u16,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

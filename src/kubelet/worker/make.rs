@@ -49,7 +49,7 @@ impl Worker {
             self.record.address = address;
             self.shared.set_record(&self.uid, self.record.clone());
         }
-        self.shared.proxy.announce(pod, address);
+        self.shared.proxy.announce(pod, &self.record);
         let shared = self.shared.clone();
         let source = shared.source(podspec::namespace(pod));
         let mut spec = podspec::sandbox(&shared.hash, pod, &bridge_name, address, attempt, &source).map_err(failed)?;
@@ -106,11 +106,7 @@ impl Worker {
         if self.guarded {
             self.shared.grants.check_reach(begun.sandbox_id).await.map_err(|why| ("CreateContainerError", why))?;
         }
-        self.shared
-            .proxy
-            .police(pod, self.record.address, self.record.policed)
-            .await
-            .map_err(|why| ("NetworkNotReady", why))?;
+        self.shared.proxy.police(pod, &self.record).await.map_err(|why| ("NetworkNotReady", why))?;
         self.record.policed = true;
         let spec = self.configure(pod, wanted, begun).await?;
         let runtime = &self.shared.runtime;

@@ -74,6 +74,8 @@ impl Election {
             (Some(0), Phase::Listening) => self.due = now + self.skew,
             (Some(theirs), Phase::Holding) if (theirs, from) <= (self.priority, self.own) => {}
             (Some(theirs), _) if theirs >= self.priority => self.listen(now),
+            // Its last pod may be ending.
+            (Some(_), Phase::Listening) => self.due = self.due.min(now + self.skew),
             (Some(_), _) => {}
         }
     }
@@ -122,6 +124,14 @@ mod tests {
         assert_eq!(holders(&mut all, now, false), [1]);
         all[1].priority = 2;
         assert_eq!(holders(&mut all, now, false), [1]);
+    }
+
+    #[test]
+    fn a_better_machine_waits_for_no_silence() {
+        let now = Instant::now();
+        let mut better = Election::new([1; 6], 2, 10, now);
+        better.heard([2; 6], Some(1), now);
+        assert_eq!(better.due, now + better.skew);
     }
 
     #[test]

@@ -15,9 +15,10 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpSocket;
 
 use crate::forward::Suspects;
+use crate::sockets::Watched;
 use crate::traffic::{Count, Requests, Tally};
 
 const TRIES_MAX: usize = 4;
@@ -25,8 +26,8 @@ const TRIES_MAX: usize = 4;
 const CONNECT_MAX: Duration = Duration::from_millis(1500);
 /// Shorter than servers keep theirs, as a rule: a request into one that is closing cannot always be sent again.
 const IDLE_MAX: Duration = Duration::from_millis(1500);
-/// See `sockets::tune`.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// See [`Watched`].
+const PATIENCE: Duration = Duration::from_secs(2);
 
 /// A body that is counted as it passes, and that stays for the next try where this one never read it.
 pub struct Counted {
@@ -73,7 +74,7 @@ impl Body for Counted {
 struct Connector(IpAddr);
 
 impl tower::Service<Uri> for Connector {
-    type Response = TokioIo<TcpStream>;
+    type Response = TokioIo<Watched>;
     type Error = tower::BoxError;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
@@ -91,8 +92,7 @@ impl tower::Service<Uri> for Connector {
             socket.bind(from)?;
             let pod = uri.authority().ok_or("no pod is named")?.as_str().parse()?;
             let stream = tokio::time::timeout(CONNECT_MAX, socket.connect(pod)).await??;
-            crate::sockets::tune(&stream, PATIENCE)?;
-            Ok(TokioIo::new(stream))
+            Ok(TokioIo::new(Watched::new(stream, PATIENCE)?))
         })
     }
 }

@@ -1,8 +1,10 @@
 //! The chains on the kernel's hooks, which are the same whatever Services and policies there are.
 
-use std::net::IpAddr;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
+use rpc::link::Pods;
 use rpc::pb;
 
 use super::table::Fragment;
@@ -54,9 +56,11 @@ fn translate(place: &Place, earliness: usize, out: &mut Fragment) {
         out.chain(side, &rules);
     }
     out.chain("no-endpoints", &format!("ct mark set ct mark | {SERVICE} ct mark set ct mark | {REFUSED} accept"));
+    out.set("host-ports", "type inet_proto . inet_service : verdict");
     // Pods of another node of this machine have that one's table.
     let prerouting = format!(
         r#"type nat hook prerouting priority -{earliness}
+           iifname "{bridge}" fib daddr type local meta l4proto . th dport vmap @host-ports
            iifname "{bridge}" goto inside
            iifname != "{prefix}n*" goto outside"#
     );
@@ -165,6 +169,27 @@ fn guard(place: &Place, out: &mut Fragment) {
            {tunnelled} {ip} saddr != @machines drop"#
     );
     out.chain("guard-in", &format!("{}\n{rules}", hook("prerouting")));
+}
+
+/// For the node's own pods, whom Docker would relay as the node itself, past every policy.
+pub fn host_ports(place: &Place, pods: &Pods) -> Fragment {
+    let (mut out, mut chains, (ip, _)) = (Fragment::default(), BTreeMap::<_, String>::new(), place.words());
+    for pod in pods.values().filter(|pod| place.speaks(pod.address)) {
+        for port in pod.host_ports.iter().filter(|port| port.address.is_none_or(|address| place.speaks(address))) {
+            let only = port.address.map(|address| format!("{ip} daddr {address} ")).unwrap_or_default();
+            let rule = format!(
+                "{only}meta l4proto {} dnat to {}\n",
+                port.protocol,
+                SocketAddr::new(pod.address, port.container)
+            );
+            chains.entry(format!("{} . {}", port.protocol, port.host)).or_default().push_str(&rule);
+        }
+    }
+    for (port, rules) in chains {
+        let chain = out.shared_chain("host-port", &rules);
+        out.entry("host-ports", port, format!("jump {chain}"));
+    }
+    out
 }
 
 pub fn node(place: &Place, node: Option<&pb::NodeNetwork>) -> Fragment {

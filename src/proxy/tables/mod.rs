@@ -130,6 +130,9 @@ impl Rules {
                 udp.extend(emptied.chain(now).filter(|one| one.protocol == Protocol::Udp));
             }
         }
+        if given.pods != old.pods {
+            self.table.want("host-ports", base::host_ports(&self.place, &given.pods));
+        }
         let mut peers = BTreeSet::from_iter(changes.of("pod/"));
         if changes.any("policy/") || given.pods != old.pods || changed.contains("default/kubernetes") {
             let (fragment, groups) = policies::fragment(&self.place, self.own, given, &mut self.complaints);

@@ -96,7 +96,14 @@ fn change(given: &mut Given, random: &mut StdRng, begin: &str) {
         _ => {
             let (labels, address) =
                 ([("app".into(), few.to_string())].into(), format!("{begin}{name}").parse().expect("an address"));
-            given.pods.insert(name.to_string(), Arc::new(rpc::link::Pod { namespace: "a".into(), labels, address }));
+            let port = rpc::link::HostPort {
+                protocol: "tcp".into(),
+                address: random.random::<bool>().then_some(address),
+                host: 8000,
+                container: 80,
+            };
+            let pod = rpc::link::Pod { namespace: "a".into(), labels, address, host_ports: vec![port] };
+            given.pods.insert(name.to_string(), Arc::new(pod));
             return;
         }
     };

@@ -45,7 +45,7 @@ pub fn the_holders_of_addresses_die(Scene { lab, a, b, c, router, .. }: &Scene) 
         old
     };
     let node = moves("192.0.2.10", &|node| drop(lab.sh("router", &format!("ip link set {node} nomaster"))));
-    page(router.connect("192.0.2.10:80"), "trio.example").expect("by a pod that lives");
+    eventually("a pod that lives answers", || page(router.connect("192.0.2.10:80"), "trio.example"));
     is_answered_by(c, TRIO, if node == "w1" { "bc" } else { "ac" });
     lab.sh("router", &format!("ip link set {node} master near"));
     for from in [a, b, c] {
@@ -66,7 +66,7 @@ pub fn all_masters_are_away(scene @ Scene { lab, a, c, shell, .. }: &Scene) {
     lab.sh("w1", "nft flush ruleset");
     lab.act("start", "w1");
     a.reach(TRIO);
-    assert_eq!(scene.resolve("trio.default"), "10.96.0.20");
+    scene.resolves("trio.default", "10.96.0.20");
     shell.is_kept_from(&format!("{}:8080", c.1));
 
     lab.sh("w3", &format!("{HACTL} cluster leave --force --data-dir {}/w3/data", lab.dir));

@@ -10,7 +10,7 @@ use std::io::{Read as _, Write as _};
 
 use crate::pods::READY;
 use crate::support::tools::{IMAGE, Tools};
-use crate::support::{HACTL, PATIENCE};
+use crate::support::{HACTL, PATIENCE, eventually};
 use lab::{Lab, Spot};
 
 const OBJECTS: &str = include_str!("objects.yaml");
@@ -31,6 +31,12 @@ impl Scene {
         let script =
             r#"$ENV{RES_OPTIONS} = "timeout:1 attempts:1"; print join ".", unpack "C4", gethostbyname $ARGV[0]"#;
         self.lab.sh("w1", &format!("docker exec $(docker ps -q -f name=main_shell) perl -e '{script}' {name}"))
+    }
+
+    fn resolves(&self, name: &str, address: &str) {
+        eventually(name, || {
+            Some(self.resolve(name)).filter(|found| found == address).ok_or("another address, or none")
+        });
     }
 }
 
@@ -110,4 +116,8 @@ fn wireguard_carries_all_or_the_node_says_why_it_carries_nothing() {
         );
         lab.kubectl.says("describe node w1", said);
     }
+    lab.act("kill", "w1");
+    lab.sh("w1", "ip address add 10.96.5.1/24 dev eth0");
+    lab.act("start", "w1");
+    lab.kubectl.says("describe node w1", "10.96.5.1 of eth0 lies in service-cidr");
 }

@@ -9,7 +9,7 @@ items:
   spec: &spec
     nodeName: w1
     tolerations: [{operator: Exists}]
-    containers: [{name: main, image: "hactl.local/sample:1", ports: [{name: http, containerPort: 8080}]}]
+    containers: [{name: main, image: "hactl.local/sample:1", ports: [{name: http, containerPort: 8080, hostPort: 8081}]}]
 - {<<: *pod, metadata: {name: b, labels: {app: trio, name: b}}, spec: {<<: *spec, nodeName: w2, hostname: bob, subdomain: each}}
 - {<<: *pod, metadata: {name: c, labels: {app: trio, name: c}}, spec: {<<: *spec, nodeName: w3}}
 - <<: *pod

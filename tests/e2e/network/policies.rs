@@ -22,8 +22,13 @@ pub fn keep_out(Scene { lab, a, b, c, shell, router }: &Scene) {
     let (listener, http, through_service) = (a.listen(90), &format!("{}:8080", a.1), "10.96.0.24:90");
     let mut ends = [c.reach(through_service), listener.accept().expect("accepted").0];
 
+    let host_port = "192.0.2.5:8081";
+    [shell, a, router].into_iter().for_each(|from| drop(from.reach(host_port)));
+
     allow("{from: [{podSelector: {matchLabels: {name: b}}}], ports: [{port: http}]}");
-    for (from, to) in [(c, http.as_str()), (shell, http), (b, through_service), (router, "192.0.2.5:30090")] {
+    for (from, to) in
+        [(c, http.as_str()), (shell, http), (shell, host_port), (b, through_service), (router, "192.0.2.5:30090")]
+    {
         from.is_kept_from(to);
     }
     b.reach(http);
@@ -36,12 +41,10 @@ pub fn keep_out(Scene { lab, a, b, c, shell, router }: &Scene) {
         ends[from].write_all(b"?").and(ends[to].set_read_timeout(Some(SILENCE))).expect("sent");
         assert!(ends[to].read(&mut [0]).is_err(), "what was established is cut");
     }
-    assert!(
-        page(router.connect("192.0.2.5:80"), "trio.example")
-            .expect_err("not even beside it")
-            .to_string()
-            .contains("502")
-    );
+    eventually("not even the Ingress proxy beside it", || match page(router.connect("192.0.2.5:80"), "trio.example") {
+        Err(refused) if refused.to_string().contains("502") => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
 
     allow(&format!(
         "{{from: [{{namespaceSelector: {{matchLabels: {{team: other}}}}}}], ports: [{{port: 85, endPort: 95}}, {{port: 8080, protocol: UDP}}]}},
@@ -91,5 +94,5 @@ pub fn keep_in(scene @ Scene { lab, b, c, shell, router, .. }: &Scene) {
     shell.reach(&format!("{}:8080", b.1));
     shell.reach("10.96.0.1:443");
     shell.is_kept_from(&format!("{}:8080", c.1));
-    assert_eq!(scene.resolve("trio.default"), "10.96.0.20");
+    scene.resolves("trio.default", "10.96.0.20");
 }

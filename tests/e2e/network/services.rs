@@ -65,6 +65,13 @@ pub fn leave_alone_what_is_anothers(Scene { lab, a, router, .. }: &Scene, taken:
     drop(taken);
     router.seen_as("192.0.2.6:30091", &a.listen(90));
 
+    lab.kubectl.run(
+        "patch service local --type=json -p",
+        &[r#"[{"op": "replace", "path": "/spec/ports/0/port", "value": 89}]"#],
+    );
+    router.seen_as("192.0.2.16:89", &a.listen(90));
+    assert!(!lab.kubectl.run("describe service local", &[]).contains("NodePortInUse"));
+
     lab.kubectl.says("describe service strangers", "192.0.2.20 is not taken: the machine 02:00:00:00:00:01 has it");
     a.seen_as("192.0.2.20:80", &router.listen(80));
     let refused = lab.kubectl.attempt("patch service trio -p", &[r#"{"spec":{"externalIPs":["192.0.2.1"]}}"#]);
@@ -98,6 +105,6 @@ pub fn have_names(scene: &Scene) {
         ("kubernetes.default.svc.cluster.local.", "10.96.0.1"),
         ("trio.other.svc.cluster.local.", ""),
     ] {
-        assert_eq!(scene.resolve(name), address, "{name}");
+        scene.resolves(name, address);
     }
 }
