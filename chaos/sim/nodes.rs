@@ -171,7 +171,7 @@ impl World {
     /// Makes so many nodes and starts their kubelets.
     pub async fn add_nodes(self: &Arc<Self>, count: u64) {
         for id in FIRST..FIRST + count {
-            let node = master::sessions::new_node(&name(id), &uid(id), self.wall(1)).expect("a good name");
+            let node = master::sessions::new_node(&name(id), &uid(id), None, self.wall(1)).expect("a good name");
             let first = self.process(1).expect("the first master runs");
             first.replica.propose(node).await.expect("a whole cluster takes a write");
             let engine = Arc::new(Hollow::new(CLUSTER, &uid(id)));

@@ -4,6 +4,7 @@
 //! Not here: anything about how the cluster works. Only this module and tests know the command line.
 
 mod bench;
+mod cloud;
 mod cluster;
 mod completion;
 mod credentials;
@@ -31,6 +32,9 @@ enum Verb {
     /// Make a cluster of machines, add machines to it, look at it
     #[command(subcommand)]
     Cluster(cluster::Verb),
+    /// A cluster on AWS, Azure or Google Cloud, with its machines
+    #[command(subcommand)]
+    Cloud(cloud::Verb),
     /// Start the roles recorded in a data dir, in the foreground
     Run(run::Run),
     /// Kill the pods whose grants end; a node starts it by itself
@@ -80,6 +84,7 @@ impl Cli {
     pub async fn run(self) -> Result<()> {
         match self.verb {
             Verb::Cluster(verb) => verb.run().await,
+            Verb::Cloud(verb) => verb.run().await,
             Verb::Run(verb) => verb.run().await,
             Verb::Guard { dir } => kubelet::guard::run(dir).context("the guard is started by its node, not by hand"),
             Verb::Local(verb) => verb.run().await,

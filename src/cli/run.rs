@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use nix::fcntl::{Flock, FlockArg};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 
 use super::credentials::{DATA_DIR, FILE};
@@ -40,6 +41,12 @@ impl Run {
     }
 }
 
+/// A shell allows 1,024, which as many idle connections would take from all roles.
+pub fn allow_all_files() -> Result<()> {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).context("cannot raise the limit of open files")
+}
+
 /// Runs every role of the installation until a signal; the end of one ends all.
 pub async fn roles(data_dir: &Path, installation: &Installation, flags: &Flags) -> Result<()> {
     let settings = flags.resolve(&installation.settings)?;
@@ -50,6 +57,7 @@ pub async fn roles(data_dir: &Path, installation: &Installation, flags: &Flags) 
         state::mutants::choose(&name);
         tracing::warn!(name, "a bug is planted on purpose");
     }
+    allow_all_files()?;
     let _lock = lock(data_dir)?;
     if master::epoch::is_interrupted(data_dir) {
         bail!(
@@ -77,6 +85,9 @@ pub async fn roles(data_dir: &Path, installation: &Installation, flags: &Flags) 
         let link = std::sync::Arc::<rpc::link::Link>::default();
         let config =
             kubelet::Config { proxy: Some(link.clone()), ..node_config(data_dir, installation, role, &settings) };
+        if let Some(cloud) = cloud_settings(&settings)? {
+            tokio::spawn(cloud::agent::run(cloud.provider, config.interrupted.clone()));
+        }
         // From now on it is recorded.
         master::recorded();
         let proxy = proxy::run(proxy_config(data_dir, installation, role), link, shutdown.clone());
@@ -271,6 +282,8 @@ pub fn master_config(
     config.certificate_grace = settings.duration("certificate-grace");
     config.kubeconfig = Some(data_dir.join(FILE));
     config.api_names = api_names();
+    // Only the first master in a cloud has one.
+    config.founder = std::fs::read_to_string(data_dir.join(rpc::join::FOUNDER_FILE)).unwrap_or_default();
     config.version = env!("CARGO_PKG_VERSION").to_owned();
     config.commit = env!("HACTL_COMMIT").to_owned();
     Ok(config)
@@ -392,6 +405,7 @@ fn node_config(data_dir: &Path, installation: &Installation, role: &NodeRole, se
         },
         static_pods: settings.text("static-pods").map(PathBuf::from),
         shutdown_grace: Some(settings.duration("shutdown-grace")),
+        interrupted: Default::default(),
         metrics: Some(master::recorded),
     }
 }
@@ -442,6 +456,20 @@ fn network_settings(settings: &Settings) -> Result<control::network::Settings> {
     })
 }
 
+fn cloud_settings(settings: &Settings) -> Result<Option<control::cloud::Settings>> {
+    let text = |name| settings.text(&format!("cloud-{name}")).unwrap_or_default().to_owned();
+    let [provider, cluster, region, project, endpoint] =
+        ["provider", "cluster", "region", "project", "endpoint"].map(text);
+    if provider == "none" {
+        anyhow::ensure!(settings.text("pod-network") != Some("cloud"), "pod-network cloud needs a cloud-provider");
+        return Ok(None);
+    }
+    anyhow::ensure!(settings.text("load-balancer-pool").is_none(), "load-balancer-pool is for cloud-provider none");
+    let cloud = control::cloud::Settings { provider, cluster, region, project, endpoint };
+    cloud::from_config(&cloud, cloud::Calls::under(|| false))?;
+    Ok(Some(cloud))
+}
+
 fn node_labels(settings: &Settings) -> std::collections::BTreeMap<String, String> {
     let mut labels = settings.labels("node-labels");
     for place in ["zone", "region"] {
@@ -465,6 +493,7 @@ pub fn control_settings(settings: &Settings) -> Result<control::Settings> {
         service_cidr: range("service-cidr")?,
         eviction_nodes: settings.parsed("eviction-nodes").unwrap_or(usize::MAX),
         network: network_settings(settings)?,
+        cloud: cloud_settings(settings)?,
         ..control::Settings::default()
     })
 }

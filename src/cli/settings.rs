@@ -94,9 +94,9 @@ pub const ALL: &[Setting] = &[
     row(
         Group::Cluster,
         "pod-network",
-        Unit::OneOf(&["auto", "routes", "vxlan", "wireguard", "none"]),
+        Unit::OneOf(&["auto", "routes", "vxlan", "wireguard", "cloud", "none"]),
         "auto",
-        "How pods reach those of other machines: `routes` on one link, `vxlan`, `auto` for whichever fits, `wireguard` encrypted, `none` where you route. Fixed by `init`",
+        "How pods reach those of other machines: `routes` on one link, `vxlan`, `auto` for whichever fits, `wireguard` encrypted, `cloud` by the provider's routes, `none` where you route. Fixed by `init`",
     ),
     row(
         Group::Cluster,
@@ -125,6 +125,23 @@ pub const ALL: &[Setting] = &[
         Unit::Forwardings,
         "",
         "Name servers for other names than the cluster's, with `domain=` before those of a stub domain; without any for the rest, each node's own",
+    ),
+    row(
+        Group::Cluster,
+        "cloud-provider",
+        Unit::OneOf(&["none", "aws", "azure", "gcp", "external"]),
+        "none",
+        "Who makes machines, load balancers, routes and disks (docs/cloud.md); `hactl cloud up` sets this and the next",
+    ),
+    row(Group::Cluster, "cloud-cluster", Unit::Text, "", "The id that all of this cluster carries in the cloud"),
+    row(Group::Cluster, "cloud-region", Unit::LabelValue, "", "Its region"),
+    row(Group::Cluster, "cloud-project", Unit::Text, "", "Google's project, or Azure's subscription"),
+    row(
+        Group::Cluster,
+        "cloud-endpoint",
+        Unit::Text,
+        "",
+        "Where the provider is called; of `external`, `unix:///PATH`. Without it, its public API",
     ),
     row(Group::Cluster, "node-silence", Unit::Duration, "5s", "Silence after which a node's readiness becomes Unknown"),
     row(

@@ -3,7 +3,7 @@
 //! draws a random number or writes. The leader loop (`master/leader.rs`) carries plans out.
 //!
 //! ```text
-//! event ─ Row::keys ─▶ key ─ Row::plan(root, key, cx) ─▶ Plan { commands, again, effects } ─ propose ─▶ outcomes
+//! event ─ Row::keys ─▶ key ─ Row::plan(root, key, cx) ─▶ Plan { commands, again } ────────── propose ─▶ outcomes
 //!                       ▲                                                                      │
 //!                       └──────── only after every outcome is applied to the local root ───────┘
 //! ```
@@ -23,6 +23,7 @@
 //! | claim | a name held by at most one object of the store: a cluster IP, a node port, a pod CIDR |
 //! | row | one controller: what wakes it, which keys, its plan |
 //! | effect | something to do outside the cluster, journalled as a command first |
+//! | group, pool | the nodes that one entry of the cloud's spec asks for; and those of them that are equal, as the cloud keeps them |
 //! | placement | the scheduler's answer for one pod: a node, or a reason per filter |
 //! | resident | a pod on a node, as it concerns the placement of others; derived from the root and its events, never stored |
 //! | tally | how many pods of some sort each zone, node or other domain holds |
@@ -56,6 +57,7 @@ pub mod autoscaler;
 mod backends;
 pub mod bootstraptokens;
 pub mod certificates;
+pub mod cloud;
 pub mod controllers;
 pub mod emit;
 pub mod eviction;
@@ -91,6 +93,8 @@ pub struct Settings {
     /// Addresses of Services; the first one is the API's.
     pub service_cidr: Ipv4Net,
     pub network: network::Settings,
+    /// `None`: on bare metal.
+    pub cloud: Option<cloud::Settings>,
     /// How long Event objects live.
     pub event_ttl: Duration,
     /// The API addresses of all masters, for the endpoints of the Service `kubernetes`.
@@ -114,6 +118,7 @@ impl Default for Settings {
             cluster_cidr: Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 244, 0, 0), 16),
             service_cidr: Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 96, 0, 0), 16),
             network: network::Settings::default(),
+            cloud: None,
             event_ttl: Duration::from_secs(3600),
             masters: Vec::new(),
             root_ca_pem: String::new(),
@@ -199,8 +204,6 @@ pub struct Plan {
     pub commands: Vec<Command>,
     /// Look again after this time even if nothing changes.
     pub again: Option<Duration>,
-    /// What to do outside, only once the commands are applied and under a lease checked just before.
-    pub effects: Vec<Effect>,
 }
 
 impl Plan {
@@ -219,10 +222,6 @@ impl Plan {
         self.again = Some(self.again.map_or(after, |present| present.min(after)));
     }
 }
-
-/// Something to do outside the cluster. Cloud calls come with the cloud controller; until then there is none.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Effect {}
 
 /// One controller. The leader loop keeps a queue of keys per row, plans one key at a time, and does not plan a key again
 /// before every outcome of its last plan is applied to the local root.

@@ -21,6 +21,8 @@ pub(crate) const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 pub(crate) const BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 /// On a claim, and on the volume that is made for it there.
 pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+/// The label of a Node that says how many disks its machine takes.
+pub(crate) const DISKS_MAX: &str = "hactl.io/disks-max";
 
 pub fn claim_key(namespace: &str, name: &str) -> Key {
     Key::new("", CLAIMS, namespace, name)
@@ -184,7 +186,7 @@ pub(crate) fn maker(root: &State, claim: &Value) -> Result<Value, &'static str> 
     match () {
         () if !json::text(spec, "volumeName").is_empty() => Err("spec.volumeName names one"),
         () if provisioner == "kubernetes.io/no-provisioner" => Err("the class has no provisioner"),
-        () if !is_ours(provisioner) => Ok(class),
+        () if !is_ours(provisioner) && provisioner != objects::kinds::CLOUD_DRIVER => Ok(class),
         () if !spec["selector"].is_null() => Err("spec.selector chooses among those that are there"),
         () if !spec["dataSourceRef"].is_null() => Err("hactl copies no spec.dataSource"),
         () if spec["volumeMode"] == "Block" => Err("hactl makes none of spec.volumeMode Block"),
@@ -203,7 +205,10 @@ pub(crate) fn makes_on(class: &Value, node: &state::Pairs) -> bool {
     let holds =
         |one: &Value| json::items(one, "values").iter().any(|value| value.as_str() == node.get(json::text(one, "key")));
     let terms = json::items(class, "allowedTopologies");
-    terms.is_empty() || terms.iter().any(|term| json::items(term, "matchLabelExpressions").iter().all(holds))
+    let is_in_cloud =
+        class["provisioner"] != objects::kinds::CLOUD_DRIVER || node.contains_key("node.kubernetes.io/instance-type");
+    is_in_cloud
+        && (terms.is_empty() || terms.iter().any(|term| json::items(term, "matchLabelExpressions").iter().all(holds)))
 }
 
 /// The volumes whose data the node of this name is to remove.

@@ -1,4 +1,4 @@
-//! PersistentVolumeClaims on a node: a directory of the machine, or a volume of one of Docker's drivers.
+//! PersistentVolumeClaims on a node: a directory of the machine, a volume of one of Docker's drivers, or a disk of the cloud.
 //!
 //! The sandbox holds a driver's volume mounted; so every claim is a directory of the machine to the pod's containers, and
 //! `subPath` and `fsGroup` are the same for all. **Invariant:** a pod has only a link to it: no data goes with the pod.
@@ -11,8 +11,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
-use objects::kinds::{DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM};
+use objects::kinds::{CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM};
 
+use crate::disks::Disk;
 use crate::env::Source;
 use crate::runtime::Volume;
 use crate::shared::Shared;
@@ -26,6 +27,7 @@ enum Place {
     /// By its name in [`provisioned`].
     Provisioned(String),
     Engine(Volume),
+    Disk(Disk),
 }
 
 impl Place {
@@ -97,7 +99,7 @@ impl Backing {
     /// Why the claim cannot be mounted, yet or at all.
     pub fn of(claim: &core::PersistentVolumeClaimVolumeSource, source: &dyn Source) -> Result<Self, String> {
         let name = &claim.claim_name;
-        let spec = source.volume(name).and_then(|volume| volume.spec);
+        let core::PersistentVolume { metadata, spec, .. } = source.volume(name).unwrap_or_default();
         let spec = spec.ok_or_else(|| format!("persistentvolumeclaim {name:?} is not there, or not bound"))?;
         let unusable = |why: &str| Err(format!("the volume of persistentvolumeclaim {name:?} {why}"));
         if spec.volume_mode.as_deref() == Some("Block") {
@@ -114,6 +116,10 @@ impl Backing {
             (_, Some(local), _) => {
                 Place::Directory(core::HostPathVolumeSource { path: local.path, type_: Some("Directory".into()) })
             }
+            (.., Some(csi)) if csi.driver == CLOUD_DRIVER => match Disk::of(&metadata, source.node_name()) {
+                Some(disk) => Place::Disk(disk),
+                None => return unusable("is not attached to this node yet"),
+            },
             (.., csi) => match csi.and_then(Place::of_driver) {
                 Some(place) => place,
                 None => {
@@ -130,6 +136,7 @@ impl Backing {
     pub fn prepare(&self) -> Result<(), String> {
         match &self.place {
             Place::Directory(directory) => volumes::host_path(directory),
+            Place::Disk(disk) => disk.prepare(),
             Place::Provisioned(_) | Place::Engine(_) => Ok(()),
         }
     }
@@ -145,7 +152,12 @@ pub fn backings(pod: &core::Pod, source: &dyn Source) -> Result<Vec<(String, Bac
 /// What the pod's sandbox is to hold mounted.
 pub fn of_engine(pod: &core::Pod, source: &dyn Source) -> Result<Vec<Volume>, String> {
     let places = backings(pod, source)?.into_iter().map(|(_, backing)| backing.place);
-    Ok(places.filter_map(|place| if let Place::Engine(volume) = place { Some(volume) } else { None }).collect())
+    let volumes = places.filter_map(|place| match place {
+        Place::Engine(volume) => Some(volume),
+        Place::Disk(disk) => Some(disk.volume()),
+        Place::Directory(_) | Place::Provisioned(_) => None,
+    });
+    Ok(volumes.collect())
 }
 
 /// Links every claim of a pod whose sandbox runs among its volumes; the names of those that are only to be read.
@@ -157,6 +169,10 @@ pub async fn attach(shared: &Shared, pod: &Arc<core::Pod>) -> Result<Vec<String>
         let directory = match backing.place {
             Place::Provisioned(name) => provisioned(&shared.data_dir).join(name),
             Place::Directory(directory) => PathBuf::from(directory.path),
+            Place::Disk(disk) => {
+                crate::disks::look(shared).await;
+                shared.runtime.volume_path(&disk.volume().name).await.map_err(|error| error.to_string())?
+            }
             Place::Engine(volume) => {
                 shared.runtime.volume_path(&volume.name).await.map_err(|error| error.to_string())?
             }

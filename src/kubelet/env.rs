@@ -20,6 +20,9 @@ pub trait Source {
     fn volume(&self, _claim: &str) -> Option<core::PersistentVolume> {
         None
     }
+    fn node_name(&self) -> &str {
+        ""
+    }
     /// The engine's runtime that a RuntimeClass names.
     fn runtime_handler(&self, _class: &str) -> Option<String> {
         None

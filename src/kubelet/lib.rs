@@ -18,6 +18,7 @@ pub mod bench;
 mod blocking;
 mod certificate;
 mod claims;
+mod disks;
 mod endpoint;
 mod env;
 mod grants;
@@ -94,6 +95,8 @@ pub struct Config {
     pub static_pods: Option<PathBuf>,
     /// How long all pods together have to end when the machine shuts down; `None`: that is not listened for.
     pub shutdown_grace: Option<std::time::Duration>,
+    /// Told when the cloud is about to take the machine away.
+    pub interrupted: std::sync::Arc<tokio::sync::Notify>,
     /// When images that are used no more are removed.
     pub images: ImageBounds,
     /// From when on the node takes no more pods, and ends some.

@@ -224,6 +224,7 @@ pub async fn run(
     let mut since = BTreeMap::new();
     let mut info = Info::default();
     let mut shutting_down = shared.shutting_down.subscribe();
+    let mut disks = shared.disks.subscribe();
     let (mut images, mut images_due) = (Vec::new(), tokio::time::Instant::now());
     let mut sent: Option<(Health, Info, String, Said, tokio::time::Instant)> = None;
     // A node that comes back is not announced as broken while its network is looked at.
@@ -242,6 +243,7 @@ pub async fn run(
             Ok(()) = certificate.changed() => {}
             Ok(()) = pressures.changed() => {}
             Ok(()) = shutting_down.changed() => {}
+            Ok(()) = disks.changed() => sent = None,
         }
         let down = engine.borrow_and_update().clone();
         let network = bridge.borrow_and_update().clone();
@@ -269,6 +271,10 @@ pub async fn run(
         }
         let mut node = object(&config, &machine, &info, &host_ip, &health, &said, &mut since);
         node["status"]["images"] = json!(images);
+        let in_use = Vec::from_iter(disks.borrow_and_update().keys().map(|uid| objects::kinds::disk_in_use(uid)));
+        if !in_use.is_empty() {
+            node["status"]["volumesInUse"] = json!(in_use);
+        }
         let bytes = Bytes::from(node.to_string());
         changed.send_replace(bytes.clone());
         shared.outbox.node(bytes);

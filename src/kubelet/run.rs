@@ -152,6 +152,9 @@ async fn run_known(
         trust: told,
         usage: usage_seen,
     };
+    if !alive.is_empty() {
+        crate::disks::look(&shared).await;
+    }
     let pods = Pods::new(shared.clone(), cidr, engine);
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(pods.run(assigned, alive, RETURN_WAIT, shutdown.clone()));
@@ -165,6 +168,8 @@ async fn run_known(
     ));
     let (capacity, data_dir) = (config.capacity.clone(), config.data_dir.clone());
     tasks.spawn(usage::run(shared.clone(), host, capacity, data_dir, measured, shutdown.clone()));
+    let (keeps, stop) = (crate::disks::keep(shared.clone()), shutdown.clone());
+    tasks.spawn(async move { stop.run_until_cancelled(keeps).await.unwrap_or_default() });
     let seen = node::Seen { engine: engine_seen, certificate: said };
     tasks.spawn(node::run(config.clone(), machine, shared.clone(), seen, node_changed, shutdown.clone()));
     tasks.spawn(sweep::run(shared.clone(), config.node_uid.clone(), config.images, shutdown.clone()));
@@ -173,7 +178,7 @@ async fn run_known(
     tasks.spawn(limits::run(shared.clone(), shutdown.clone()));
     tasks.spawn(statics::run(shared.clone(), config.clone(), shutdown.clone()));
     if let Some(grace) = config.shutdown_grace {
-        tasks.spawn(crate::shutdown::run(shared.clone(), grace, shutdown.clone()));
+        tasks.spawn(crate::shutdown::run(shared.clone(), grace, config.interrupted.clone(), shutdown.clone()));
     }
     tasks.spawn(keep_saved(shared.clone(), store, shutdown.clone()));
     let stop = shutdown.clone();

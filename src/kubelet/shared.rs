@@ -53,6 +53,8 @@ pub struct Shared {
     /// Those that are to run now.
     pub static_pods: watch::Sender<Vec<Object>>,
     pub shutting_down: watch::Sender<bool>,
+    /// The cloud's disks that are mounted: the device of each volume's uid.
+    pub disks: watch::Sender<BTreeMap<String, String>>,
     /// Held while the files of an image are unpacked.
     pub unpacking: tokio::sync::Mutex<()>,
     pub streams: Places,
@@ -125,6 +127,7 @@ impl Shared {
             grants: Grants::new(parts.guard),
             static_pods: watch::Sender::default(),
             shutting_down: watch::Sender::default(),
+            disks: watch::Sender::default(),
             unpacking: tokio::sync::Mutex::default(),
             streams: Places::default(),
             tokens: Tokens::default(),
@@ -312,6 +315,9 @@ impl Source for InNamespace<'_> {
         let volume: core::PersistentVolume = self.shared.object("persistentvolumes", "", &claim.spec?.volume_name?)?;
         // Anybody's claim may name a volume that is here for another's.
         (volume.spec.as_ref()?.claim_ref.as_ref()?.uid == claim.metadata.uid).then_some(volume)
+    }
+    fn node_name(&self) -> &str {
+        &self.shared.node_name
     }
     fn runtime_handler(&self, class: &str) -> Option<String> {
         self.shared.object::<RuntimeClass>("runtimeclasses", "", class).map(|class| class.handler)

@@ -1,6 +1,6 @@
 //! A machine that shuts down ends its pods first: those of the lowest priority first, each with its grace as far as time allows.
 //!
-//! systemd-logind says that it will, and waits while a delay inhibitor is held; elsewhere SIGPWR says so. Not here: a kubelet that
+//! systemd-logind says that it will, and waits while a delay inhibitor is held; elsewhere SIGPWR or the cloud says so. Not here: a kubelet that
 //! is merely stopped, whose pods run on. Static pods are left to the engine, and run again after the boot.
 
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ const TELL: Duration = Duration::from_secs(1);
 const CALLED_OFF: Duration = Duration::from_secs(120);
 
 /// Until `stop`; `grace` is for all pods together.
-pub async fn run(shared: Arc<Shared>, grace: Duration, stop: CancellationToken) {
+pub async fn run(shared: Arc<Shared>, grace: Duration, interrupted: Arc<tokio::sync::Notify>, stop: CancellationToken) {
     let mut power = match signal(SignalKind::from_raw(libc::SIGPWR)) {
         Ok(power) => power,
         Err(error) => return tracing::error!(%error, "pods will not be ended before a shutdown"),
@@ -38,6 +38,7 @@ pub async fn run(shared: Arc<Shared>, grace: Duration, stop: CancellationToken) 
         loop {
             let (inhibitor, grace) = tokio::select! {
                 _ = power.recv() => (None, grace),
+                () = interrupted.notified() => (None, grace),
                 (inhibitor, delay) = announced() => (Some(inhibitor), grace.min(delay.saturating_sub(TELL))),
             };
             tracing::warn!(?grace, "the machine shuts down: ending its pods");
@@ -45,7 +46,7 @@ pub async fn run(shared: Arc<Shared>, grace: Duration, stop: CancellationToken) 
             end_pods(&shared, Instant::now() + grace).await;
             tokio::time::sleep(TELL).await;
             drop(inhibitor);
-            tokio::time::sleep(CALLED_OFF).await;
+            while tokio::time::timeout(CALLED_OFF, interrupted.notified()).await.is_ok() {}
             shared.shutting_down.send_replace(false);
         }
     };

@@ -63,6 +63,8 @@ pub struct Config {
     pub api_names: Vec<String>,
     /// What `/readyz` says, for whoever holds the virtual address; kept current only where there is one.
     pub ready: tokio::sync::watch::Sender<bool>,
+    /// See `rpc::join::to_founder`; empty but for the first master in a cloud.
+    pub founder: String,
     pub version: String,
     pub commit: String,
 }
@@ -93,6 +95,7 @@ impl Config {
             port_limits: PortLimits::default(),
             api_names: Vec::new(),
             ready: Default::default(),
+            founder: String::new(),
             version: env!("CARGO_PKG_VERSION").into(),
             commit: String::new(),
         }

@@ -158,7 +158,7 @@ fn own_node(state: &State, name: &str, now: jiff::Timestamp, commands: &mut Vec<
         return Ok(node.header.uid.clone());
     }
     let uid = uuid::Uuid::new_v4().to_string();
-    commands.push(sessions::new_node(name, &uid, now).map_err(|refused| Error::Invalid(refused.1))?);
+    commands.push(sessions::new_node(name, &uid, None, now).map_err(|refused| Error::Invalid(refused.1))?);
     Ok(uid)
 }
 

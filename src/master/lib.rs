@@ -23,6 +23,7 @@ mod agreement;
 pub mod audit;
 mod bounds;
 mod certificates;
+mod cloud;
 mod config;
 mod disk;
 pub mod epoch;

@@ -125,6 +125,9 @@ const ALL: &[Metric] = &[
     ),
     row("hactl_snapshots_total", Counter, "result", "Snapshots this master took by itself, or failed to"),
     row("hactl_snapshot_last_saved_seconds", Gauge, "", "When the last of them was saved, in seconds since 1970"),
+    row("hactl_cloud_calls_total", Counter, "", "Calls to the cloud provider"),
+    row("hactl_cloud_problems_total", Counter, "cause", "Lists and effects in the cloud that failed"),
+    row("hactl_cloud_effects_open", Gauge, "", "Resources that are not yet in the cloud as wanted, on the leader"),
     row("hactl_controller_queue", Gauge, "", "Keys that wait to be planned, on the leader"),
     row("hactl_controller_queue_seconds", Seconds, "controller", "Time a key waited to be planned"),
     row("hactl_controller_plan_seconds", Seconds, "controller", "Time of one plan"),
@@ -142,7 +145,7 @@ const ALL: &[Metric] = &[
         "of",
         "Decisions of the leader that a bug broke off: the log names the key",
     ),
-    row("hactl_scheduler_pass_seconds", Seconds, "", "Time to place all pods that wait"),
+    row("hactl_scheduler_pass_seconds", Seconds, "", "Time to place up to 1,000 pods that wait"),
     row("hactl_scheduler_bindings_total", Counter, "", "Pods placed on a node"),
     row("hactl_scheduler_unschedulable_pods", Gauge, "", "Pods that no node takes"),
     row(

@@ -33,6 +33,9 @@ pub struct Token {
     /// What it demands of the issuers; empty: made before that was kept.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub pin: String,
+    /// Of the cloud controller's: the only machines that it admits.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeSet::is_empty")]
+    pub names: std::collections::BTreeSet<String>,
 }
 
 /// One member id that was ever given out.
@@ -333,6 +336,7 @@ mod tests {
         let token = Token {
             id: "0a".into(),
             hash: "ff".into(),
+            names: Default::default(),
             master: true,
             node: false,
             expires: 7,

@@ -218,6 +218,9 @@ pub(crate) async fn run_with(
     if config.settings.network.virtual_ip.is_some() {
         tasks.spawn(stop.clone().run_until_cancelled_owned(MasterHealth { shared: shared.clone() }.publish()));
     }
+    if let Some(cloud) = config.settings.cloud.clone() {
+        tasks.spawn(stop.clone().run_until_cancelled_owned(crate::cloud::keep(shared.clone(), cloud)));
+    }
     tasks.spawn(keys::keep(shared.clone(), stop.clone()));
     tasks.spawn(signing::keep(shared.clone(), stop.clone()));
     tasks.spawn(tokensecrets::keep(shared.clone(), signer, stop.clone()));

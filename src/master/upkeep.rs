@@ -221,7 +221,7 @@ async fn register_first(shared: &Shared) -> Result<(), String> {
     }
     let Some((name, uid)) = local_node(shared) else { return Ok(()) };
     if root.get(&state::Key::node(&name)).is_none() {
-        register_node(shared, &name, &uid).await.map_err(say)?;
+        register_node(shared, &name, &uid, None).await.map_err(say)?;
     }
     Ok(())
 }

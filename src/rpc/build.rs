@@ -11,10 +11,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "hactl/v1/node.proto",
         "hactl/v1/cluster.proto",
         "hactl/v1/network.proto",
+        "hactl/v1/cloud.proto",
         "etcd/kv.proto",
     ];
     println!("cargo::rerun-if-changed={}", root.display());
     let descriptors = protox::compile(files, [&root])?;
-    tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?;
+    tonic_prost_build::configure()
+        .bytes(".")
+        .type_attribute(".hactl.v1.cloud", "#[derive(serde::Serialize, serde::Deserialize)]")
+        .type_attribute(".hactl.v1.cloud", r#"#[serde(rename_all = "snake_case", deny_unknown_fields)]"#)
+        .compile_fds(descriptors)?;
     Ok(())
 }

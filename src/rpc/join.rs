@@ -8,12 +8,12 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use crate::channel::Target;
-use crate::pb::IssuersRequest;
 use crate::pb::cluster_client::ClusterClient;
+use crate::pb::{IssuersRequest, IssuersResponse};
 use crate::pki::Bundles;
 use crate::tls;
 use crate::token::Token;
-use crate::transport::{Tcp, Transport};
+use crate::transport::Tcp;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
@@ -44,10 +44,18 @@ pub enum Error {
 /// [`Error::WrongCluster`] or [`Error::OtherIssuers`] before anything secret is sent. Which of the two rests on the word of
 /// whoever answers there.
 pub async fn connect(address: &str, token: &Token) -> Result<(Channel, Bundles), Error> {
-    let transport: Arc<dyn Transport> = Arc::new(Tcp);
-    let unreachable = |cause: String| Error::Unreachable { address: address.to_owned(), cause };
-    let target = |tls: Arc<rustls::ClientConfig>| Target {
-        transport: transport.clone(),
+    let (bundles, shown) =
+        unverified(address, IssuersRequest { token_id: token.id.clone(), pin: token.pin.clone() }).await?;
+    if bundles.pin().ok().as_deref() != Some(token.pin.as_str()) {
+        let address = address.to_owned();
+        return Err(if shown.token_known { Error::OtherIssuers { address } } else { Error::WrongCluster { address } });
+    }
+    Ok((dial(address, tls::api_client(&bundles.client, None)?).await?, bundles))
+}
+
+async fn dial(address: &str, tls: Arc<rustls::ClientConfig>) -> Result<Channel, Error> {
+    let target = Target {
+        transport: Arc::new(Tcp),
         tls: tls.into(),
         address: address.to_owned(),
         name: tls::API_NAME.to_owned(),
@@ -56,18 +64,40 @@ pub async fn connect(address: &str, token: &Token) -> Result<(Channel, Bundles),
         bulk: false,
         severed: CancellationToken::new(),
     };
-    let unverified = target(tls::unverified_client()?).connect().await.map_err(|e| unreachable(e.to_string()))?;
-    let shown = ClusterClient::new(unverified)
-        .issuers(IssuersRequest { token_id: token.id.clone(), pin: token.pin.clone() })
-        .await
-        .map_err(|status| unreachable(status.message().to_owned()))?
+    target.connect().await.map_err(|cause| Error::Unreachable { address: address.to_owned(), cause: cause.to_string() })
+}
+
+async fn unverified(address: &str, request: IssuersRequest) -> Result<(Bundles, IssuersResponse), Error> {
+    let shown = ClusterClient::new(dial(address, tls::unverified_client()?).await?).issuers(request).await;
+    let shown = shown
+        .map_err(|status| Error::Unreachable { address: address.to_owned(), cause: status.message().to_owned() })?
         .into_inner();
-    let bundles = Bundles { peer: shown.peer_issuer_pem, node: shown.node_issuer_pem, client: shown.client_issuer_pem };
-    if bundles.pin().ok().as_deref() != Some(token.pin.as_str()) {
-        let address = address.to_owned();
-        return Err(if shown.token_known { Error::OtherIssuers { address } } else { Error::WrongCluster { address } });
+    let [peer, node, client] =
+        [&shown.peer_issuer_pem, &shown.node_issuer_pem, &shown.client_issuer_pem].map(String::clone);
+    Ok((Bundles { peer, node, client }, shown))
+}
+
+/// In the data dir of a first master that a cloud has started: what [`to_founder`] gave.
+pub const FOUNDER_FILE: &str = "founder";
+
+/// The certificate of whoever had the cluster made, sealed together with the issuers by the secret that they sent along. Anybody may
+/// see it: their key has never left them.
+///
+/// # Errors
+/// When the issuers are damaged.
+pub fn to_founder(secret: &str, certificate_pem: &str, bundles: &Bundles) -> Result<String, Error> {
+    Ok(format!("{}\n{certificate_pem}", crate::token::seal(secret, &format!("{} {certificate_pem}", bundles.pin()?))))
+}
+
+/// Fetches that certificate, and the issuers.
+///
+/// # Errors
+/// [`Error::WrongCluster`] when whoever answers has not the secret.
+pub async fn as_founder(address: &str, secret: &str) -> Result<(String, Bundles), Error> {
+    let (bundles, shown) = unverified(address, IssuersRequest::default()).await?;
+    let (_, certificate) = shown.founder.split_once('\n').unwrap_or_default();
+    if to_founder(secret, certificate, &bundles)? != shown.founder {
+        return Err(Error::WrongCluster { address: address.to_owned() });
     }
-    let verified = target(tls::api_client(&bundles.client, None)?);
-    let channel = verified.connect().await.map_err(|e| unreachable(e.to_string()))?;
-    Ok((channel, bundles))
+    Ok((certificate.to_owned(), bundles))
 }

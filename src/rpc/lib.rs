@@ -12,6 +12,12 @@ pub mod pb {
     tonic::include_proto!("hactl.v1");
 }
 
+pub mod cloud {
+    //! Those of cloud providers outside the binary.
+    #![allow(clippy::all, missing_docs)]
+    tonic::include_proto!("hactl.v1.cloud");
+}
+
 pub mod etcd {
     //! The few messages of etcd's API that the benchmark compares with (`proto/etcd`).
     #![allow(clippy::all, missing_docs)]

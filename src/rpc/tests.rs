@@ -270,6 +270,7 @@ impl pb::cluster_server::Cluster for Shows {
     async fn issuers(&self, _: Request<pb::IssuersRequest>) -> Result<Response<pb::IssuersResponse>, Status> {
         let Bundles { peer, node, client } = self.0.clone();
         Ok(Response::new(pb::IssuersResponse {
+            founder: String::new(),
             peer_issuer_pem: peer,
             node_issuer_pem: node,
             client_issuer_pem: client,

@@ -32,6 +32,12 @@ impl Token {
         Ok(Self { id: id.to_owned(), secret: secret.to_owned(), pin: pin.to_owned() })
     }
 
+    /// The same for whoever has the secret `key`, so that it is kept nowhere.
+    pub fn derived(key: &str, purpose: &str, pin: String) -> Self {
+        let text = seal(key, &format!("hactl join token of {purpose}"));
+        Self { id: text[..ID_LEN].into(), secret: text[ID_LEN..][..SECRET_LEN].into(), pin }
+    }
+
     /// # Errors
     /// Says what is wrong with it, without repeating it.
     pub fn parse(text: &str) -> Result<Self, Invalid> {
@@ -50,6 +56,11 @@ impl Token {
     pub fn hashed(&self) -> String {
         hash(&self.id, &self.secret)
     }
+}
+
+/// HMAC-SHA-256, in hex.
+pub(crate) fn seal(key: &str, text: &str) -> String {
+    hex::encode(ring::hmac::sign(&ring::hmac::Key::new(ring::hmac::HMAC_SHA256, key.as_bytes()), text.as_bytes()))
 }
 
 /// The stored form of a secret. It has 128 random bits, so one round suffices.

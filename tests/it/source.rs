@@ -35,7 +35,8 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("rpc", &[]),
     ("consensus", &["control", "replica", "rpc", "state"]),
     ("apiserver", &["control", "objects", "replica", "state"]),
-    ("master", &["apiserver", "consensus", "control", "objects", "replica", "rpc", "state"]),
+    ("cloud", &["control", "objects", "replica", "rpc", "state"]),
+    ("master", &["apiserver", "cloud", "consensus", "control", "objects", "replica", "rpc", "state"]),
     ("kubelet", &["objects", "rpc"]),
     ("proxy", &["objects", "rpc"]),
 ];
@@ -45,6 +46,9 @@ const ONLY_IN: &[(&str, &[&str])] = &[
     ("openraft", &["consensus"]),
     ("rocksdb", &["consensus"]),
     ("bollard", &["kubelet"]),
+    ("aws-config", &["cloud"]),
+    ("azure_identity", &["cloud"]),
+    ("google-cloud-auth", &["cloud"]),
     ("k8s-pb", &["apiserver"]),
     ("kube", &["hactl", "chaos"]),
 ];

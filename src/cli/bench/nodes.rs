@@ -9,7 +9,6 @@ use anyhow::{Context, Result, bail};
 use futures::{StreamExt, TryStreamExt};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Api, DeleteParams, ListParams, Patch, PatchParams};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -48,9 +47,7 @@ struct Fleet {
 
 impl Nodes {
     pub async fn run(self) -> Result<()> {
-        let maximum = getrlimit(Resource::Nofile).maximum;
-        setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
-            .context("cannot allow a connection for each")?;
+        crate::cli::run::allow_all_files()?;
         let dir = tempfile::Builder::new()
             .prefix("hactl-hollow-")
             .tempdir_in("/dev/shm")

@@ -2,7 +2,7 @@
 //! admin's certificate; what they mean is the masters' business.
 
 mod certs;
-mod init;
+pub mod init;
 mod join;
 pub mod kubeconfig;
 mod leave;

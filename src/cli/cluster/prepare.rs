@@ -157,7 +157,9 @@ pub fn recorded(given: BTreeMap<String, String>, shared: BTreeMap<String, String
         // A newer master may share settings that this version does not know.
         if FIXED.contains(&name.as_str()) {
             recorded.insert(name, value);
-        } else if SHARED.contains(&name.as_str()) {
+        } else if SHARED.contains(&name.as_str())
+            || name.starts_with("cloud-") && super::super::settings::find(&name).is_some()
+        {
             recorded.entry(name).or_insert(value);
         }
     }

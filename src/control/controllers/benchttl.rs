@@ -39,7 +39,7 @@ fn plan(root: &State, _key: &Key, cx: &mut Context) -> Plan {
         .collect();
     let again = if old.len() == BURST { Duration::from_secs(1) } else { ROUND };
     let commands = if old.is_empty() { Vec::new() } else { vec![Command { ops: old, ..Command::default() }] };
-    Plan { commands, again: Some(again), ..Plan::default() }
+    Plan { commands, again: Some(again) }
 }
 
 #[cfg(test)]

@@ -113,9 +113,13 @@ fn classes(root: &State, cx: &mut Context, out: &mut Vec<Command>) {
         "metadata": { "name": "hactl", "annotations": { "ingressclass.kubernetes.io/is-default-class": "true" } },
         "spec": { "controller": network::INGRESS_CONTROLLER },
     });
+    let (name, provisioner) = match cx.settings.cloud {
+        Some(_) => ("disk", objects::kinds::CLOUD_DRIVER),
+        None => ("local-path", objects::kinds::LOCAL_DRIVER),
+    };
     let storage = json!({
-        "metadata": { "name": "local-path", "annotations": { "storageclass.kubernetes.io/is-default-class": "true" } },
-        "provisioner": objects::kinds::LOCAL_DRIVER, "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true,
+        "metadata": { "name": name, "annotations": { "storageclass.kubernetes.io/is-default-class": "true" } },
+        "provisioner": provisioner, "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true,
     });
     for ((group, resource), class) in
         [((network::GROUP, "ingressclasses"), ingress), (crate::storage::CLASSES, storage)]

@@ -42,7 +42,7 @@ fn plan(root: &State, _key: &Key, cx: &mut Context) -> Plan {
             ..Command::default()
         }],
     };
-    Plan { commands, again: Some(again), ..Plan::default() }
+    Plan { commands, again: Some(again) }
 }
 
 /// When it last happened. What a client says of the future does not count, or its Events would stay for ever.

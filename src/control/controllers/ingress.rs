@@ -42,7 +42,7 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
         let ports = json!([{"name": "http", "port": 80}, {"name": "https", "port": 443}]);
         let service = json!({
             "metadata": {"name": INGRESS_SERVICE, "namespace": SYSTEM},
-            "spec": {"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": ports},
+            "spec": {"type": "LoadBalancer", "allocateLoadBalancerNodePorts": cx.settings.cloud.is_some(), "ports": ports},
         });
         plan.commands.extend(emit::create(root, "", "services", service, cx));
         return plan;

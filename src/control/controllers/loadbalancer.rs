@@ -33,6 +33,9 @@ fn address(service: &Value) -> &str {
 
 fn plan(root: &State, _: &Key, cx: &mut Context) -> Plan {
     let mut plan = Plan::default();
+    if cx.settings.cloud.is_some() {
+        return plan;
+    }
     let pool = cx.settings.network.pool.clone();
     let services = root.list("", "services", None).filter(|(_, service)| is_balanced(service));
     let mut services = Vec::from_iter(services.map(|(key, present)| (key, present, record::parse(present))));

@@ -23,7 +23,7 @@ pub(crate) mod node;
 mod nodecidr;
 mod persistentvolume;
 mod podgc;
-mod provision;
+pub(crate) mod provision;
 mod rbacdefaults;
 mod replicaset;
 mod resourcequota;

@@ -57,7 +57,7 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     let command = root.get(key).and_then(|present| plan_one(root, key, present, cx));
     // What these wait for may be a node, whose events do not wake them.
     let waits = root.get(key).is_some_and(|one| emit::field(one, "phase") == "Pending" || one.header.deletion_ms != 0);
-    Plan { commands: command.into_iter().collect(), again: waits.then_some(AGAIN), ..Plan::default() }
+    Plan { commands: command.into_iter().collect(), again: waits.then_some(AGAIN) }
 }
 
 fn plan_claim(root: &State, key: &Key, present: &Record, cx: &mut Context) -> Option<Command> {
@@ -89,6 +89,12 @@ fn plan_claim(root: &State, key: &Key, present: &Record, cx: &mut Context) -> Op
             match provision::make(root, (key, &claim), &class, cx) {
                 Ok(made) => return Some(made),
                 Err(why) => ("Warning", "ProvisioningFailed", why),
+            }
+        }
+        Ok(class) if (selected || !waits) && class["provisioner"] == objects::kinds::CLOUD_DRIVER => {
+            match cx.settings.cloud {
+                Some(_) => ("Normal", "Provisioning", "waiting for a disk of the cloud".to_owned()),
+                None => ("Warning", "ProvisioningFailed", "there are no disks without a cloud-provider".to_owned()),
             }
         }
         Ok(class) if selected || !waits => {

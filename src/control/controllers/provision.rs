@@ -46,21 +46,33 @@ pub fn make(root: &State, (key, claim): (&Key, &Value), class: &Value, cx: &mut 
     let is_shared =
         attributes.remove(SHARED).is_some_and(|shared| shared == "true") && class["provisioner"] != LOCAL_DRIVER;
     attributes.values_mut().for_each(|value| *value = value.replace("${pv.name}", &name));
-    let volume = json!({
-        "metadata": {"name": name, "annotations": {PROVISIONED_BY: class["provisioner"], SELECTED_NODE: node}},
+    let mut volume = volume(claim, class);
+    json::set_entry(&mut volume, "metadata.annotations", SELECTED_NODE, node.into());
+    if !attributes.is_empty() {
+        json::set(&mut volume, "spec.csi.volumeAttributes", json!(attributes));
+    }
+    if !is_shared {
+        json::set(&mut volume, "spec.nodeAffinity.required", placement::only(node));
+    }
+    let mut command = emit::create(root, "", VOLUMES, volume, cx)?;
+    command.expects.push(Expect::uid(key.clone(), meta::uid(claim)));
+    Ok(command)
+}
+
+/// What the volumes of all provisioners have.
+pub fn volume(claim: &Value, class: &Value) -> Value {
+    let name = name(meta::uid(claim));
+    json!({
+        "metadata": {"name": name, "annotations": {PROVISIONED_BY: class["provisioner"]}},
         "spec": {
             "accessModes": claim["spec"]["accessModes"],
             "capacity": {"storage": claim["spec"]["resources"]["requests"]["storage"]},
             "claimRef": storage::reference(claim),
-            "csi": {"driver": class["provisioner"], "volumeHandle": name, "volumeAttributes": (!attributes.is_empty()).then_some(attributes)},
-            "nodeAffinity": (!is_shared).then(|| json!({"required": placement::only(node)})),
+            "csi": {"driver": class["provisioner"], "volumeHandle": name},
             "persistentVolumeReclaimPolicy": class["reclaimPolicy"],
             "storageClassName": meta::name(class),
         },
-    });
-    let mut command = emit::create(root, "", VOLUMES, volume, cx)?;
-    command.expects.push(Expect::uid(key.clone(), meta::uid(claim)));
-    Ok(command)
+    })
 }
 
 /// Who made it; "" for one made by hand.

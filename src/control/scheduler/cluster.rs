@@ -154,7 +154,12 @@ impl Cluster {
     }
 
     pub fn forget_assumed(&mut self) {
-        for (node, pod) in std::mem::take(&mut self.assumed) {
+        self.forget_last(self.assumed.len());
+    }
+
+    /// So many of the assumed.
+    pub fn forget_last(&mut self, count: usize) {
+        for (node, pod) in self.assumed.split_off(self.assumed.len() - count) {
             self.remove(node, &pod.key);
         }
     }

@@ -13,7 +13,7 @@ use super::node::{Node, Resident};
 use super::pod::Pod;
 use super::scores;
 use super::topology::{Counted, Tally};
-use super::volumes::Objection::{Elsewhere, InUse, NoVolume};
+use super::volumes::Objection::{Elsewhere, InUse, NoVolume, TooManyDisks};
 use crate::storage::Sharing;
 use crate::{json, placement, record};
 
@@ -120,6 +120,7 @@ impl Objection<'_> {
             Self::Volume(_, InUse(_)) => "cannot have a ReadWriteOnce claim that is in use on another node",
             Self::Volume(_, Elsewhere) => "didn't match PersistentVolume's node affinity",
             Self::Volume(_, NoVolume) => "didn't find available persistent volumes to bind",
+            Self::Volume(_, TooManyDisks) => "exceed max volume count",
             Self::NoTopology(_) => "didn't match pod topology spread constraints (missing required label)",
             Self::Skew(..) => "didn't match pod topology spread constraints",
             Self::Affinity(_) => "didn't match pod affinity rules",
@@ -153,6 +154,10 @@ impl Objection<'_> {
             Self::Volume(claim, NoVolume) => {
                 ("VolumeBinding", format!("no volume for {claim} is there or can be made: create one"))
             }
+            Self::Volume(claim, TooManyDisks) => (
+                "NodeVolumeLimits",
+                format!("its machine cannot attach {claim} too: add a node, or take a larger type"),
+            ),
             Self::NoTopology(tally) => {
                 ("PodTopologySpread", format!("it has no label {}: give it one", tally.topology))
             }

@@ -20,12 +20,13 @@ mod pod;
 mod preempt;
 mod queue;
 mod scores;
+mod simulate;
 #[cfg(test)]
 mod tests;
 mod topology;
 mod volumes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::Value;
@@ -40,6 +41,7 @@ use node::Resident;
 use pod::Pod;
 use preempt::{Preemptions, Room};
 use queue::{News, Queue, Turn};
+pub use simulate::Simulation;
 
 /// Pods written in one pass; the rest come in the next.
 const BATCH: usize = 1000;
@@ -81,6 +83,8 @@ pub struct Scheduler {
     revision: Option<Revision>,
     /// Deleted nodes, whose places stay empty until all is read anew.
     gone: usize,
+    /// Nodes on which there may be room now, where nothing has changed for other nodes.
+    freed: BTreeSet<usize>,
 }
 
 #[derive(Default)]
@@ -131,11 +135,35 @@ impl Scheduler {
         if let Some(Ok(events)) = known.map(|revision| root.events_after(revision)) {
             let news = events.filter(|event| depends_on(&event.key)).map(|event| self.apply(root, event)).max();
             self.queue.wake(news.unwrap_or_default());
+            self.wake_for_freed(root, news == Some(News::Room));
         } else {
             *self = Self { cluster: Cluster::of(root), ..Self::default() };
             self.queue.due.extend(root.list("", "pods", None).filter_map(|(key, pod)| Turn::of(key, pod)));
         }
         self.revision = Some(root.revision());
+    }
+
+    /// Pods that mind no others are tried on the freed nodes alone: one pod that leaves costs no search of the cluster.
+    fn wake_for_freed(&mut self, root: &State, all_are_woken: bool) {
+        let freed = std::mem::take(&mut self.freed);
+        if freed.is_empty() || all_are_woken {
+            return;
+        }
+        for (likeness, key) in self.queue.aloof() {
+            let Some(present) = root.get(&key) else { continue };
+            let (resident, object) = (Arc::new(Resident::of(&key, present)), record::parse(present));
+            let Ok(pod) = Pod::read(root, &mut self.cluster, (resident, present), &object["spec"]) else { continue };
+            let (cluster, preempts) = (&self.cluster, self.may_preempt(&pod));
+            let mut open = freed.iter().filter(|at| filters::against_node(pod.spec, &cluster.nodes[**at]).is_none());
+            if open.any(|at| preempts || filters::against_company(&pod, cluster, *at).is_none()) {
+                self.queue.wake_next(&likeness, true);
+            }
+        }
+    }
+
+    fn may_preempt(&self, pod: &Pod<'_>) -> bool {
+        pod.spec["preemptionPolicy"] != "Never"
+            && self.cluster.priorities.range(..pod.resident.priority).next().is_some()
     }
 
     fn apply(&mut self, root: &State, event: &Event) -> News {
@@ -163,15 +191,18 @@ impl Scheduler {
         if had == has {
             return if gave_way { News::Room } else { News::None };
         }
+        let reaches_far =
+            had.as_ref().is_some_and(|(_, pod)| !pod.affinity.is_empty() || !pod.request.claims.is_empty());
         if let Some((node, _)) = &had {
             let node = self.cluster.place_of(node);
+            self.freed.insert(node);
             self.cluster.remove(node, key);
         }
         if let Some((node, pod)) = has {
             let node = self.cluster.place_of(node);
             self.cluster.add(root, node, pod.into());
         }
-        if had.is_some() || gave_way { News::Room } else { News::Company }
+        if reaches_far || gave_way { News::Room } else { News::Company }
     }
 
     /// With whether the pod rests from now on.
@@ -242,9 +273,7 @@ impl Scheduler {
             return Verdict::Waits(room, json::text(said, "message").to_owned());
         }
         let why = explain::summary(&pod, &self.cluster);
-        if pod.spec["preemptionPolicy"] == "Never"
-            || self.cluster.priorities.range(..pod.resident.priority).next().is_none()
-        {
+        if !self.may_preempt(&pod) {
             return Verdict::Refused(why);
         }
         let nodes = self.with_candidates(&pod, |_, tiers| tiers.iter().flat_map(|tier| tier.nodes.clone()).collect());

@@ -33,7 +33,7 @@ impl Turn {
 pub enum News {
     #[default]
     None,
-    /// A pod came to a node.
+    /// A pod came to a node, or left one and concerned no other.
     Company,
     /// Anything else.
     Room,
@@ -78,6 +78,12 @@ impl Queue {
         for likeness in Vec::from_iter(woken.map(|(likeness, _)| likeness.clone())) {
             self.wake_next(&likeness, true);
         }
+    }
+
+    /// The first of all equals that only [`News::Room`] wakes.
+    pub fn aloof(&self) -> Vec<(Arc<str>, Key)> {
+        let all = self.resting.iter().filter(|(_, (until, _))| *until == News::Room);
+        all.filter_map(|(likeness, (_, equals))| Some((likeness.clone(), equals.first()?.3.clone()))).collect()
     }
 
     /// Without `has_chance` only so that it is told a new reason.

@@ -128,6 +128,19 @@ fn a_refused_pod_is_told_once_and_placed_when_room_comes() {
 }
 
 #[test]
+fn a_pod_that_leaves_wakes_only_those_that_fit_in_its_place() {
+    let (mut world, mut scheduler) = (World::with_nodes(1), Scheduler::default());
+    for (name, cpu) in [("a", "4"), ("b", "3"), ("huge", "9")] {
+        world.create("", "pods", pod(name, container(json!({"resources": {"requests": {"cpu": cpu}}}))));
+    }
+    world.settle();
+    let mut cx = world.cx();
+    assert_eq!(scheduler.plan(&world.root, &mut cx).len(), 2);
+    world.remove(&Key::new("", "pods", "default", "a"));
+    assert_eq!(Vec::from_iter(scheduler.plan(&world.root, &mut cx).into_iter().map(|one| one.pod.name)), ["b"]);
+}
+
+#[test]
 fn pods_of_one_owner_spread() {
     let mut world = World::with_nodes(3);
     world.create("apps", "deployments", deployment("web", 9));

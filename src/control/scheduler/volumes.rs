@@ -1,10 +1,14 @@
 //! What a pod's claims say of its node: where their volumes are or can be made, and who holds them.
 
+use std::collections::BTreeSet;
+
+use objects::kinds::CLOUD_DRIVER;
 use objects::meta;
 use serde_json::Value;
 use state::{Command, Expect, Key, Record, State};
 
 use super::cluster::Cluster;
+use super::node::Node;
 use crate::storage::{self, Offer, SELECTED_NODE, Sharing};
 use crate::{emit, json, placement, record};
 
@@ -25,6 +29,7 @@ pub enum Objection {
     InUse(Sharing),
     Elsewhere,
     NoVolume,
+    TooManyDisks,
 }
 
 impl<'a> Claim<'a> {
@@ -79,9 +84,23 @@ pub fn choose<'a>(
         if found.is_none() && !claim.maker.as_ref().is_some_and(|class| storage::makes_on(class, &node.offer.labels)) {
             return Err((&claim.key.name, if claim.is_bound { Objection::Elsewhere } else { Objection::NoVolume }));
         }
+        let driver = found.map_or_else(
+            || claim.maker.as_ref().map(|class| &class["provisioner"]),
+            |offer| Some(&offer.volume["spec"]["csi"]["driver"]),
+        );
+        if driver.is_some_and(|driver| driver == CLOUD_DRIVER) && !takes_disks(node, claims) {
+            return Err((&claim.key.name, Objection::TooManyDisks));
+        }
         chosen.push(found);
     }
     Ok(chosen)
+}
+
+/// Every claim counts as one: in a cloud nearly all are.
+fn takes_disks(node: &Node, claims: &[Claim<'_>]) -> bool {
+    let all = node.pods.iter().flat_map(|pod| &pod.request.claims).chain(claims.iter().map(|claim| &claim.key));
+    let most = node.offer.labels.get(storage::DISKS_MAX).and_then(|most| most.parse::<usize>().ok());
+    most.is_none_or(|most| BTreeSet::from_iter(all).len() <= most)
 }
 
 /// What goes with the binding of a pod for those of its claims that waited for it; it holds only while all are as they were seen.

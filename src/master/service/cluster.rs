@@ -51,6 +51,7 @@ impl Cluster for ClusterService {
             peer_issuer_pem: bundles.peer,
             node_issuer_pem: bundles.node,
             client_issuer_pem: bundles.client,
+            founder: self.0.config.founder.clone(),
             token_known: token.is_some_and(|token| token.expires > self.0.unix() && token.pin == request.get_ref().pin),
         }))
     }
@@ -117,6 +118,7 @@ impl Cluster for ClusterService {
             node: request.node,
             expires,
             description: request.description,
+            names: Default::default(),
             pin,
         };
         self.forget_expired_tokens().await?;
@@ -270,7 +272,7 @@ impl ClusterService {
 
     /// Takes a member out of the cluster, then its certificate its worth. A member that removes itself cannot propose the
     /// second any more: the leader that carried out the first does so for it.
-    pub(super) async fn leave_member(&self, id: u64) -> Result<(), Status> {
+    pub(crate) async fn leave_member(&self, id: u64) -> Result<(), Status> {
         self.not_the_last(id)?;
         if self.0.members().iter().any(|member| member.id == id) {
             self.0.consensus.remove(id).await.map_err(failed)?;

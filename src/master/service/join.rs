@@ -83,6 +83,10 @@ impl ClusterService {
         if stored.expires <= self.0.unix() {
             return Err(denied("the token has expired"));
         }
+        let name = if request.master { &request.member_name } else { &request.name };
+        if !stored.names.is_empty() && !stored.names.contains(name) {
+            return Err(Status::permission_denied(format!("the cloud has not told of a new machine {name}")));
+        }
         if !request.master && !request.node {
             return Err(malformed("say what to join as: master, node or both"));
         }
@@ -163,7 +167,7 @@ impl ClusterService {
     /// That the node can be registered, as it is known now.
     fn check_node(&self, root: &State, request: &pb::JoinRequest) -> Result<(), Status> {
         let uid = node_uid(&self.0.config.cluster_id, request);
-        sessions::new_node(&request.name, &uid, self.0.now()).map_err(|refused| malformed(refused.1))?;
+        sessions::new_node(&request.name, &uid, None, self.0.now()).map_err(|refused| malformed(refused.1))?;
         match root.get(&Key::node(&request.name)) {
             Some(node) if node.header.uid != uid => Err(another_machine(&request.name)),
             _ => Ok(()),
@@ -178,7 +182,9 @@ impl ClusterService {
         answer.node_certificate_pem =
             self.0.trust.issuers().issue_node(&request.node_csr_pem, &name, life, self.0.unix()).map_err(malformed)?;
         answer.node_uid.clone_from(&uid);
-        register_node(&self.0, &request.name, &uid).await
+        let is_clouds =
+            records::token(&self.0.replica.root(), &request.token_id).is_some_and(|token| !token.names.is_empty());
+        register_node(&self.0, &request.name, &uid, is_clouds.then_some(control::cloud::UNINITIALIZED)).await
     }
 
     async fn join_master(&self, request: &pb::JoinRequest, answer: &mut pb::JoinResponse) -> Result<(), Status> {
@@ -251,6 +257,7 @@ fn shared_settings(settings: &control::Settings) -> std::collections::HashMap<St
     .into_iter()
     .map(|(name, value)| (name.to_owned(), value))
     .chain(crate::config::network_settings(settings))
+    .chain(settings.cloud.iter().flat_map(control::cloud::Settings::named))
     .collect()
 }
 
@@ -265,8 +272,8 @@ fn another_machine(name: &str) -> Status {
 ///
 /// # Errors
 /// When the name cannot be a Node's or belongs to another machine.
-pub async fn register_node(shared: &Shared, name: &str, uid: &str) -> Result<(), Status> {
-    let mut command = sessions::new_node(name, uid, shared.now()).map_err(|refused| malformed(refused.1))?;
+pub async fn register_node(shared: &Shared, name: &str, uid: &str, taint: Option<&str>) -> Result<(), Status> {
+    let mut command = sessions::new_node(name, uid, taint, shared.now()).map_err(|refused| malformed(refused.1))?;
     command.time_ms = shared.now().as_millisecond();
     command.system = true;
     match records::propose(&shared.replica, command).await?.refusal {

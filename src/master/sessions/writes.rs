@@ -138,13 +138,13 @@ impl Sessions {
 ///
 /// # Errors
 /// When the name cannot be a Node's.
-pub fn new_node(name: &str, uid: &str, now: jiff::Timestamp) -> Result<Command, Refused> {
+pub fn new_node(name: &str, uid: &str, taint: Option<&str>, now: jiff::Timestamp) -> Result<Command, Refused> {
     let kind = kind("nodes")?;
     let mut node = json!({
         "apiVersion": "v1", "kind": "Node",
         "metadata": {"name": name, "uid": uid, "creationTimestamp": meta::format_time(now),
             "labels": {"kubernetes.io/hostname": name, "kubernetes.io/os": "linux"}},
-        "spec": {},
+        "spec": taint.map_or(json!({}), |key| json!({"taints": [{"key": key, "effect": "NoSchedule"}]})),
         "status": {"conditions": [{"type": "Ready", "status": "Unknown", "reason": "NodeStatusNeverUpdated",
             "message": "Kubelet never posted node status.", "lastHeartbeatTime": meta::format_time(now),
             "lastTransitionTime": meta::format_time(now)}]},
@@ -182,6 +182,12 @@ fn node_status(root: &State, name: &str, uid: &str, json: &[u8]) -> Decision {
     let conditions = merge_conditions(&node, &reported);
     let mut status = meta::at(&reported, &["status"]).cloned().unwrap_or_else(|| json!({}));
     meta::set(&mut status, &["conditions"], conditions);
+    // Only the cloud knows these.
+    let public = meta::list(&node, &["status", "addresses"]).iter().filter(|address| address["type"] == "ExternalIP");
+    if let Some(Value::Array(addresses)) = status.get_mut("addresses") {
+        addresses.retain(|address| address["type"] != "ExternalIP");
+        addresses.extend(public.cloned());
+    }
     // These are counted by the node's owner, who writes them into its capacity.
     let capacity = meta::strings(&node, &["status", "capacity"]);
     for (resource, amount) in capacity.iter().filter(|(resource, _)| names::is_extended_resource(resource)) {

@@ -70,7 +70,7 @@ pub use printed::{human_duration, is_default_class};
 pub use priorityclass::SYSTEM as SYSTEM_PRIORITIES;
 pub use reviews::Review;
 pub use views::View;
-pub use volume::{DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM, class as storage_class};
+pub use volume::{ATTACHED, CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM, class as storage_class, disk_in_use};
 
 /// Selectable and planned-on fields by their JSON path.
 pub type Fields = BTreeMap<String, String>;

@@ -125,6 +125,9 @@ fn fields(object: &Value, fields: &mut Fields) {
     if let Some(since) = meta::time(object, &["metadata", "annotations", GIVEN_UP]) {
         fields.insert("given-up".into(), since.as_millisecond().to_string());
     }
+    if let Some(id) = meta::at(object, &["spec", "providerID"]).and_then(Value::as_str) {
+        fields.insert("spec.providerID".into(), id.into());
+    }
     fields.insert("spec.podCIDR".into(), meta::text(object, &["spec", "podCIDR"]).into());
 }
 

@@ -8,8 +8,17 @@ use crate::{At, Errors, meta, names, quantity};
 pub const LOCAL_DRIVER: &str = "local.hactl.io";
 /// Likewise of a Docker volume: of `volumeAttributes`, `driver` names Docker's driver and the others are its options.
 pub const DOCKER_DRIVER: &str = "docker.hactl.io";
+/// Likewise of a disk of the cloud; `volumeHandle` is the cloud's id of it.
+pub const CLOUD_DRIVER: &str = "disk.hactl.io";
+/// The annotation of such a volume while it is attached: the node, then the paths that its device may have, between spaces.
+pub const ATTACHED: &str = "hactl.io/attached";
 /// The label of a volume whose data the node of this uid is to remove.
 pub const RECLAIM: &str = "hactl.io/reclaim";
+
+/// The item of a Node's `status.volumesInUse` for the cloud's disk of the PersistentVolume of this uid.
+pub fn disk_in_use(uid: &str) -> String {
+    format!("kubernetes.io/csi/{CLOUD_DRIVER}^{uid}")
+}
 
 /// The modes and the letters they are printed as, in that order.
 const ACCESS_MODES: &[(&str, &str)] =

@@ -1,0 +1,185 @@
+//! AWS's Query protocol, which EC2, ELBv2, Auto Scaling and IAM speak: a signed form in, XML out; here both are JSON values.
+
+use std::time::{Duration, SystemTime};
+
+use aws_config::default_provider::credentials::DefaultCredentialsChain;
+use aws_config::provider_config::ProviderConfig;
+use aws_credential_types::Credentials;
+use aws_credential_types::provider::ProvideCredentials;
+use aws_sigv4::http_request::{SignableBody, SignableRequest, sign};
+use aws_smithy_http_client::tls;
+use control::cloud::model::{Cause, Problem};
+use control::json;
+use serde_json::Value;
+
+use super::Aws;
+use crate::Result;
+use crate::calls::{cause_of, sentence, unavailable};
+
+/// Credentials are fetched anew so long before their end.
+const RENEW_BEFORE: Duration = Duration::from_secs(120);
+
+/// Its name, as in permissions, and its version.
+pub type Service = (&'static str, &'static str);
+pub const EC2: Service = ("ec2", "2016-11-15");
+pub const ELB: Service = ("elasticloadbalancing", "2015-12-01");
+pub const SCALING: Service = ("autoscaling", "2011-01-01");
+pub const IAM: Service = ("iam", "2010-05-08");
+
+/// By a part of the error's code; the first that fits.
+#[rustfmt::skip]
+const CAUSES: &[(Cause, &[&str])] = &[
+    (Cause::Throttled, &["RequestLimitExceeded", "Throttl"]),
+    (Cause::PermissionDenied, &["UnauthorizedOperation", "AccessDenied", "OptInRequired"]),
+    (Cause::Unauthenticated, &["AuthFailure", "Expired", "InvalidClientTokenId", "SignatureDoesNotMatch"]),
+    (Cause::QuotaExceeded, &["Exceeded", "TooMany", "Insufficient"]),
+    (Cause::NotFound, &["NotFound", "NoSuchEntity"]),
+    (Cause::Pending, &["Duplicate", "Already", "InUse", "InProgress", "Incorrect", "Conflict", "Dependency", "Contention"]),
+];
+
+impl Aws {
+    /// From the environment, a profile, a web identity, the container or the instance's role.
+    async fn credentials(&self) -> Result<Credentials> {
+        let mut kept = self.credentials.lock().await;
+        if let Some(kept) =
+            kept.as_ref().filter(|kept| kept.expiry().is_none_or(|end| end > SystemTime::now() + RENEW_BEFORE))
+        {
+            return Ok(kept.clone());
+        }
+        let client = aws_smithy_http_client::Builder::new()
+            .tls_provider(tls::Provider::Rustls(tls::rustls_provider::CryptoMode::Ring))
+            .build_https();
+        let config = ProviderConfig::without_region()
+            .with_http_client(client)
+            .with_behavior_version(Some(aws_config::BehaviorVersion::latest()));
+        let chain = DefaultCredentialsChain::builder()
+            .configure(config)
+            .region(aws_config::Region::new(self.settings.region.clone()))
+            .build()
+            .await;
+        let fetched = chain
+            .provide_credentials()
+            .await
+            .map_err(|error| Cause::Unauthenticated.because(format!("no credentials of AWS: {}", sentence(&error))))?;
+        Ok(kept.insert(fetched).clone())
+    }
+
+    async fn signed(&self, service: Service, body: String) -> Result<http::Request<String>> {
+        let region = if service == IAM { "us-east-1" } else { &self.settings.region };
+        let url = match self.settings.endpoint.as_str() {
+            "" if service == IAM => "https://iam.amazonaws.com/".to_owned(),
+            "" => format!("https://{}.{region}.amazonaws.com/", service.0),
+            given => format!("{given}/"),
+        };
+        let (identity, form) =
+            (self.credentials().await?.into(), ("content-type", "application/x-www-form-urlencoded; charset=utf-8"));
+        let signer = aws_sigv4::sign::v4::SigningParams::builder()
+            .identity(&identity)
+            .region(region)
+            .name(service.0)
+            .time(SystemTime::now());
+        let signer = signer.settings(Default::default()).build().map_err(unavailable)?.into();
+        let signable = SignableRequest::new("POST", &url, [form].into_iter(), SignableBody::Bytes(body.as_bytes()))
+            .map_err(unavailable)?;
+        let (signature, _) = sign(signable, &signer).map_err(unavailable)?.into_parts();
+        let mut request = http::Request::post(&url).header(form.0, form.1).body(body).map_err(unavailable)?;
+        signature.apply_to_request_http1x(&mut request);
+        Ok(request)
+    }
+
+    /// Numbers and flags of the answer are text.
+    pub(super) async fn call(&self, service: Service, action: &str, parameters: Value) -> Result<Value> {
+        let mut pairs = vec![("Action".into(), action.into()), ("Version".into(), service.1.into())];
+        flatten("", &parameters, if service == EC2 { "" } else { ".member" }, &mut pairs);
+        let body = form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish();
+        let answer = self
+            .calls
+            .send(self.signed(service, body).await?, |status, text| refusal(service, action, status, text))
+            .await;
+        if answer.as_ref().is_err_and(|problem| problem.cause == Cause::Unauthenticated) {
+            *self.credentials.lock().await = None;
+        }
+        let (_, text) = answer?;
+        let document = roxmltree::Document::parse(&text).map_err(unavailable)?;
+        // Anybody else's page would read as an empty list.
+        let root = Some(document.root_element()).filter(|root| root.tag_name().name().ends_with("Response"));
+        let root = root.ok_or_else(|| Cause::Unavailable.because(format!("the answer to {action} is none of AWS")))?;
+        Ok(read(
+            root.children()
+                .find(|child| child.tag_name().name().strip_prefix(action) == Some("Result"))
+                .unwrap_or(root),
+        ))
+    }
+
+    /// The items of all pages.
+    pub(super) async fn list(
+        &self,
+        service: Service,
+        action: &str,
+        mut parameters: Value,
+        field: &str,
+    ) -> Result<Vec<Value>> {
+        let mut all = Vec::new();
+        loop {
+            let page = self.call(service, action, parameters.clone()).await?;
+            all.extend_from_slice(json::items(&page, field));
+            let Some(next) = ["nextToken", "NextToken", "NextMarker"]
+                .map(|name| json::text(&page, name))
+                .into_iter()
+                .find(|next| !next.is_empty())
+            else {
+                return Ok(all);
+            };
+            parameters[if service == ELB { "Marker" } else { "NextToken" }] = next.into();
+        }
+    }
+}
+
+fn flatten(path: &str, value: &Value, member: &str, pairs: &mut Vec<(String, String)>) {
+    match value {
+        Value::Null => {}
+        Value::Object(fields) => fields
+            .iter()
+            .for_each(|(name, field)| flatten(format!("{path}.{name}").trim_start_matches('.'), field, member, pairs)),
+        Value::Array(items) => items
+            .iter()
+            .zip(1..)
+            .for_each(|(item, number)| flatten(&format!("{path}{member}.{number}"), item, member, pairs)),
+        Value::String(text) => pairs.push((path.into(), text.clone())),
+        other => pairs.push((path.into(), other.to_string())),
+    }
+}
+
+fn read(element: roxmltree::Node<'_, '_>) -> Value {
+    let children = element.children().filter(roxmltree::Node::is_element);
+    match element.first_element_child().map(|first| first.tag_name().name()) {
+        None => element.text().unwrap_or_default().trim().into(),
+        Some("item" | "member") => children.map(read).collect(),
+        Some(_) => children.map(|child| (child.tag_name().name(), read(child))).collect(),
+    }
+}
+
+fn refusal(service: Service, action: &str, status: u16, text: &str) -> Problem {
+    let document = roxmltree::Document::parse(text).ok();
+    let said = |name| {
+        document
+            .iter()
+            .flat_map(|all| all.descendants())
+            .find(|one| one.tag_name().name() == name)
+            .and_then(|one| one.text())
+    };
+    let (code, message) = (said("Code").unwrap_or("no code"), said("Message").unwrap_or_default());
+    let cause = match CAUSES.iter().find(|(_, parts)| parts.iter().any(|part| code.contains(part))) {
+        Some((cause, _)) => *cause,
+        // EC2 hears of a new one seconds after IAM has made it.
+        None if message.contains("Invalid IAM Instance Profile") => Cause::Pending,
+        // It does not run yet, or no longer.
+        None if code == "InvalidTarget" => Cause::Pending,
+        None => cause_of(status),
+    };
+    cause.because(format!(
+        "{}:{action}: {code}: {}",
+        service.0,
+        message.split(" Encoded authorization").next().unwrap_or_default()
+    ))
+}

@@ -1,0 +1,140 @@
+//! Virtual machines, and pools as flexible scale sets, whose members are machines like any other. A machine's interface, address
+//! and own disk come and go with it.
+
+use std::collections::BTreeMap;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use control::cloud::model::{Cause, Instance, Machine, Made, Pool};
+use control::json::{count, items, text};
+use ring::signature::{Ed25519KeyPair, KeyPair as _};
+use serde_json::{Value, json};
+
+use super::rest::has_failed;
+use super::{Azure, zones};
+use crate::{Result, last};
+
+const MACHINES: &str = "Compute/virtualMachines";
+const ADMIN: &str = "hactl";
+
+/// Azure makes no machine without a key. The private half of this one is forgotten at once; the user's comes with the user data.
+fn nobodys_key() -> Result<String> {
+    let made = Ed25519KeyPair::generate_pkcs8(&ring::rand::SystemRandom::new())
+        .ok()
+        .and_then(|key| Ed25519KeyPair::from_pkcs8(key.as_ref()).ok());
+    let pair = made.ok_or_else(|| Cause::Unavailable.because("the system yields no randomness"))?;
+    Ok(format!(
+        "ssh-ed25519 {}",
+        BASE64_STANDARD.encode([b"\0\0\0\x0bssh-ed25519\0\0\0\x20", pair.public_key().as_ref()].concat())
+    ))
+}
+
+impl Azure {
+    /// Whether a machine runs Azure says only of one at a time: so only of the doubted.
+    pub(super) async fn list_instances(&self, doubted: &[String]) -> Result<Vec<Instance>> {
+        let mut machines = self.list(&self.id(MACHINES, "")).await?;
+        machines.retain(|one| self.is_ours(one) && doubted.iter().all(|id| one["name"] != last(id)));
+        for id in doubted {
+            machines.extend(self.get(&format!("{}?$expand=instanceView", self.id(MACHINES, last(id)))).await?);
+        }
+        let by = |path, all: Vec<Value>| {
+            BTreeMap::from_iter(all.into_iter().map(|one| (text(&one, path).to_lowercase(), one)))
+        };
+        let interfaces =
+            by("properties.virtualMachine.id", self.list(&self.id("Network/networkInterfaces", "")).await?);
+        let addresses = by("id", self.list(&self.id("Network/publicIPAddresses", "")).await?);
+        let instance = |machine: &Value| {
+            let interface = interfaces
+                .get(&text(machine, "id").to_lowercase())
+                .map_or(&Value::Null, |one| &one["properties"]["ipConfigurations"][0]);
+            let public = addresses.get(&text(interface, "properties.publicIPAddress.id").to_lowercase());
+            let power = items(machine, "properties.instanceView.statuses")
+                .iter()
+                .find_map(|one| text(one, "code").strip_prefix("PowerState/"));
+            let stopped = matches!(power, Some("stopped" | "deallocated"));
+            Instance {
+                id: format!("azure://{}", self.id(MACHINES, text(machine, "name"))),
+                name: crate::agent::node_name(text(machine, "name")),
+                pool: last(text(machine, "properties.virtualMachineScaleSet.id")).to_lowercase(),
+                zone: format!("{}-{}", self.settings.region, machine["zones"][0].as_str().unwrap_or("0")),
+                machine_type: text(machine, "properties.hardwareProfile.vmSize").into(),
+                address: text(interface, "properties.privateIPAddress").into(),
+                public_address: public.map_or("", |public| text(public, "properties.ipAddress")).into(),
+                stopping: stopped
+                    || matches!(power, Some("stopping" | "deallocating"))
+                    || text(machine, "properties.provisioningState") == "Deleting",
+                stopped,
+            }
+        };
+        Ok(machines.iter().map(instance).collect())
+    }
+
+    /// What a machine and the model of a scale set share; `naming` is the field for the host name.
+    fn profile(&self, name: &str, naming: &str, machine: &Machine) -> Result<Value> {
+        let image = if machine.image.is_empty() { "Debian:debian-12:12-gen2:latest" } else { &machine.image };
+        let image = match Vec::from_iter(image.split(':'))[..] {
+            [publisher, offer, sku, version] => {
+                json!({"publisher": publisher, "offer": offer, "sku": sku, "version": version})
+            }
+            _ => json!({"id": image}),
+        };
+        let disk = json!({"createOption": "FromImage", "deleteOption": "Delete", "diskSizeGB": machine.disk_gib, "managedDisk": {"storageAccountType": "Premium_LRS"}});
+        let key = json!({"path": format!("/home/{ADMIN}/.ssh/authorized_keys"), "keyData": nobodys_key()?});
+        let public = json!({"name": name, "sku": {"name": "Standard"}, "properties": {"deleteOption": "Delete"}});
+        let address = json!({"name": "primary", "properties": {"primary": true, "subnet": self.subnet(), "publicIPAddressConfiguration": public}});
+        let interface = json!({"primary": true, "deleteOption": "Delete", "enableIPForwarding": true, "ipConfigurations": [address]});
+        Ok(json!({
+            "storageProfile": {"imageReference": image, "osDisk": disk},
+            "osProfile": {
+                naming: name,
+                "adminUsername": ADMIN,
+                "customData": BASE64_STANDARD.encode(&machine.user_data),
+                "linuxConfiguration": {"disablePasswordAuthentication": true, "ssh": {"publicKeys": [key]}},
+            },
+            "networkProfile": {
+                "networkApiVersion": "2022-11-01",
+                "networkInterfaceConfigurations": [{"name": name, "properties": interface}],
+            },
+            "priority": machine.spot.then_some("Spot"),
+            "evictionPolicy": machine.spot.then_some("Delete"),
+        }))
+    }
+
+    pub(super) async fn ensure_machine(&self, name: &str, machine: &Machine) -> Result<Made> {
+        let (id, mut properties) = (self.id(MACHINES, name), self.profile(name, "computerName", machine)?);
+        properties["hardwareProfile"] = json!({"vmSize": machine.machine_type});
+        let identity = json!({"type": "UserAssigned", "userAssignedIdentities": {self.the("ManagedIdentity/userAssignedIdentities"): {}}});
+        if has_failed(
+            &self
+                .find_or_make(
+                    &id,
+                    json!({"zones": zones(&machine.zone), "identity": identity, "properties": properties}),
+                )
+                .await?,
+        ) {
+            self.change("POST", &format!("{id}/reapply"), Value::Null).await?;
+        }
+        Ok(Made { id: format!("azure://{id}"), ..Made::default() })
+    }
+
+    /// The capacity falls by itself with each machine that is deleted.
+    pub(super) async fn ensure_pool(&self, name: &str, pool: &Pool) -> Result<()> {
+        for id in &pool.doomed {
+            self.delete(id).await?;
+        }
+        let (id, sku) = (
+            self.id("Compute/virtualMachineScaleSets", name),
+            json!({"name": pool.machine.machine_type, "capacity": pool.size}),
+        );
+        let profile = self.profile(name, "computerNamePrefix", &pool.machine)?;
+        let properties =
+            json!({"orchestrationMode": "Flexible", "platformFaultDomainCount": 1, "virtualMachineProfile": profile});
+        let set = self
+            .find_or_make(&id, json!({"sku": sku, "zones": zones(&pool.machine.zone), "properties": properties}))
+            .await?;
+        if count(&set, "sku.capacity") < pool.size.into() {
+            self.change("PATCH", &id, json!({"sku": sku})).await
+        } else {
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! The life of a cluster on each cloud, as its user has it. The clouds are those of `server/`, whose machines really run.
+
+#[path = "../support/mod.rs"]
+mod support;
+
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, PoisonError};
+
+use control::json::{items, text};
+use serde_json::{Value, json};
+use support::{HACTL, eventually};
+
+const ENDPOINT: &str = "http://10.0.0.1:8000";
+const APPLICATION: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clouds/application.yaml");
+
+struct Cloud {
+    server: Child,
+    dir: tempfile::TempDir,
+    /// Of what its machines download.
+    sha256: String,
+}
+
+impl Cloud {
+    fn start(provider: &str) -> Self {
+        let (dir, program) = (tempfile::tempdir().unwrap(), format!("#!/bin/sh\nexec {HACTL} \"$@\"\n"));
+        std::fs::write(dir.path().join("hactl"), &program).unwrap();
+        let mut command = Command::new("sh");
+        command.args([
+            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clouds/server/run"),
+            concat!(env!("CARGO_TARGET_TMPDIR"), "/clouds"),
+            provider,
+        ]);
+        let mut server = command
+            .arg(dir.path().join("hactl"))
+            .arg(dir.path())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        BufReader::new(server.stdout.take().unwrap()).lines().next().expect("the server starts").unwrap();
+        Self { server, dir, sha256: rpc::pki::fingerprint(program.as_bytes()) }
+    }
+
+    /// A shell line in the cloud's network.
+    fn sh(&self, line: &str) -> Result<String, String> {
+        let (pid, home, mut command) = (self.server.id(), self.dir.path(), Command::new("nsenter"));
+        command
+            .env_clear()
+            .env("PATH", std::env::var("PATH").unwrap())
+            .env("HOME", home)
+            .env("KUBECONFIG", home.join(".hactl/cloud/hactl/kubeconfig"));
+        command
+            .env("AWS_ACCESS_KEY_ID", "admin")
+            .env("AWS_SECRET_ACCESS_KEY", "of-the-tests")
+            .env("AZURE_CORE_COLLECT_TELEMETRY", "no");
+        command.args([
+            "-n",
+            "-m",
+            &format!("--target={pid}"),
+            &format!("--pid=/proc/{pid}/ns/pid_for_children"),
+            "timeout",
+            "300",
+            "sh",
+            "-c",
+            line,
+        ]);
+        let output = command.output().unwrap();
+        if output.status.success() { Ok(support::text(&output.stdout)) } else { Err(support::text(&output.stderr)) }
+    }
+
+    fn hactl(&self, arguments: &str) -> Result<String, String> {
+        self.sh(&format!("{HACTL} {arguments}")).inspect(|printed| println!("$ hactl {arguments}\n{printed}"))
+    }
+
+    /// A leader may have just died.
+    fn kubectl(&self, arguments: &str) -> String {
+        eventually(arguments, || {
+            self.sh(&format!("{} --request-timeout=10s {arguments}", support::kubectl_default().display()))
+        })
+    }
+
+    fn behind(&self, path: &str) -> Value {
+        serde_json::from_str(&self.sh(&format!("curl -fsS '{ENDPOINT}/_/{path}'")).unwrap()).unwrap()
+    }
+
+    fn until(&self, what: &str, objects: &str, holds: impl Fn(&[Value]) -> bool) -> Vec<Value> {
+        let since = std::time::Instant::now();
+        let all = eventually(what, || {
+            let all = items(&serde_json::from_str(&self.kubectl(&format!("get {objects} -o json"))).unwrap(), "items")
+                .to_vec();
+            if holds(&all) { Ok(all) } else { Err(json!(all)) }
+        });
+        println!("{what}: {:.1?}", since.elapsed());
+        all
+    }
+
+    /// The first pod, once so many are ready on other nodes than this.
+    fn ready(&self, app: &str, count: usize, not_on: &str) -> Value {
+        let is_ready =
+            |pod: &Value| control::json::condition_status(pod, "Ready") == "True" && pod["spec"]["nodeName"] != not_on;
+        let pods = format!("pods -l app={app} --field-selector status.phase=Running");
+        self.until(&format!("{count} of {app} are ready"), &pods, |all| all.len() == count && all.iter().all(is_ready))
+            .remove(0)
+    }
+
+    fn machines(&self) -> Vec<String> {
+        self.behind("show")["machines"].as_object().unwrap().keys().cloned().collect()
+    }
+
+    fn has_machines(&self, count: usize) {
+        eventually("machines come and go", || Some(self.machines()).filter(|all| all.len() == count).ok_or(count));
+    }
+
+    /// Waits until this command of hactl's does not say that.
+    fn lacks(&self, arguments: &str, words: &str) {
+        let printed = eventually(arguments, || {
+            self.sh(&format!("{HACTL} {arguments}"))
+                .and_then(|said| if said.contains(words) { Err(said) } else { Ok(said) })
+        });
+        println!("$ hactl {arguments}\n{printed}");
+    }
+
+    fn answers(&self) {
+        let address = |service: &Value| {
+            ["ip", "hostname"].map(|field| text(&service["status"]["loadBalancer"]["ingress"][0], field)).concat()
+        };
+        let service = self
+            .until("the Service has an address", "services -l app=web", |all| !address(&all[0]).is_empty())
+            .remove(0);
+        assert!(
+            eventually("it answers there", || self.sh(&format!("curl -fsS -m 2 http://{}/", address(&service))))
+                .contains("web-")
+        );
+    }
+
+    /// Runs a line in the volume of this pod, on its machine.
+    fn in_volume(&self, pod: &Value, line: &str) -> String {
+        let machine = format!("{}/{}", self.dir.path().display(), text(pod, "spec.nodeName"));
+        let its = format!("for pid in $(pgrep -x dockerd); do [ /proc/$pid/cwd -ef {machine} ] && break; done");
+        self.sh(&format!("{its}; cd /proc/$pid/root/var/lib/docker/volumes/hactl-*/_data && {line}")).unwrap()
+    }
+}
+
+impl Drop for Cloud {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let told = self.sh(&format!("tail -n 12 $HOME/*/console; timeout 10 {HACTL} events -A | tail -n 30"));
+            println!("{}", told.unwrap_or_default());
+        }
+        drop(self.server.stdin.take());
+        let _ = self.server.wait();
+    }
+}
+
+fn life(provider: &str, region: &str, id_prefix: &str) {
+    static ALONE: Mutex<()> = Mutex::new(());
+    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let cloud = Cloud::start(provider);
+    let flags = format!(
+        "--provider {provider} --project p --endpoint {ENDPOINT} --nodes 1 --max-nodes 2 --download http://169.254.169.254/hactl --sha256 {}",
+        cloud.sha256
+    );
+    assert!(
+        cloud.hactl(&format!("cloud up {flags} --region moon-1")).unwrap_err().contains("cannot use region moon-1")
+    );
+    assert!(cloud.hactl(&format!("cloud plan {flags} --region {region}")).unwrap().contains("3 masters"));
+    assert_eq!(cloud.behind("show")["things"], json!([]));
+    assert!(cloud.hactl(&format!("cloud up {flags} --region {region}")).unwrap().contains("masters: 3 of 3"));
+    let node = cloud.until("there is a node", "nodes", |all| all.len() == 1).remove(0);
+    assert!(
+        text(&node, "spec.providerID").starts_with(id_prefix)
+            && node["metadata"]["labels"]["topology.kubernetes.io/region"] == region
+    );
+    cloud.kubectl(&format!("apply -f {APPLICATION}"));
+    cloud.answers();
+    let first = cloud.ready("db", 1, "");
+    cloud.in_volume(&first, "echo kept >file && sync file");
+
+    // Its machine dies, and so does the first master, which leads.
+    let (dead, master) =
+        (text(&first, "spec.nodeName"), cloud.machines().into_iter().find(|name| name.ends_with("-first")).unwrap());
+    cloud.behind(&format!("kill?name={dead}"));
+    cloud.until("the dead node is gone", "nodes", |all| all.iter().all(|node| node["metadata"]["name"] != dead));
+    cloud.behind(&format!("kill?name={master}"));
+    assert_eq!(cloud.in_volume(&cloud.ready("db", 1, dead), "cat file").trim(), "kept");
+    cloud.answers();
+    cloud.lacks("cluster status", &master);
+    let has_three = |all: &[Value]| all.iter().any(|map| text(map, "data.machines").contains("masters: 3 of 3"));
+    cloud.until("there are three masters again", "-n kube-system configmaps", has_three);
+
+    cloud.kubectl("scale deployment web --replicas 2");
+    cloud.ready("web", 2, dead);
+    cloud.has_machines(5);
+    cloud.kubectl("scale deployment web --replicas 1");
+    let spec = cloud
+        .kubectl(r"-n kube-system get configmap hactl-cloud -o jsonpath='{.data.cloud\.yaml}'")
+        .replace("idleSeconds: 600", "idleSeconds: 1");
+    std::fs::write(cloud.dir.path().join("patch"), json!({"data": {"cloud.yaml": spec}}).to_string()).unwrap();
+    cloud.kubectl("-n kube-system patch configmap hactl-cloud --patch-file $HOME/patch");
+    let last = cloud.until("the idle node is gone", "nodes", |all| all.len() == 1).remove(0);
+    cloud.lacks("cloud status", "problem");
+    cloud.hactl("cloud up").unwrap();
+    cloud.has_machines(4);
+
+    cloud.ready("web", 1, dead);
+    cloud.ready("db", 1, dead);
+    cloud.until("the disk is said to be mounted", "nodes", |all| items(&all[0], "status.volumesInUse").len() == 1);
+    cloud.behind(&format!("notice?name={}", text(&last, "metadata.name")));
+    let there = format!("pods --field-selector status.phase=Running,spec.nodeName={}", text(&last, "metadata.name"));
+    cloud.until("a notice has ended the pods", &there, <[Value]>::is_empty);
+
+    cloud.until("the disk is let go", "pv", |all| all[0]["metadata"]["annotations"]["hactl.io/attached"].is_null());
+
+    assert!(cloud.hactl("cloud down --yes").unwrap_err().contains("--delete-disks"));
+    cloud.hactl("cloud down --yes --delete-disks").unwrap();
+    let after = cloud.behind("show");
+    assert_eq!((&after["things"], &after["malformed"]), (&json!([]), &json!([])));
+}
+
+#[test]
+fn a_cluster_lives_on_aws() {
+    life("aws", "eu-central-1", "aws:///eu-central-1a/i-");
+}
+
+#[test]
+fn a_cluster_lives_on_azure() {
+    life("azure", "westeurope", "azure:///subscriptions/p/resourceGroups/hactl-");
+}
+
+#[test]
+fn a_cluster_lives_on_google_cloud() {
+    life("gcp", "europe-west1", "gce://p/europe-west1-b/hactl-");
+}

@@ -1,0 +1,135 @@
+"""What all three clouds share: HTTP, the faults, and what a test may see and do behind the API (/_/…)."""
+import json
+import random
+import threading
+import time
+import traceback
+import urllib.parse
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from types import SimpleNamespace
+
+LOCK = threading.RLock()
+TOKEN = "of-the-tests"
+
+
+class Refused(Exception):
+    """Status, code, message."""
+
+
+class Malformed(Exception):
+    """Not as the provider's description says."""
+
+
+def demand(holds, what):
+    if not holds:
+        raise Malformed(what)
+
+
+def serve(answer, host="127.0.0.1", port=0):
+    """`answer` gives (status, body[, headers]), or None to hang up."""
+
+    class Handler(BaseHTTPRequestHandler):
+        protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
+
+        def any(self):
+            url = urllib.parse.urlsplit(self.path)
+            said = answer(SimpleNamespace(
+                method=self.command, path=url.path, query=dict(urllib.parse.parse_qsl(url.query)), headers=self.headers,
+                body=self.rfile.read(int(self.headers.get("content-length", 0))).decode(), peer=self.client_address[0]))
+            if said is None:
+                self.close_connection = True
+                return
+            status, body, headers = (*said, {})[:3]
+            body = (body if isinstance(body, str) else json.dumps(body)).encode()
+            self.send_response_only(status)
+            for name, value in {"content-length": len(body), **headers}.items():
+                self.send_header(name, value)
+            self.end_headers()
+            self.wfile.write(body)
+
+        do_GET = do_PUT = do_POST = do_PATCH = do_DELETE = any
+
+    ThreadingHTTPServer.request_queue_size = 128
+    server = ThreadingHTTPServer((host, port), Handler)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    return server.server_port
+
+
+def credentials(request):
+    token = {"access_token": TOKEN, "token_type": "Bearer"}
+    if request.path.endswith("/default/token"):
+        return 200, {**token, "expires_in": 3600}
+    if request.path.endswith("/oauth2/token"):
+        return 200, {**token, "expires_on": str(int(time.time()) + 3600), "resource": request.query["resource"]}
+    if request.path.endswith("/security-credentials/"):
+        return 200, "masters"
+    if request.path.endswith("/security-credentials/masters"):
+        return 200, {"Code": "Success", "AccessKeyId": "masters", "SecretAccessKey": TOKEN, "Token": "t",
+                     "Expiration": time.strftime("%FT%TZ", time.gmtime(time.time() + 3600))}
+    return 404, ""
+
+
+def texts(value):
+    """All that stand anywhere in it."""
+    if isinstance(value, str):
+        return [value]
+    inner = value.values() if isinstance(value, dict) else value if isinstance(value, list) else []
+    return [text for one in inner for text in texts(one)]
+
+
+class Base:
+    """A cloud has `read` (a request's operation, and "write", "list" or "get"), `carry_out`, `error`, REFUSALS, and for the tests
+    `view`, `kill`, `disown` and `drop_balancers`."""
+
+    def __init__(self):
+        # `rough`: some calls are throttled, some answers lost, operations are slow, and lists lag. `refuse`: one of REFUSALS.
+        self.faults, self.random = {}, random.Random(1)
+        self.calls = self.writes = self.made = 0
+        self.malformed, self.lists, self.noticed = [], {}, set()
+
+    def befalls(self, chance):
+        return self.faults.get("rough") and self.random.random() < chance
+
+    def address(self, prefix):
+        self.made += 1
+        return f"{prefix}.{1 + self.made // 250}.{1 + self.made % 250}"
+
+    def answer(self, request):
+        with LOCK:
+            if request.path.startswith("/_/"):
+                return 200, json.dumps(getattr(self, request.path[3:])(**request.query))
+            self.calls += 1
+            try:
+                return self.with_faults(request)
+            except Refused as refused:
+                return self.error(*refused.args)
+            except Exception as wrong:
+                self.malformed.append(f"{request.method} {request.path}: {wrong!r}")
+                traceback.print_exc(limit=-3)
+                return self.error(400, "invalid", self.malformed[-1])
+
+    def with_faults(self, request):
+        operation, sort = self.read(request)
+        refuse = "throttled" if self.befalls(0.03) else self.faults.get("refuse")
+        if refuse in ("throttled", "expired") or refuse and sort == "write":
+            status, code, message = self.REFUSALS[refuse]
+            raise Refused(status, code, message.format(operation))
+        asked = (request.path, str(request.query), request.body)
+        when, before = self.lists.pop(asked, (-99, None))
+        if self.calls - when < 4 and self.befalls(0.7):
+            return before
+        status, body, *headers = self.carry_out(request)
+        answer = status, body if isinstance(body, str) else json.dumps(body), *headers
+        if sort == "list":
+            self.lists[asked] = self.calls, answer
+        self.writes += sort == "write"
+        return None if sort == "write" and self.befalls(0.15) else answer
+
+    def set(self, **faults):
+        self.faults = faults
+
+    def notice(self, name):
+        self.noticed.add(name)
+
+    def show(self):
+        return {**self.view(), "calls": self.calls, "writes": self.writes, "malformed": self.malformed}
