@@ -269,6 +269,19 @@ mod tests {
         assert!(slices(&world).is_empty());
     }
 
+    #[test]
+    fn a_pod_that_is_not_ready_is_published_where_that_is_asked_for() {
+        let mut world = World::with_nodes(1);
+        let web = world.create("", "services", service(json!({ "port": 80 })));
+        let key = world.create("", "pods", pod("web", json!({})));
+        world.settle();
+        world.put(&crate::harness::with(world.object(&key), "status.conditions", json!([])), &key);
+        for asks in [false, true] {
+            world.change(&web, "spec.publishNotReadyAddresses", asks.into());
+            assert_eq!(slices(&world)[0].1, [("web".into(), asks, false)]);
+        }
+    }
+
     /// A label without a value is one to select by, as operators mark the primary of a database.
     #[test]
     fn a_label_may_be_empty() {

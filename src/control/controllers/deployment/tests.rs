@@ -119,6 +119,19 @@ fn a_template_that_says_the_same_starts_no_rollout() {
     assert_eq!(sets(&world), [("image:2".into(), 0, 2), ("image:1".into(), 2, 3)]);
 }
 
+/// The example of Kubernetes' documentation.
+#[test]
+fn a_rollout_that_is_stuck_is_scaled_in_proportion() {
+    let mut world = running(10, json!({"strategy": {"rollingUpdate": {"maxSurge": 3, "maxUnavailable": 2}}}));
+    let sizes = |world: &World| Vec::from_iter(sets(world).into_iter().map(|(_, size, _)| size));
+    world.broken_images.insert("image:2".into());
+    set_image(&mut world, "image:2");
+    world.settle();
+    assert_eq!(sizes(&world), [8, 5]);
+    world.change(&web(), "spec.replicas", 15.into());
+    assert_eq!(sizes(&world), [11, 7]);
+}
+
 #[test]
 fn history_is_bounded() {
     let mut world = running(1, json!({ "revisionHistoryLimit": 2 }));
