@@ -82,7 +82,7 @@ fn check(Settings { provider, cluster, region, project, .. }: &Settings) -> Resu
             "cloud-cluster: must be up to 17 of a-z, 0-9 and -, a letter first"
         }
         "external" => return Ok(()),
-        _ if !is_name(region) => "cloud-region: must be the provider's name of a region",
+        _ if !is_name(region) => "cloud-region (--region): must be such as eu-central-1, westeurope or europe-west1",
         "gcp" | "azure" if !is_name(&project.to_lowercase()) => {
             "cloud-project: must be the id of Google's project or of Azure's subscription"
         }

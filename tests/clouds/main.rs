@@ -162,7 +162,7 @@ fn life(provider: &str, region: &str, id_prefix: &str) {
         cloud.sha256
     );
     assert!(
-        cloud.hactl(&format!("cloud up {flags} --region moon-1")).unwrap_err().contains("cannot use region moon-1")
+        cloud.hactl(&format!("cloud up {flags} --region moon-1")).unwrap_err().contains("for machine types in moon-1")
     );
     assert!(cloud.hactl(&format!("cloud plan {flags} --region {region}")).unwrap().contains("3 masters"));
     assert_eq!(cloud.behind("show")["things"], json!([]));

@@ -56,7 +56,7 @@ impl Verb {
 /// Which cluster, in which cloud.
 #[derive(Debug, clap::Args)]
 pub struct Place {
-    /// Up to 10 letters; what `up` was told is kept in ~/.hactl/cloud/NAME
+    /// Up to 10 of a-z, 0-9 and -; what `up` was told is kept in ~/.hactl/cloud/NAME
     #[arg(long, default_value = "hactl")]
     name: String,
     /// Needed the first time, as is --region
@@ -121,7 +121,7 @@ impl Place {
         }
         let none = || {
             format!(
-                "no cluster {} was made from here; give its --name, or --id with --provider and --region",
+                "no cluster named {:?} was made from here; give its --name, or --id with --provider and --region",
                 self.name
             )
         };

@@ -29,7 +29,7 @@ const ZONES: usize = 3;
 pub struct Up {
     #[command(flatten)]
     place: Place,
-    /// Where machines fetch hactl: a copy of this program
+    /// Where machines fetch hactl: a copy of this program. Needed the first time
     #[arg(long, value_name = "URL")]
     download: Option<String>,
     /// Of what is there [default: of this program]
@@ -127,7 +127,7 @@ impl Up {
         let shape = async |name| {
             patiently(STEP_MAX, || provider.shape(name))
                 .await
-                .with_context(|| format!("cannot use region {}", cloud.region))
+                .with_context(|| format!("cannot ask {} for machine types in {}", cloud.provider, cloud.region))
         };
         let (master, node) = (shape(&of_masters).await?, shape(&of_nodes).await?);
         ensure!(
@@ -159,6 +159,10 @@ impl Up {
             .download
             .clone()
             .context("the machines must fetch hactl: put this program where they can, and give --download URL")?;
+        ensure!(
+            url.starts_with("https://") || url.starts_with("http://"),
+            "--download must begin with https:// or http://"
+        );
         let own = || std::fs::read("/proc/self/exe").map(|program| rpc::pki::fingerprint(&program));
         let key = self.ssh_key.as_ref().map(std::fs::read_to_string).transpose().context("cannot read --ssh-key")?;
         Ok(Install {

@@ -6,6 +6,7 @@ use aws_config::default_provider::credentials::DefaultCredentialsChain;
 use aws_config::provider_config::ProviderConfig;
 use aws_credential_types::Credentials;
 use aws_credential_types::provider::ProvideCredentials;
+use aws_credential_types::provider::error::CredentialsError;
 use aws_sigv4::http_request::{SignableBody, SignableRequest, sign};
 use aws_smithy_http_client::tls;
 use control::cloud::model::{Cause, Problem};
@@ -60,7 +61,13 @@ impl Aws {
         let fetched = chain
             .provide_credentials()
             .await
-            .map_err(|error| Cause::Unauthenticated.because(format!("no credentials of AWS: {}", sentence(&error))))?;
+            .map_err(|error| match error {
+                CredentialsError::CredentialsNotLoaded(_) => {
+                    "set AWS_PROFILE, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".into()
+                }
+                other => sentence(&other),
+            })
+            .map_err(|why| Cause::Unauthenticated.because(format!("no credentials of AWS: {why}")))?;
         Ok(kept.insert(fetched).clone())
     }
 

@@ -148,9 +148,12 @@ impl Objection<'_> {
             Self::Volume(claim, InUse(_)) => {
                 ("VolumeRestrictions", format!("another pod holds the claim {claim}: end that one"))
             }
-            Self::Volume(claim, Elsewhere) => {
-                ("VolumeBinding", format!("the volume of {claim} is elsewhere: only its own node will do"))
-            }
+            Self::Volume(claim, Elsewhere) => (
+                "VolumeBinding",
+                format!(
+                    "the volume of {claim} is elsewhere: only its own node will do; if that is lost, delete the claim"
+                ),
+            ),
             Self::Volume(claim, NoVolume) => {
                 ("VolumeBinding", format!("no volume for {claim} is there or can be made: create one"))
             }

@@ -356,7 +356,7 @@ proptest::proptest! {
         let mut world = zoned("aabc", 3);
         for (at, dice) in steps.into_iter().enumerate() {
             let ([own, other], topology) = ([8, 9].map(|bit| ["x", "y"][dice >> bit & 1]), [HOST, ZONE][dice >> 10 & 1]);
-            let node = Key::node(&format!("n{}", dice >> 11 & 3));
+            let node = Key::node(format!("n{}", dice >> 11 & 3));
             match dice % 8 {
                 0 | 1 => pick(world.pods(), dice / 8).iter().for_each(|(key, _)| world.delete(key)),
                 2 => world.edit(&node, |node| node["spec"]["unschedulable"] = (own == other).into()),
