@@ -14,6 +14,8 @@ use crate::{Context, admission, authz, json, record};
 
 /// The finalizer with which an owner waits for its dependents.
 pub const FOREGROUND: &str = "foregroundDeletion";
+/// The finalizer with which an owner outlives the references of its dependents, which are kept.
+pub const ORPHAN: &str = "orphan";
 /// Grace of a pod that names none.
 const POD_GRACE_S: i64 = 30;
 
@@ -136,11 +138,9 @@ pub fn delete_with(key: &Key, present: &Record, cx: &Context, edit: impl FnOnce(
         return None;
     }
     let graceful = on_node && !is_finished(present);
-    if !graceful && header.finalizers.is_empty() {
-        let mut command = remove(key, present);
-        // A pod that is bound meanwhile must be stopped first.
-        command.expects.extend((kind.graceful && !on_node).then(|| Expect::revision(key.clone(), present.revision)));
-        return Some(command);
+    if !graceful && header.finalizers.is_empty() && !has_spec_finalizers(key, present) {
+        // The object may get a finalizer or an owner in the meantime, and a pod may be bound.
+        return Some(command(vec![Expect::revision(key.clone(), present.revision)], Op::delete(key.clone())));
     }
     if header.deletion_ms != 0 {
         return None;
@@ -153,10 +153,18 @@ pub fn delete_with(key: &Key, present: &Record, cx: &Context, edit: impl FnOnce(
     update(key, present, &object)
 }
 
-/// Marks the object deleted and makes it wait for its dependents. `None` when it is being deleted already.
+/// Whether this is a Namespace whose `spec.finalizers` keep it until its content is deleted.
+fn has_spec_finalizers(key: &Key, present: &Record) -> bool {
+    key.group.is_empty()
+        && key.resource == "namespaces"
+        && !json::items(&record::parse(present), "spec.finalizers").is_empty()
+}
+
+/// Marks the object deleted and makes it wait for its dependents, unless one of its finalizers already says what happens
+/// to them. `None` when it is being deleted already.
 pub fn delete_after_dependents(key: &Key, present: &Record, cx: &Context) -> Option<Command> {
-    if present.header.deletion_ms != 0 {
-        return None;
+    if present.header.deletion_ms != 0 || present.header.finalizers.iter().any(|f| f == ORPHAN || f == FOREGROUND) {
+        return delete(key, present, cx);
     }
     let mut object = record::parse(present);
     kind(&key.group, &key.resource)?.mark_deleted(&mut object, cx.now, None);
@@ -172,7 +180,7 @@ pub fn drop_finalizer(key: &Key, present: &Record, finalizer: &str) -> Option<Co
     }
     let last = header.finalizers.iter().all(|f| f == finalizer);
     let running = key.resource == "pods" && may_run(present);
-    if last && header.deletion_ms != 0 && !running {
+    if last && header.deletion_ms != 0 && !running && !has_spec_finalizers(key, present) {
         return Some(command(vec![Expect::revision(key.clone(), present.revision)], Op::delete(key.clone())));
     }
     let mut object = record::parse(present);
@@ -183,10 +191,22 @@ pub fn drop_finalizer(key: &Key, present: &Record, finalizer: &str) -> Option<Co
     update(key, present, &object)
 }
 
+/// Adds the precondition that another object, on which the decision rests, is still as it was read.
+pub fn if_unchanged(mut command: Command, key: &Key, record: &Record) -> Command {
+    command.expects.push(Expect::revision(key.clone(), record.revision));
+    command
+}
+
 /// Takes one owner out of a dependent.
 pub fn disown(key: &Key, present: &Record, owner: &str) -> Option<Command> {
+    remove_owners(key, present, &[owner])
+}
+
+/// Removes the owner references with these uids in one write; `None` when the object has none of them.
+pub fn remove_owners(key: &Key, present: &Record, uids: &[&str]) -> Option<Command> {
     let mut object = record::parse(present);
-    json::list(&mut object, "metadata.ownerReferences").retain(|reference| json::text(reference, "uid") != owner);
+    json::list(&mut object, "metadata.ownerReferences")
+        .retain(|reference| !uids.contains(&json::text(reference, "uid")));
     if json::items(&object, "metadata.ownerReferences").is_empty() {
         json::remove(&mut object, "metadata.ownerReferences");
     }

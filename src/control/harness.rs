@@ -137,15 +137,7 @@ impl World {
     pub fn delete(&mut self, key: &Key) {
         let cx = self.cx();
         let present = self.root.get(key).expect("exists").clone();
-        let command = match key.resource.as_str() {
-            "namespaces" => {
-                let mut object = record::parse(&present);
-                let kind = Kinds::builtin().by_resource("", "namespaces").expect("a kind");
-                kind.mark_deleted(&mut object, cx.now, None);
-                emit::update(key, &present, &object)
-            }
-            _ => emit::delete(key, &present, &cx),
-        };
+        let command = emit::delete(key, &present, &cx);
         self.apply(&command.expect("not marked yet"));
     }
 

@@ -59,7 +59,7 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     let present = root.get(&place);
     let Some(service) = root.get(key) else {
         let own = present.filter(|endpoints| endpoints.header.labels.get(MANAGED_BY) == Some(MANAGER));
-        plan.commands.extend(own.map(|endpoints| emit::remove(&place, endpoints)));
+        plan.commands.extend(own.and_then(|endpoints| emit::delete(&place, endpoints, cx)));
         return plan;
     };
     let going = service.header.deletion_ms != 0;

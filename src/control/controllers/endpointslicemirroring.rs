@@ -41,7 +41,7 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     let Some(present) = root.get(key).filter(|endpoints| endpoints.header.deletion_ms == 0) else { return plan };
     let slices = endpointslice::owned(root, &present.header.uid, MANAGER);
     let Some(service) = root.get(&named(key, "services")) else {
-        plan.commands.extend((!slices.is_empty()).then(|| emit::remove(key, present)));
+        plan.commands.extend(emit::delete(key, present, cx).filter(|_| !slices.is_empty()));
         return plan;
     };
     let endpoints = record::parse(present);

@@ -1,18 +1,22 @@
-//! Garbage: objects none of whose owners live any more, and owners that wait for their dependents (`foregroundDeletion`)
-//! or let them live on (`orphan`).
+//! The garbage collector: deletes objects whose owners are all gone, removes references to such owners from objects that
+//! have another one, and serves the finalizers `foregroundDeletion` and `orphan`. Upstream: `attemptToDeleteItem`.
 //!
-//! **Invariant:** an object with at least one living owner is kept; an owner of another namespace does not count. Of an owner
-//! whose kind is not known here nobody can say that it is gone: it counts as living.
+//! It differs from upstream only where it keeps an object that upstream deletes, or ends a wait that upstream never ends:
+//! - An owner is identified by its uid alone; a wrong name in the reference does not make the reference dangling.
+//! - An `orphan` finalizer on a dependent is honored even when its owner is deleted in the foreground.
+//! - Orphaning removes dangling references in the same write, so the result does not depend on which key is reconciled first.
+//! - A dependent with an unresolvable reference does not block the foreground deletion of another of its owners.
+//!
+//! **Invariant:** an object with a solid or an unresolvable owner is never deleted.
 
 use std::collections::BTreeSet;
 
 use objects::{Kinds, meta};
-use state::{Command, Event, EventKind, Expect, Key, Record, State};
+use state::{Command, Event, EventKind, Key, Record, State};
 
-use crate::emit::{self, FOREGROUND};
+use crate::emit::{self, FOREGROUND, ORPHAN};
 use crate::{Context, Plan, Row, record};
 
-const ORPHAN: &str = "orphan";
 /// Deletions of one plan.
 const BURST: usize = 500;
 
@@ -38,73 +42,120 @@ fn keys(root: &State, event: &Event) -> Vec<Key> {
 }
 
 fn resync(root: &State) -> Vec<Key> {
-    let concerned = |key: &Key, record: &Record| {
-        is_waiting(record) || (!record.header.owners.is_empty() && !has_living_owner(root, key, record))
-    };
+    let concerned =
+        |key: &Key, record: &Record| is_waiting(record) || !Owners::classify(root, key, record).obsolete().is_empty();
     emit::everything(root).filter(|(key, record)| concerned(key, record)).map(|(key, _)| key.clone()).collect()
 }
 
 /// Marked deleted, and held by one of the two finalizers that are kept here.
 fn is_waiting(record: &Record) -> bool {
-    record.header.deletion_ms != 0 && record.header.finalizers.iter().any(|f| f == FOREGROUND || f == ORPHAN)
+    is_held_by(record, FOREGROUND) || is_held_by(record, ORPHAN)
 }
 
-/// Whether some owner exists that is not itself about to go after its dependents.
-fn has_living_owner(root: &State, key: &Key, record: &Record) -> bool {
-    let lives = record.header.owners.iter().any(|owner| {
-        root.by_uid(&owner.uid).is_some_and(|owner_key| {
-            let reachable = owner_key.namespace.is_empty() || owner_key.namespace == key.namespace;
-            let going = root.get(owner_key).is_some_and(|owner| {
-                owner.header.deletion_ms != 0 && owner.header.finalizers.iter().any(|f| f == FOREGROUND)
-            });
-            reachable && !going
-        })
-    });
-    lives || has_unknown_owner(key, record)
+fn is_held_by(record: &Record, finalizer: &str) -> bool {
+    record.header.deletion_ms != 0 && record.header.finalizers.iter().any(|f| f == finalizer)
 }
 
-/// Whether an owner is of a kind that is not known here, or lives in a namespace while the object does not.
+/// The owner references of one object by the state of their owners. Upstream: `classifyReferences`.
+#[derive(Default)]
+struct Owners<'a> {
+    /// Whether an owner exists that does not wait for the deletion of its dependents.
+    has_solid: bool,
+    /// Whether there is a reference whose owner cannot be looked up; see [`has_unknown_owner`].
+    has_unresolvable: bool,
+    /// The owners that are being deleted in the foreground.
+    waiting: Vec<(&'a Key, &'a Record)>,
+    /// The uids of owners that do not exist, or exist in another namespace. Empty if a reference is unresolvable.
+    dangling: Vec<&'a str>,
+}
+
+impl<'a> Owners<'a> {
+    fn classify(root: &'a State, key: &Key, record: &'a Record) -> Self {
+        let mut owners = Self::default();
+        for reference in &record.header.owners {
+            let found = root.by_uid(&reference.uid).and_then(|owner_key| Some((owner_key, &**root.get(owner_key)?)));
+            match found.filter(|(owner_key, _)| owner_key.namespace.is_empty() || owner_key.namespace == key.namespace)
+            {
+                Some((owner_key, owner)) if is_held_by(owner, FOREGROUND) && !is_held_by(owner, ORPHAN) => {
+                    owners.waiting.push((owner_key, owner));
+                }
+                Some(_) => owners.has_solid = true,
+                None => owners.dangling.push(&reference.uid),
+            }
+        }
+        // The body is parsed only when the answer matters.
+        if !owners.obsolete().is_empty() && has_unknown_owner(key, record) {
+            owners.has_unresolvable = true;
+            owners.dangling.clear();
+        }
+        owners
+    }
+
+    /// The uids of the references that no longer keep the object.
+    fn obsolete(&self) -> Vec<&'a str> {
+        let waiting = self.waiting.iter().map(|&(_, owner)| owner.header.uid.as_str());
+        waiting.chain(self.dangling.iter().copied()).collect()
+    }
+}
+
+/// Whether an owner is of a kind or version that is not served, or is namespaced while the object is not.
 pub(crate) fn has_unknown_owner(key: &Key, record: &Record) -> bool {
-    let owners = meta::owners(&record::parse(record));
-    owners.iter().any(|owner| match Kinds::builtin().by_api_version(&owner.api_version, &owner.kind) {
-        Some(kind) => key.namespace.is_empty() && kind.namespaced,
-        None => true,
+    let kinds = Kinds::builtin();
+    meta::owners(&record::parse(record)).iter().any(|owner| {
+        let (group, version) = owner.api_version.split_once('/').unwrap_or(("", &owner.api_version));
+        let served = kinds.by_kind(group, &owner.kind).and_then(|kind| kinds.by_version(group, version, kind.plural));
+        served.is_none_or(|(kind, _)| key.namespace.is_empty() && kind.namespaced)
     })
-}
-
-/// Deletes what was looked at, and nothing that has found another owner since.
-fn expecting(key: &Key, present: &Record, command: Option<Command>) -> Option<Command> {
-    let mut command = command?;
-    command.expects.push(Expect::revision(key.clone(), present.revision));
-    Some(command)
 }
 
 fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     let mut plan = Plan::default();
     let Some(present) = root.get(key) else { return plan };
-    if is_waiting(present) {
-        let is = |finalizer: &str| present.header.finalizers.iter().any(|f| f == finalizer);
-        match is(ORPHAN) {
-            true => orphan_dependents(root, key, present, &mut plan),
-            false => delete_dependents(root, key, present, cx, &mut plan),
-        }
-    }
-    if !present.header.owners.is_empty() && !has_living_owner(root, key, present) {
-        plan.commands.extend(expecting(key, present, emit::delete(key, present, cx)));
+    if is_held_by(present, ORPHAN) {
+        orphan_dependents(root, key, present, &mut plan);
+    } else if is_held_by(present, FOREGROUND) {
+        delete_dependents(root, key, present, cx, &mut plan);
+    } else {
+        plan.commands.extend(collect(root, key, present, cx));
     }
     plan
 }
 
-/// Takes the owner out of its dependents, then lets it go.
-fn orphan_dependents(root: &State, key: &Key, present: &Record, plan: &mut Plan) {
-    let uid = &present.header.uid;
-    let dependents: Vec<&Key> = root.owned_by(uid).take(BURST).collect();
-    if dependents.is_empty() {
-        plan.commands.extend(emit::drop_finalizer(key, present, ORPHAN));
-        return;
+/// Deletes the object if no owner keeps it, and otherwise removes its obsolete owner references.
+fn collect(root: &State, key: &Key, record: &Record, cx: &Context) -> Option<Command> {
+    if record.header.deletion_ms != 0 {
+        return None;
     }
-    let disowned = dependents.into_iter().filter_map(|key| emit::disown(key, root.get(key)?, uid));
-    plan.commands.extend(disowned);
+    let owners = Owners::classify(root, key, record);
+    let obsolete = owners.obsolete();
+    if obsolete.is_empty() {
+        return None;
+    }
+    // A pod does not wait for its dependents: a claim that it owns is protected until the pod is gone.
+    let has_dependents = key.resource != "pods" && root.owned_by(&record.header.uid).next().is_some();
+    let command = if owners.has_solid || owners.has_unresolvable {
+        emit::remove_owners(key, record, &obsolete)
+    } else if has_dependents && !owners.waiting.is_empty() {
+        emit::delete_after_dependents(key, record, cx)
+    } else {
+        emit::delete(key, record, cx)
+    }?;
+    // A second DELETE can still change the policy of a waiting owner to Orphan.
+    Some(owners.waiting.iter().fold(command, |command, (key, owner)| emit::if_unchanged(command, key, owner)))
+}
+
+/// Removes the owner from its dependents, and then its `orphan` finalizer.
+fn orphan_dependents(root: &State, key: &Key, present: &Record, plan: &mut Plan) {
+    let uid = present.header.uid.as_str();
+    if root.owned_by(uid).next().is_none() {
+        plan.commands.extend(emit::drop_finalizer(key, present, ORPHAN));
+    }
+    for (dependent, record) in root.owned(uid).take(BURST) {
+        // If only obsolete references were left, the dependent would be collected after all.
+        let mut uids = Owners::classify(root, dependent, record).obsolete();
+        uids.push(uid);
+        plan.commands.extend(emit::remove_owners(dependent, record, &uids));
+    }
 }
 
 /// Deletes the dependents, theirs before them, and lets the owner go when none is left that blocks it.
@@ -112,18 +163,15 @@ fn delete_dependents(root: &State, key: &Key, present: &Record, cx: &Context, pl
     let uid = &present.header.uid;
     let above = ancestors(root, present);
     let mut blocked = false;
-    for dependent in root.owned_by(uid) {
-        let Some(record) = root.get(dependent) else { continue };
+    for (dependent, record) in root.owned(uid) {
         // Objects that own each other must not wait for ever.
         let cycle = dependent == key || above.contains(record.header.uid.as_str());
-        let owns = !cycle && dependent.resource != "pods" && root.owned_by(&record.header.uid).next().is_some();
-        blocked |= !cycle && record.header.owners.iter().any(|owner| owner.uid == *uid && owner.block_deletion);
+        // A namespaced object cannot own anything outside its namespace.
+        let is_valid = key.namespace.is_empty() || key.namespace == dependent.namespace;
+        let blocks = record.header.owners.iter().any(|owner| owner.uid == *uid && owner.block_deletion);
+        blocked |= blocks && is_valid && !cycle;
         if plan.commands.len() < BURST {
-            plan.commands.extend(match has_living_owner(root, dependent, record) {
-                true => emit::disown(dependent, record, uid),
-                false if owns => emit::delete_after_dependents(dependent, record, cx),
-                false => expecting(dependent, record, emit::delete(dependent, record, cx)),
-            });
+            plan.commands.extend(collect(root, dependent, record, cx));
         }
     }
     if !blocked {
@@ -291,5 +339,100 @@ mod tests {
         mark(&mut world, &a, FOREGROUND);
         world.settle_quietly();
         assert!(alive(&world, &[a, b]).is_empty());
+    }
+
+    /// Builds ConfigMaps from `name:owner,owner` words and deletes some, one policy each. The owner `gone` never existed,
+    /// `widget` is of an unknown kind and `beta` of a version that is not served. A `+finalizer` suffix adds a finalizer.
+    /// Returns what is left in the same notation, with `*` after an object that is being deleted.
+    fn survivors(objects: &str, deletions: &[(&str, &str)], settle_between: bool) -> String {
+        let mut world = World::new();
+        let key = |name: &str| Key::new("", "configmaps", "default", name);
+        let mut keys = Vec::new();
+        for word in objects.split(' ') {
+            let (word, finalizer) = word.split_once('+').unwrap_or((word, ""));
+            let (name, owners) = word.split_once(':').unwrap_or((word, ""));
+            let references = owners.split_terminator(',').map(|owner| {
+                let (api_version, kind) = match owner {
+                    "widget" => ("example.com/v1", "Widget"),
+                    "beta" => ("apps/v1beta1", "Deployment"),
+                    _ => ("v1", "ConfigMap"),
+                };
+                let uid = world.root.get(&key(owner)).map_or(owner, |record| &record.header.uid);
+                json!({"apiVersion": api_version, "kind": kind, "name": owner, "uid": uid, "blockOwnerDeletion": true})
+            });
+            let mut object = config_map(name, &[]);
+            object["metadata"]["ownerReferences"] = references.collect();
+            object["metadata"]["finalizers"] = finalizer.split_terminator(',').collect();
+            keys.push(world.create("", "configmaps", object));
+        }
+        for &(name, finalizer) in deletions {
+            if settle_between {
+                world.settle();
+            }
+            match finalizer {
+                BACKGROUND => world.delete(&key(name)),
+                _ => mark(&mut world, &key(name), finalizer),
+            }
+        }
+        world.settle_quietly();
+        let left = alive(&world, &keys).into_iter().map(|name| {
+            let object = world.object(&key(&name));
+            let owners = Vec::from_iter(meta::owners(&object).into_iter().map(|owner| owner.name)).join(",");
+            let marker = if meta::is_deleting(&object) { "*" } else { "" };
+            format!("{name}{marker}:{owners}").trim_end_matches(':').to_owned()
+        });
+        Vec::from_iter(left).join(" ")
+    }
+
+    const BACKGROUND: &str = "";
+
+    #[test]
+    fn only_objects_that_nothing_keeps_are_collected() {
+        for (objects, deletions, expected) in [
+            ("a b x:a,b", &[("a", BACKGROUND)][..], "b x:b"),
+            ("a b x:a,b", &[("a", BACKGROUND), ("b", ORPHAN)], "x"),
+            ("a b x:a,b", &[("a", FOREGROUND), ("b", ORPHAN)], "x"),
+            ("a b x:a,b", &[("a", BACKGROUND), ("b", FOREGROUND)], ""),
+            ("a x:a,gone", &[], "a x:a"),
+            ("a x:a,gone", &[("a", ORPHAN)], "x"),
+            ("x:widget,gone", &[], "x:widget,gone"),
+            ("x:beta", &[], "x:beta"),
+            ("a x:a,widget", &[("a", BACKGROUND)], "x:a,widget"),
+            ("a x:a,widget", &[("a", FOREGROUND)], "x:widget"),
+            ("a m:a+orphan x:m", &[("a", BACKGROUND)], "x"),
+            ("a m:a+orphan x:m", &[("a", FOREGROUND)], "x"),
+            ("a m:a x:m+example.com/hold", &[("a", BACKGROUND)], "x*:m"),
+            ("a m:a x:m+example.com/hold", &[("a", FOREGROUND)], "a* m*:a x*:m"),
+            ("a m:a+foregroundDeletion x:m+example.com/hold", &[("a", BACKGROUND)], "m*:a x*:m"),
+            ("a b x:a,b+example.com/hold", &[("x", BACKGROUND), ("a", FOREGROUND)], "a* b x*:a,b"),
+        ] {
+            for settle_between in [true, false] {
+                let left = survivors(objects, deletions, settle_between);
+                assert_eq!(left, expected, "{objects} after {deletions:?}, settled between: {settle_between}");
+            }
+        }
+    }
+
+    #[test]
+    fn an_owner_in_another_namespace_does_not_count() {
+        let (mut world, [a, ..]) = family();
+        let mut stray = config_map("stray", &[(&world.object(&a), true)]);
+        stray["metadata"]["namespace"] = "kube-system".into();
+        let stray = world.create("", "configmaps", stray);
+        world.settle_quietly();
+        assert_eq!(alive(&world, &[a, stray]), ["a"]);
+    }
+
+    #[test]
+    fn a_late_deletion_is_rejected_when_the_owner_orphans_its_dependents_after_all() {
+        let (mut world, [a, _, _, one]) = family();
+        mark(&mut world, &a, FOREGROUND);
+        let mut cx = world.cx();
+        let late = plan(&world.root, &a, &mut cx);
+        assert!(!late.commands.is_empty());
+        mark(&mut world, &a, ORPHAN);
+        late.commands.iter().for_each(|command| drop(world.apply(command)));
+        world.settle_quietly();
+        assert_eq!(alive(&world, &[a, one]), ["one"]);
     }
 }

@@ -103,7 +103,9 @@ impl<'a> Workload<'a> {
             if emit::controller_of(one).is_none() && one.header.deletion_ms == 0 && may_have(key) {
                 let mut object = record::parse(one);
                 json::list(&mut object, "metadata.ownerReferences").push(meta::owner_reference(&self.object));
-                self.plan.commands.extend(emit::update(key, one, &object));
+                // An object adopted by an owner that was deleted in the meantime would be garbage collected.
+                let adoption = emit::update(key, one, &object);
+                self.plan.commands.extend(adoption.map(|command| emit::if_unchanged(command, self.key, self.present)));
                 own.push((key, one));
             }
         }

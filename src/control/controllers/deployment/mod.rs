@@ -207,7 +207,7 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     }
     write_sets(root, &deployment, &mut sets, &goal, cx, &mut plan);
     if paused || (rolling_out && status::is_complete(&sets, &goal)) {
-        plan.commands.extend(revisions::clean_up(&deployment, &sets));
+        plan.commands.extend(revisions::clean_up(&deployment, &sets, cx));
     }
     let again = status::sync(&mut deployment, &sets, &goal, rolling_out, cx);
     plan.commands.extend(emit::update(key, present, &deployment));
@@ -228,13 +228,15 @@ fn gather(root: &State, key: &Key, deployment: &Value, adopt: bool, plan: &mut P
         .map(|(key, record)| Set::read(key, record))
         .collect();
     found.sort_by(|a, b| (a.created_ms(), &a.key).cmp(&(b.created_ms(), &b.key)));
-    if adopt {
+    if let Some(owner) = root.get(key).filter(|_| adopt) {
         let selector = LabelSelector::of(json::at(deployment, "spec.selector"));
         for (set_key, record) in emit::selected(root, ("apps", "replicasets"), &key.namespace, &selector) {
             if emit::controller_of(record).is_none() && record.header.deletion_ms == 0 {
                 let mut object = record::parse(record);
                 json::list(&mut object, "metadata.ownerReferences").push(meta::owner_reference(deployment));
-                plan.commands.extend(emit::update(set_key, record, &object));
+                // A ReplicaSet adopted by a Deployment that was deleted in the meantime would be garbage collected.
+                let adoption = emit::update(set_key, record, &object);
+                plan.commands.extend(adoption.map(|command| emit::if_unchanged(command, key, owner)));
             }
         }
     }

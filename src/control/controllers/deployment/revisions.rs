@@ -158,7 +158,7 @@ fn history(set: &Value, revision: i64) -> String {
 }
 
 /// Deletes the old sets beyond `revisionHistoryLimit`, lowest revision first, if they are empty.
-pub fn clean_up(deployment: &Value, sets: &Sets) -> Vec<Command> {
+pub fn clean_up(deployment: &Value, sets: &Sets, cx: &Context) -> Vec<Command> {
     let Some(limit) = json::int(deployment, "spec.revisionHistoryLimit").and_then(|n| usize::try_from(n).ok()) else {
         return Vec::new();
     };
@@ -175,6 +175,6 @@ pub fn clean_up(deployment: &Value, sets: &Sets) -> Vec<Command> {
             let settled = meta::generation(&set.object) <= json::count(&set.object, "status.observedGeneration");
             set.actual == 0 && set.replicas == 0 && set.before == 0 && settled
         })
-        .filter_map(|set| set.record.as_ref().map(|record| emit::remove(&set.key, record)))
+        .filter_map(|set| set.record.as_ref().and_then(|record| emit::delete(&set.key, record, cx)))
         .collect()
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use objects::meta;
 use serde_json::{Value, json};
-use state::{Command, Event, Expect, Key, Record, State};
+use state::{Command, Event, Key, Record, State};
 
 use super::keys_of;
 use super::workload::{self, BURST, Owned, Workload};
@@ -336,10 +336,9 @@ impl<'a> Job<'a> {
         let mut untracked = pod.clone();
         untracked.header.finalizers.retain(|finalizer| finalizer != TRACKING);
         let untrack = |pod: &mut Value| json::list(pod, "metadata.finalizers").retain(|one| one != TRACKING);
-        if let Some(mut command) =
+        if let Some(command) =
             self.own.has_room().then(|| emit::delete_with(key, &untracked, self.own.cx, untrack)).flatten()
         {
-            command.expects.push(Expect::revision(key.clone(), pod.revision));
             self.own.push(command, "SuccessfulDelete", &format!("Deleted pod: {}", key.name));
         }
     }
