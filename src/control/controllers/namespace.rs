@@ -1,5 +1,8 @@
 //! Empties a Namespace that is being deleted, says in its conditions what still remains, then lets it go.
 //!
+//! Pods are deleted first, and everything else only when no pod is left (upstream: `OrderedNamespaceDeletion`), so that a pod
+//! never runs without its NetworkPolicies, ConfigMaps, Secrets and ServiceAccount. The conditions count the pods meanwhile.
+//!
 //! That nothing new is made in it is a rule of `apply`, so an empty namespace stays empty.
 
 use std::collections::BTreeMap;
@@ -46,10 +49,8 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     let mut plan = Plan::default();
     let Some(present) = root.get(key).filter(|_| is_dying(root, key)) else { return plan };
     let mut remains = Remains::default();
-    // Pods first: they take their time.
-    let (pods, others): (Vec<_>, Vec<_>) =
-        Kinds::builtin().all().filter(|kind| kind.namespaced).partition(|kind| kind.plural == "pods");
-    for kind in pods.into_iter().chain(others) {
+    let has_pods = root.list("", "pods", Some(&key.name)).next().is_some();
+    for kind in Kinds::builtin().all().filter(|kind| kind.namespaced && (!has_pods || kind.plural == "pods")) {
         for (key, object) in root.list(kind.group, kind.plural, Some(&key.name)) {
             *remains.by_resource.entry(format!("{}.{} has", kind.plural, kind.group)).or_default() += 1;
             for finalizer in &object.header.finalizers {
@@ -61,12 +62,12 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
         }
     }
     let mut namespace = record::parse(present);
+    json::set(&mut namespace, "status.phase", "Terminating".into());
+    describe(&mut namespace, &remains, cx);
     if remains.by_resource.is_empty() {
         plan.commands.extend(let_go(key, present, &mut namespace));
         return plan;
     }
-    json::set(&mut namespace, "status.phase", "Terminating".into());
-    describe(&mut namespace, &remains, cx);
     // The deletions matter more than the words about them.
     plan.commands.extend(emit::update(key, present, &namespace));
     plan
@@ -89,7 +90,7 @@ fn describe(namespace: &mut Value, remains: &Remains, cx: &Context) {
         parts.join(", ")
     };
     let (resources, finalizers) = (counted(&remains.by_resource), counted(&remains.by_finalizer));
-    let held = !remains.by_finalizer.is_empty();
+    let (has_content, held) = (!remains.by_resource.is_empty(), !remains.by_finalizer.is_empty());
     let rows = [
         (
             "NamespaceDeletionDiscoveryFailure",
@@ -111,9 +112,13 @@ fn describe(namespace: &mut Value, remains: &Remains, cx: &Context) {
         ),
         (
             "NamespaceContentRemaining",
-            true,
-            "SomeResourcesRemain",
-            format!("Some resources are remaining: {resources}"),
+            has_content,
+            if has_content { "SomeResourcesRemain" } else { "ContentRemoved" },
+            if has_content {
+                format!("Some resources are remaining: {resources}")
+            } else {
+                "All content successfully removed".to_owned()
+            },
         ),
         (
             "NamespaceFinalizersRemaining",
@@ -137,7 +142,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::harness::{World, deployment};
+    use crate::harness::{World, deployment, job_spec, with};
 
     #[test]
     fn a_pod_that_stops_is_its_kubelets_until_nothing_is_left() {
@@ -222,5 +227,74 @@ mod tests {
         assert_eq!(json::text(remaining, "message"), "Some resources are remaining: pods. has 3 resource instances");
         world.settle_quietly();
         assert!(world.root.get(&key).is_none());
+    }
+
+    fn create_in_x(world: &mut World, group: &str, resource: &str, object: Value) -> Key {
+        world.create(group, resource, with(object, "metadata.namespace", "x".into()))
+    }
+
+    #[test]
+    fn nothing_else_is_deleted_while_a_pod_is_left() {
+        let mut world = World::with_nodes(1);
+        let key = world.create("", "namespaces", json!({"metadata": {"name": "x"}}));
+        let spec = |spec: Value| json!({"metadata": {"name": "a"}, "spec": spec});
+        let others = [
+            create_in_x(&mut world, "networking.k8s.io", "networkpolicies", spec(json!({"podSelector": {}}))),
+            create_in_x(&mut world, "", "configmaps", json!({"metadata": {"name": "a"}})),
+            create_in_x(&mut world, "apps", "deployments", deployment("web", 1)),
+            create_in_x(&mut world, "apps", "statefulsets", spec(deployment("db", 1)["spec"].take())),
+            create_in_x(&mut world, "batch", "jobs", spec(job_spec(json!({})))),
+            Key::new("", "serviceaccounts", "x", "default"),
+        ];
+        world.settle();
+        world.dead.insert("node-1".into());
+        world.delete(&key);
+        world.advance(std::time::Duration::from_secs(60));
+        let pods = world.list("", "pods", "x");
+        assert_eq!(pods.iter().filter(|(_, pod)| objects::meta::is_deleting(pod)).count(), 3);
+        for other in &others {
+            assert!(world.root.get(other).is_some_and(|record| record.header.deletion_ms == 0), "{other}");
+        }
+        assert_eq!(world.condition(&key, "NamespaceContentRemaining"), "True: SomeResourcesRemain");
+        world.dead.clear();
+        world.settle_quietly();
+        assert!(world.root.get(&key).is_none());
+    }
+
+    #[test]
+    fn the_garbage_collector_does_not_remove_a_namespace_before_its_content() {
+        let missing_owner = json!([{"apiVersion": "v1", "kind": "Node", "name": "gone", "uid": "gone"}]);
+        for (field, value, is_deleted_by_user) in [
+            ("metadata.ownerReferences", missing_owner, false),
+            ("metadata.finalizers", json!([emit::FOREGROUND]), true),
+            ("metadata.finalizers", json!([emit::ORPHAN]), true),
+        ] {
+            let mut world = World::with_nodes(1);
+            let key = world.create("", "namespaces", json!({"metadata": {"name": "x"}}));
+            world.settle();
+            create_in_x(&mut world, "", "pods", crate::harness::pod("p", json!({})));
+            world.settle();
+            world.dead.insert("node-1".into());
+            world.change(&key, field, value);
+            if is_deleted_by_user {
+                world.delete(&key);
+                world.settle();
+            }
+            assert_eq!(json::text(&world.object(&key), "status.phase"), "Terminating", "{field}");
+            world.dead.clear();
+            world.settle_quietly();
+            assert!(world.root.get(&key).is_none(), "{field}");
+        }
+    }
+
+    #[test]
+    fn an_empty_namespace_that_a_finalizer_holds_reports_no_content() {
+        let mut world = World::new();
+        let key =
+            world.create("", "namespaces", json!({"metadata": {"name": "x", "finalizers": ["example.com/hold"]}}));
+        world.settle();
+        world.delete(&key);
+        world.settle_quietly();
+        assert_eq!(world.condition(&key, "NamespaceContentRemaining"), "False: ContentRemoved");
     }
 }
