@@ -56,6 +56,8 @@ async fn run(command: Command) -> Result<()> {
             chaos::sim::workloads::ALL.iter().for_each(|workload| line(workload.name, workload.about));
             println!("Faults (sim):");
             chaos::sim::faults::ALL.iter().for_each(|fault| line(fault.name, fault.about));
+            println!("Drills (sim --drill):");
+            chaos::sim::drills::ALL.iter().for_each(|drill| line(drill.name, drill.about));
             println!("Bugs planted on purpose (mutants):");
             chaos::sim::mutants::ALL.iter().for_each(|mutant| line(mutant.name, mutant.about));
             Ok(())

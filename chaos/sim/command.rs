@@ -29,6 +29,11 @@ fn kind(name: &str) -> Result<String, String> {
     if known { Ok(name.to_owned()) } else { Err("there is no such fault; `chaos list` shows them".to_owned()) }
 }
 
+fn drill(name: &str) -> Result<String, String> {
+    let known = super::drills::ALL.iter().any(|drill| drill.name == name);
+    if known { Ok(name.to_owned()) } else { Err("there is no such drill; `chaos list` shows them".to_owned()) }
+}
+
 #[derive(Debug, clap::Args)]
 pub struct Sim {
     /// The first seed [default: a new one, printed]
@@ -57,6 +62,9 @@ pub struct Sim {
     /// Only these of a seed's faults, by number: `0,4,7`
     #[arg(long, value_name = "NUMBERS", value_parser = numbers)]
     only: Option<Numbers>,
+    /// Run this scripted failure instead of random faults and clients, as `chaos list` shows them
+    #[arg(long, value_name = "NAME", value_parser = drill, conflicts_with = "faults")]
+    drill: Option<String>,
     /// Where the trace of what happened goes; `-` prints it
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
@@ -105,7 +113,8 @@ impl Sim {
             failed.len()
         );
         if let Some(report) = failed.first() {
-            let only = if self.no_shrink { self.only() } else { Some(self.shrink(report).await?) };
+            let only =
+                if self.no_shrink || self.drill.is_some() { self.only() } else { Some(self.shrink(report).await?) };
             println!("again: cargo run -p chaos -- {}", self.arguments(report.seed, only.as_deref()).join(" "));
             bail!("{} of {} seeds break a law, the first is {}", failed.len(), self.seeds, report.seed);
         }
@@ -142,6 +151,7 @@ impl Sim {
             timings: self.timings,
             kinds: self.faults.clone(),
             only: self.only(),
+            drill: self.drill.clone(),
             trace: self.trace.is_some(),
         });
         if let Some(path) = &self.trace {
@@ -166,6 +176,9 @@ impl Sim {
         arguments.extend(["--duration".to_owned(), format!("{}s", self.duration.as_secs())]);
         if !self.faults.is_empty() {
             arguments.extend(["--faults".to_owned(), self.faults.join(",")]);
+        }
+        if let Some(drill) = &self.drill {
+            arguments.extend(["--drill".to_owned(), drill.clone()]);
         }
         if let Some(pace) = self.pace {
             arguments.extend(["--pace".to_owned(), pace.to_string()]);
@@ -195,6 +208,7 @@ impl Sim {
             timings: 1,
             faults: mutant.faults.iter().map(ToString::to_string).collect(),
             only: None,
+            drill: None,
             trace: None,
             jobs: 1,
             no_shrink: true,
@@ -209,7 +223,9 @@ impl Sim {
         if let Some(path) = &self.trace {
             command.arg("--trace").arg(path);
         }
-        let output = command.stdin(Stdio::null()).stderr(Stdio::inherit()).kill_on_drop(true).output();
+        // `Command::output` would capture the standard error stream, where the trace and the log go.
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::inherit()).kill_on_drop(true);
+        let output = command.spawn()?.wait_with_output();
         let broken = |what: String| Report { seed, broken: vec![what], ..Report::default() };
         let Ok(output) = tokio::time::timeout(WALL_MAX, output).await else {
             return Ok(broken(format!("time goes on: no end after {} s", WALL_MAX.as_secs())));

@@ -20,6 +20,7 @@ use master::leader::{Heard, Leader};
 use master::sessions::{Parts, Sessions};
 use master::versions::Raise;
 use replica::Replica;
+use rpc::pb;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -30,7 +31,7 @@ use super::world::World;
 
 /// How often a master tells the leader which of its nodes live; `master::upkeep` does so over the peer port.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
-/// How long another master's word on its version is waited for.
+/// How long a call to another master is waited for.
 const ANSWER_LIMIT: Duration = Duration::from_secs(1);
 pub const CLUSTER: &str = "simulated";
 
@@ -128,7 +129,7 @@ impl Control {
         let heard = Heard::default();
         let seeds = Arc::new(Seeds::new(random.draw()));
         let masters = watch::Sender::new(addresses.into_iter().map(address).collect::<Vec<_>>());
-        let trust = watch::Sender::new(rpc::pb::Trust::default());
+        let trust = watch::Sender::new(pb::Trust::default());
         let sessions = Sessions::new(Parts {
             replica: replica.clone(),
             heard: heard.clone(),
@@ -177,10 +178,15 @@ impl Control {
         tokio::spawn(async move {
             // What they are subscribed to lives as long as they do.
             let _kept = (settings, trust);
+            let exchange = |results| {
+                let exchanged = reporting.exchange_pings(&world, id, &replica, results);
+                tokio::time::timeout(ANSWER_LIMIT, exchanged).map(|targets| targets.ok().flatten().unwrap_or_default())
+            };
             tokio::join!(
                 leader.run(gone.clone()),
                 raise.run(gone.clone()),
-                reporting.report(&world, id, &replica, &masters, &gone)
+                reporting.report(&world, id, &replica, &masters, &gone),
+                gone.run_until_cancelled(reporting.sessions.run_pings(exchange)),
             );
         });
         control
@@ -212,6 +218,26 @@ impl Control {
                 process.control.heard.heard(&node, Duration::from_millis(silent_ms));
             }
         }
+    }
+
+    /// Passes ping results to the leader and returns its next targets, as `master::upkeep::ping_suspects` does over the peer port.
+    async fn exchange_pings(
+        &self,
+        world: &World,
+        id: u64,
+        replica: &Replica,
+        results: Vec<pb::PingResult>,
+    ) -> Option<Vec<pb::PingTarget>> {
+        let leads = |replica: &Replica| replica.leadership().borrow().leading.is_some();
+        if leads(replica) {
+            return Some(self.heard.reachability().exchange(&results));
+        }
+        let leader = replica.leadership().borrow().leader.filter(|leader| *leader != id)?;
+        world.net.travel(id, leader, "ping results", 0).await.ok()?;
+        let process = world.process(leader).filter(|process| leads(&process.replica))?;
+        let targets = process.control.heard.reachability().exchange(&results);
+        world.net.travel(leader, id, "ping targets", 0).await.ok()?;
+        Some(targets)
     }
 
     /// One request of an administrator; status and body.

@@ -12,6 +12,7 @@
 
 pub mod command;
 mod control;
+pub mod drills;
 pub mod entropy;
 pub mod faults;
 pub(crate) mod laws;
@@ -19,6 +20,7 @@ pub mod mutants;
 mod net;
 mod nodes;
 mod observe;
+mod stability;
 mod trace;
 pub mod workloads;
 mod world;
@@ -69,6 +71,8 @@ pub struct Options {
     pub kinds: Vec<String>,
     /// Only these of the scheduled faults, by number; none: all.
     pub only: Option<Vec<usize>>,
+    /// The name of a drill that runs instead of the random faults and the client workloads.
+    pub drill: Option<String>,
     /// Keep the trace.
     pub trace: bool,
 }
@@ -211,17 +215,35 @@ async fn play(
     options: &Options,
     happened: &mut Happened,
 ) {
-    world.form(options.masters).await;
+    let drill = drills::ALL.iter().find(|drill| options.drill.as_deref() == Some(drill.name));
+    world.form(options.masters, drill.is_some()).await;
     world.add_nodes(options.nodes).await;
+    if options.nodes > 0
+        && let Err(why) = workloads::steady::deploy(world).await
+    {
+        return world.laws.broken("the cluster becomes what was asked for", why);
+    }
 
     let mut workloads = JoinSet::new();
-    for workload in workloads::ALL {
+    for workload in workloads::ALL.iter().filter(|_| drill.is_none()) {
         workloads.spawn((workload.run)(world.clone(), random.fork()));
     }
     workloads.spawn(observe::roam(world.clone()));
-    workloads.spawn(observe::engines(world.clone()));
+    // It keeps checking while the cluster settles, and ends with the simulation.
+    tokio::spawn(observe::engines(world.clone()));
 
-    faults(world, planned, options, happened).await;
+    if let Some(drill) = drill {
+        let ran = async {
+            newest_rules_hold(world).await?;
+            drill.run(world, random.fork()).await
+        };
+        if let Err(why) = ran.await {
+            return world.laws.broken(drill.name, why);
+        }
+        world.heal().await;
+    } else {
+        faults(world, planned, options, happened).await;
+    }
     if let Err(why) = converge(world).await {
         world.laws.broken("a healed cluster converges", why);
     }
@@ -391,6 +413,7 @@ mod tests {
                 timings: 1,
                 kinds: Vec::new(),
                 only: None,
+                drill: None,
                 trace: false,
             };
             let planned = schedule(&mut Random::new(1), 1, &options);

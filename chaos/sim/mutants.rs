@@ -48,13 +48,13 @@ pub const ALL: &[Mutant] = &[
     ),
     shown_by(&["kill", "halves"], 10, "lost-event", "a watcher steps over what did not fit into its batch", 1),
     shown_by(&["isolate-leader", "power-all", "restart-all"], 20, "forgotten-vote", "a vote is not written down", 4),
-    shown_by(&["deposed"], 60, "kept-tail", "what a new leader replaced is not removed from the log", 28),
+    shown_by(&["deposed"], 60, "kept-tail", "what a new leader replaced is not removed from the log", 29),
     shown_by(
         &["kill-leader", "slow-disk", "delay", "power", "transfer"],
         60,
         "fresh-proposal",
         "a proposal that is made again has another id",
-        49,
+        54,
     ),
     shown_by(
         &["reseed", "snapshot", "power"],
@@ -75,7 +75,7 @@ pub const ALL: &[Mutant] = &[
         10,
         "hasty-raise",
         "newer rules are used before all masters know them",
-        9,
+        32,
     ),
     Mutant {
         nodes: 1,
@@ -84,13 +84,18 @@ pub const ALL: &[Mutant] = &[
             30,
             "doubled-pod",
             "a plan is made again before it is known what became of the one before",
-            6,
+            33,
         )
     },
     Mutant {
         masters: 1,
         nodes: 2,
         ..shown_by(&["cut-node"], 40, "hasty-fence", "a pod is replaced before its grant has ended", 1)
+    },
+    Mutant {
+        masters: 1,
+        nodes: 2,
+        ..shown_by(&["cut-node"], 20, "silence-is-death", "the pods of a silent kubelet count as dead", 1)
     },
 ];
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::StreamExt as _;
 use kubelet::runtime::hollow::Hollow;
-use kubelet::runtime::{Runtime as _, State, label};
-use kubelet::{Capacity, Config, Downs, Figures, Host, Identity, Uplink, Ways, guard};
+use kubelet::runtime::{Container, Runtime as _, State, label};
+use kubelet::{Capacity, Config, Downs, Figures, Host, Identity, RestartAnnouncement, Uplink, Ways, guard};
 use rpc::client::Masters;
 use rpc::pb;
 use tokio::sync::mpsc;
@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::control::{self, CLUSTER};
+use super::workloads::steady;
 use super::world::World;
 
 /// On the network nodes stand behind the masters.
@@ -27,6 +28,10 @@ pub const IMAGES: [&str; 2] = ["app:1", "app:2"];
 /// The name of the container of which the whole cluster runs at most one.
 pub const ONCE: &str = "once";
 const CONNECT_LIMIT: Duration = Duration::from_millis(500);
+/// As in the real kubelet: echo requests per address, and the time between them.
+const PING_ATTEMPTS: u32 = 3;
+const PING_TIMEOUT: Duration = Duration::from_millis(300);
+const PING_ROUND_TRIP: Duration = Duration::from_millis(1);
 
 #[derive(Default)]
 pub struct Nodes(Mutex<BTreeMap<u64, Node>>);
@@ -69,10 +74,48 @@ impl Machine {
     }
 }
 
-impl Host for Machine {
+/// A [`Machine`] and its place on the network, as its kubelet sees them.
+struct NetworkedMachine {
+    world: Arc<World>,
+    node: u64,
+    machine: Arc<Machine>,
+}
+
+impl NetworkedMachine {
+    /// Whether a sandbox runs at one of the target's addresses, on a node that this one reaches in both directions.
+    fn reaches(&self, target: &pb::PingTarget) -> bool {
+        let World { net, nodes, .. } = &*self.world;
+        let is_linked = |other: &u64| !net.is_blocked(self.node, *other) && !net.is_blocked(*other, self.node);
+        let mut running = nodes.ids().into_iter().filter(is_linked).flat_map(|other| nodes.running_on(other));
+        running
+            .any(|one| one.is_sandbox() && target.addresses.iter().any(|address| address == one.label(label::ADDRESS)))
+    }
+}
+
+#[async_trait]
+impl Host for NetworkedMachine {
+    async fn ping(&self, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
+        let failure = |target: &pb::PingTarget| pb::PingResult { node: target.node.clone(), reachable: false };
+        let mut results = Vec::from_iter(targets.iter().map(failure));
+        for _ in 0..PING_ATTEMPTS {
+            for (target, result) in targets.iter().zip(&mut results) {
+                result.reachable = result.reachable || self.reaches(target);
+            }
+            if results.iter().all(|result| result.reachable) {
+                tokio::time::sleep(PING_ROUND_TRIP).await;
+                break;
+            }
+            tokio::time::sleep(PING_TIMEOUT).await;
+        }
+        for result in results.iter().filter(|result| !result.reachable) {
+            self.world.trace.say(format_args!("{} gets no response from the pods of {}", name(self.node), result.node));
+        }
+        results
+    }
+
     fn figures(&self, _: &Path) -> Figures {
-        let full = self.full.load(Ordering::Relaxed);
-        self.told_full.fetch_add(u64::from(full), Ordering::Relaxed);
+        let full = self.machine.full.load(Ordering::Relaxed);
+        self.machine.told_full.fetch_add(u64::from(full), Ordering::Relaxed);
         Figures {
             cores: 4,
             memory_bytes: 8 << 30,
@@ -88,18 +131,20 @@ impl Host for Machine {
     }
 
     fn identity(&self) -> Identity {
-        let boot_id = format!("boot-{}", self.boots.load(Ordering::Relaxed));
+        let boot_id = format!("boot-{}", self.machine.boots.load(Ordering::Relaxed));
         Identity { boot_id, ..Identity::default() }
     }
 }
 
 struct Running {
     way: Arc<Way>,
+    restart: RestartAnnouncement,
     gone: CancellationToken,
     task: tokio::task::JoinHandle<()>,
 }
 
-fn name(id: u64) -> String {
+/// The name of the Node with this id.
+pub fn name(id: u64) -> String {
     format!("n{}", id - FIRST + 1)
 }
 
@@ -120,6 +165,11 @@ impl Nodes {
         Some(self.lock().get(&id)?.engine.clone())
     }
 
+    /// The containers that really run on a node, whether or not its engine responds.
+    pub fn running_on(&self, id: u64) -> Vec<Container> {
+        self.engine(id).map(|engine| engine.all_running()).unwrap_or_default()
+    }
+
     /// Whether its kubelet runs.
     pub fn runs(&self, id: u64) -> bool {
         self.lock().get(&id).is_some_and(|node| node.running.is_some())
@@ -134,16 +184,19 @@ impl Nodes {
         Some(self.lock().get(&id)?.machine.clone())
     }
 
-    /// A container of a pod that runs in two places at this moment; of [`ONCE`], whichever pod's.
+    /// A container of a pod that runs in two places at this moment; of [`ONCE`], whichever pod's. The pods of a
+    /// StatefulSet are identified by name.
     pub fn runs_twice(&self) -> Option<String> {
         let mut seen: BTreeMap<(String, String), u64> = BTreeMap::new();
         for (id, node) in self.lock().iter() {
             for container in node.engine.all_running() {
                 let own = container.label(label::CONTAINER);
-                let part = (
-                    if own == ONCE { "at-most-once" } else { container.label(label::POD_UID) }.to_owned(),
-                    own.to_owned(),
-                );
+                let identity = match own {
+                    ONCE => "at-most-once",
+                    steady::STATEFUL | steady::FENCED => container.label(label::POD_NAME),
+                    _ => container.label(label::POD_UID),
+                };
+                let part = (identity.to_owned(), own.to_owned());
                 if let Some(other) = seen.insert(part.clone(), *id) {
                     return Some(format!("{} of pod {} on {} and {}", part.1, part.0, name(other), name(*id)));
                 }
@@ -202,6 +255,7 @@ impl World {
             pressure: kubelet::Thresholds { hold: Duration::from_secs(20), ..kubelet::Thresholds::default() },
             ..Config::default()
         };
+        let restart = config.restart.clone();
         let way = Arc::new(Way {
             world: self.clone(),
             node: id,
@@ -212,7 +266,7 @@ impl World {
         let ways = Ways {
             runtime: node.engine.clone(),
             uplink: way.clone(),
-            host: node.machine.clone(),
+            host: Arc::new(NetworkedMachine { world: self.clone(), node: id, machine: node.machine.clone() }),
             guard: node.guard.clone(),
         };
         let (world, stop) = (self.clone(), gone.clone());
@@ -223,7 +277,23 @@ impl World {
                 world.laws.broken("a kubelet runs", format!("{}: {error}", name(id)));
             }
         });
-        node.running = Some(Running { way, gone, task });
+        node.running = Some(Running { way, restart, gone, task });
+    }
+
+    /// Has a running kubelet announce a restart, as on SIGTERM. Returns whether the masters acknowledged it.
+    pub async fn announce_restart(&self, id: u64) -> bool {
+        let restart = self.nodes.lock().get(&id).and_then(|node| Some(node.running.as_ref()?.restart.clone()));
+        let Some(restart) = restart else { return false };
+        self.trace.say(format_args!("{} announces a restart", name(id)));
+        let acknowledged = restart.announce().await;
+        self.trace.say(format_args!("{}'s restart is acknowledged: {acknowledged}", name(id)));
+        acknowledged
+    }
+
+    /// Both directions of the links from a node to every master and every other node.
+    pub fn links_of(&self, id: u64) -> Vec<(u64, u64)> {
+        let others = self.ids().into_iter().chain(self.nodes.ids()).filter(|other| *other != id);
+        others.flat_map(|other| [(id, other), (other, id)]).collect()
     }
 
     /// As `kill -9` of the kubelet; its containers run on. Whether it ran.
@@ -239,11 +309,19 @@ impl World {
     /// The machine stops, and all its containers with it. Whether its kubelet ran.
     pub async fn stop_machine(&self, id: u64) -> bool {
         let ran = self.kill_node(id);
-        let Some((engine, machine)) = self.nodes.engine(id).zip(self.nodes.machine(id)) else { return false };
-        machine.boots.fetch_add(1, Ordering::Relaxed);
-        for container in engine.list(None).await.unwrap_or_default() {
-            engine.end(&container.id, 137);
+        // The dead kubelet's pod workers must end first, or they would restart the containers. Virtual time advances only when
+        // every task waits, and none may be left waiting for the engine.
+        self.nodes.engine(id).inspect(|engine| engine.hang(false));
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        let mut nodes = self.nodes.lock();
+        let Some(node) = nodes.get_mut(&id) else { return false };
+        self.trace.say(format_args!("{} loses power", name(id)));
+        node.machine.boots.fetch_add(1, Ordering::Relaxed);
+        for container in node.engine.all_running() {
+            node.engine.end(&container.id, 137);
         }
+        // Fencing leases do not survive a reboot.
+        node.guard = Arc::new(guard::Task::start(node.engine.clone()));
         ran
     }
 

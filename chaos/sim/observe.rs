@@ -8,6 +8,7 @@ use replica::watch::Filter;
 use state::Event;
 
 use super::laws::Seen;
+use super::stability;
 use super::workloads::{configs, value};
 use super::world::{Process, World};
 
@@ -22,18 +23,25 @@ const VALUE_CHARS: usize = 64;
 /// How often the engines are looked at.
 const ENGINES_EVERY: Duration = Duration::from_millis(250);
 
-/// Looks at what runs on all nodes together, until the world is quiet.
+/// Looks at what runs on all nodes together, until the simulation ends.
 pub async fn engines(world: Arc<World>) {
-    while !world.quiet.is_cancelled() && !world.nodes.ids().is_empty() {
+    while !world.nodes.ids().is_empty() {
         if let Some(twice) = world.nodes.runs_twice() {
             world.laws.broken("a pod's containers run once", twice);
             return;
         }
-        tokio::select! {
-            () = world.quiet.cancelled() => {}
-            () = tokio::time::sleep(ENGINES_EVERY) => {}
+        // The state comes first: a container may have been stopped for a deletion that was committed at this very instant.
+        for (_, process) in world.processes() {
+            report_instability(&world, world.stability.check_state(&process.replica.root()));
         }
+        let running = Vec::from_iter(world.nodes.ids().into_iter().flat_map(|id| world.nodes.running_on(id)));
+        report_instability(&world, world.stability.check_containers(&running));
+        tokio::time::sleep(ENGINES_EVERY).await;
     }
+}
+
+fn report_instability(world: &World, violations: Vec<String>) {
+    violations.into_iter().for_each(|violation| world.laws.broken(stability::INVARIANT, violation));
 }
 
 /// Starts the observers of one process; they end with it.
@@ -82,6 +90,7 @@ async fn states(world: &World, process: &Process) {
         applied.borrow_and_update();
         let root = process.replica.root();
         world.laws.state(&root);
+        report_instability(world, world.stability.check_state(&root));
         if version >= state::bounds::VERSION {
             for broken in ::control::invariants::check_history(&root, position) {
                 world.laws.broken(broken.law, broken.what);

@@ -18,6 +18,7 @@ use consensus::storage::Storage as _;
 use consensus::storage::sim::Sim;
 use consensus::{Config, Consensus, Error, Member};
 use replica::Replica;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::control::Control;
@@ -26,6 +27,7 @@ use super::laws::Laws;
 use super::net::Net;
 use super::nodes::Nodes;
 use super::observe;
+use super::stability::StabilityChecker;
 use super::trace::Trace;
 use crate::Random;
 
@@ -38,6 +40,8 @@ const QUOTA_SMALL: u64 = 4 << 20;
 const STOP_MAX: Duration = Duration::from_secs(20);
 /// Between two tries to change the members.
 const CHANGE_AGAIN: Duration = Duration::from_millis(500);
+/// How often [`World::wait_until`] checks its condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub struct World {
     pub net: Arc<Net>,
@@ -45,7 +49,10 @@ pub struct World {
     pub laws: Arc<Laws>,
     /// Ends all workloads.
     pub quiet: CancellationToken,
+    /// Cancelled when the time of faults is over.
+    pub healed: CancellationToken,
     pub nodes: Nodes,
+    pub stability: StabilityChecker,
     machines: Mutex<BTreeMap<u64, Machine>>,
     /// The clocks of masters that are not right.
     clocks: Mutex<BTreeMap<u64, Clock>>,
@@ -111,14 +118,17 @@ impl World {
     pub fn new(mut random: Random, pace: u64, timings: u64, trace: Arc<Trace>, laws: Arc<Laws>) -> Arc<Self> {
         let snapshot_entries = random.between(40, 600);
         let keep_entries = random.between(1, snapshot_entries);
-        let first_version = random.between(1, u64::from(state::VERSION) + 1) as u32;
+        // About half of the clusters begin with the newest version; the others can be upgraded.
+        let first_version = (random.between(1, 2 * u64::from(state::VERSION)) as u32).min(state::VERSION);
         let quota = if random.between(0, QUOTA_ONE_IN) == 0 { QUOTA_SMALL } else { 0 };
         Arc::new(Self {
             net: Net::new(random.fork(), trace.clone()),
             trace,
             laws,
             quiet: CancellationToken::new(),
+            healed: CancellationToken::new(),
             nodes: Nodes::default(),
+            stability: StabilityChecker::default(),
             machines: Mutex::default(),
             clocks: Mutex::default(),
             snapshot_entries,
@@ -133,14 +143,15 @@ impl World {
         })
     }
 
-    /// Makes a cluster of so many voters.
-    pub async fn form(self: &Arc<Self>, masters: u64) {
-        self.add_machine(1, self.first_version);
+    /// Makes a cluster of so many voters. They run the newest version if `is_newest`, and otherwise one that the seed decides.
+    pub async fn form(self: &Arc<Self>, masters: u64, is_newest: bool) {
+        let version = if is_newest { state::VERSION } else { self.first_version };
+        self.add_machine(1, version);
         self.start(1).await;
         let first = self.process(1).expect("the first master starts");
         first.consensus.initialize().await.expect("the first member");
         for id in 2..=masters {
-            self.add_machine(id, self.first_version);
+            self.add_machine(id, version);
             self.start(id).await;
             self.join(id).await;
         }
@@ -204,6 +215,22 @@ impl World {
             () = self.quiet.cancelled() => {}
             () = tokio::time::sleep(Duration::from_millis(ms * self.pace)) => {}
         }
+    }
+
+    /// Waits until `holds` returns true, and traces how long that took.
+    ///
+    /// # Errors
+    /// A message that names the `condition`, after `timeout`.
+    pub async fn wait_until(&self, condition: &str, timeout: Duration, holds: impl Fn() -> bool) -> Result<(), String> {
+        let start = Instant::now();
+        while !holds() {
+            if start.elapsed() >= timeout {
+                return Err(format!("not within {} s: {condition}", timeout.as_secs()));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        self.trace.say(format_args!("after {:.2} s: {condition}", start.elapsed().as_secs_f64()));
+        Ok(())
     }
 
     /// A part of the world's randomness.
@@ -520,6 +547,7 @@ impl World {
     /// Ends every fault and starts all machines.
     pub async fn heal(self: &Arc<Self>) {
         self.trace.say("healed");
+        self.healed.cancel();
         self.net.heal();
         self.clocks().clear();
         self.heal_nodes();

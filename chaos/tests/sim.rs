@@ -6,27 +6,27 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use chaos::sim::{Report, faults};
+use chaos::sim::{Report, drills, faults};
 
 /// Simulations at a time.
 const JOBS: usize = 2;
 
 /// Fixed runs: together they meet every fault, a store that fills up, five masters, and many nodes.
 const RUNS: &[&str] = &[
-    "--seed 1874 --duration 20s --pace 1",
-    "--seed 19 --duration 20s --pace 1",
-    "--seed 1471 --duration 20s --pace 1",
-    "--seed 1817 --duration 20s --pace 1",
-    "--seed 1124 --duration 20s --pace 1",
-    "--seed 203 --duration 20s --pace 1",
-    "--seed 3 --duration 20s --pace 1",
-    "--seed 3248 --duration 6s --pace 1",
+    "--seed 3938 --duration 20s --pace 1",
+    "--seed 11523 --duration 20s --pace 1",
+    "--seed 15665 --duration 20s --pace 1",
+    "--seed 2000 --duration 20s --pace 1",
+    "--seed 819 --duration 20s --pace 1",
+    "--seed 15 --duration 20s --pace 1",
+    "--seed 1 --duration 10s --pace 1 --nodes 0 --faults full-disk",
+    "--seed 2 --duration 40s --pace 2 --faults restart-kubelet,kubelet,cut-node,isolate-node,kill-leader",
     "--seed 1 --duration 20s --pace 1 --nodes 0",
     "--seed 1 --duration 10s --pace 1 --nodes 1 --masters 5",
     "--seed 1 --duration 4s --pace 1 --nodes 24",
 ];
 /// Short, and yet with a machine that loses power, a change of members and a fault of a node.
-const TRACED: &str = "--seed 3248 --duration 6s --pace 1";
+const TRACED: &str = "--seed 2725 --duration 6s --pace 1";
 
 fn chaos<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Output {
     Command::new(env!("CARGO_BIN_EXE_chaos")).args(arguments).output().expect("chaos runs")
@@ -38,7 +38,7 @@ fn holds(run: &str, more: &[&str]) -> Report {
     let output = chaos(["sim", "--alone"].into_iter().chain(run.split(' ')).chain(more.iter().copied()));
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     let report: Report = serde_json::from_str(&out).unwrap_or_else(|error| panic!("{run}: {error}\n{out}\n{err}"));
-    assert!(report.broken.is_empty(), "{run}: {:?}", report.broken);
+    assert!(report.broken.is_empty(), "{run} {more:?}: {:?}", report.broken);
     report
 }
 
@@ -64,6 +64,13 @@ fn fixed_seeds_keep_every_law_and_meet_every_fault() {
     assert!(reports.iter().any(|report| report.over_quota > 0), "some store fills up");
 }
 
+#[test]
+fn every_drill_meets_its_deadlines() {
+    for drill in drills::ALL {
+        holds("--seed 1", &["--drill", drill.name]);
+    }
+}
+
 fn traced(run: &str, to: &Path) -> (Vec<u8>, Report) {
     let to = to.join("trace");
     let report = holds(run, &["--trace", to.to_str().expect("text")]);
@@ -83,9 +90,10 @@ fn a_seed_gives_the_same_trace_byte_for_byte() {
         assert!(one_of.iter().any(|fault| met.contains(fault)), "none of {one_of:?} among {met:?}");
     }
     let text = String::from_utf8_lossy(&first);
-    assert!(text.lines().any(|line| line.contains("configmaps/k1 Swap") && line.contains(": Done(")), "the API writes");
+    let is_swap = |line: &str| ["configmaps/k", " Swap", ": Done("].iter().all(|part| line.contains(part));
+    assert!(text.lines().any(is_swap), "the API writes");
     assert!(first == traced(TRACED, dir.path()).0, "two traces of one seed");
-    let other = TRACED.replace("--seed 3248", "--seed 3249");
+    let other = TRACED.replace("--seed 2725", "--seed 2726");
     assert!(first != traced(&other, dir.path()).0, "another seed is another story");
 }
 

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use http::{HeaderMap, HeaderValue, header};
-use objects::kinds::annotations::{AT_MOST_ONCE, DESCHEDULE, GRANT_SECONDS};
+use objects::kinds::annotations::{AT_MOST_ONCE, DESCHEDULE, FENCING_OPT_IN, GRANT_SECONDS};
 use objects::kinds::workload::{AUTO_ROLLBACK, RESTART_ON_CHANGE, RESTARTED_FOR, SEEN, START_AFTER};
 use objects::meta;
 use serde_json::Value;
@@ -32,8 +32,9 @@ pub fn unknown_annotations(plural: &str, new: &Value, old: Option<&Value>) -> Ve
         let before = old.and_then(|old| meta::at(old, path));
         let keys =
             meta::at(new, path).and_then(Value::as_object).into_iter().flat_map(|all| all.keys()).map(String::as_str);
-        let unknown = keys
-            .filter(|key| key.starts_with("hactl.io/") && !known.contains(key) && ![SEEN, RESTARTED_FOR].contains(key));
+        let unknown = keys.filter(|key| {
+            key.starts_with("hactl.io/") && !known.contains(key) && ![SEEN, RESTARTED_FOR, FENCING_OPT_IN].contains(key)
+        });
         let new = unknown.filter(|key| before.is_none_or(|before| before.get(key).is_none()));
         warnings.extend(new.map(|key| format!("{}[{key}]: unknown; there are {}", path.join("."), known.join(", "))));
     }

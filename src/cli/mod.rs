@@ -37,7 +37,7 @@ enum Verb {
     Cloud(cloud::Verb),
     /// Start the roles recorded in a data dir, in the foreground
     Run(run::Run),
-    /// Kill the pods whose grants end; a node starts it by itself
+    /// Stop pods before their fencing leases expire; a node starts this by itself
     #[command(hide = true)]
     Guard {
         dir: std::path::PathBuf,

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use nix::fcntl::{Flock, FlockArg};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::credentials::{DATA_DIR, FILE};
@@ -16,6 +17,8 @@ use super::settings::{Flags, Settings};
 
 /// After a signal the roles drain; whatever still runs then is cut off.
 const DRAIN_WITHIN: Duration = Duration::from_secs(15);
+/// The kubelet stops after the other roles, and only has to write its checkpoint.
+const KUBELET_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Names a bug to plant, in builds that have some (`state::mutants`): what judges real clusters must see it.
 const MUTANT: &str = "HACTL_MUTANT";
@@ -48,6 +51,8 @@ pub fn allow_all_files() -> Result<()> {
 }
 
 /// Runs every role of the installation until a signal; the end of one ends all.
+///
+/// Shutdown is ordered: the kubelet announces the restart, then the master and the proxy drain, and the heartbeat stops last.
 pub async fn roles(data_dir: &Path, installation: &Installation, flags: &Flags) -> Result<()> {
     let settings = flags.resolve(&installation.settings)?;
     log(&settings)?;
@@ -65,9 +70,10 @@ pub async fn roles(data_dir: &Path, installation: &Installation, flags: &Flags) 
             data_dir.display()
         );
     }
-    let shutdown = CancellationToken::new();
-    cancel_on_signal(shutdown.clone())?;
-    let mut roles = tokio::task::JoinSet::new();
+    let [signalled, shutdown, stop_kubelet] = std::array::from_fn(|_| CancellationToken::new());
+    cancel_on_signal(signalled.clone())?;
+    let (mut roles, mut kubelet) = (JoinSet::new(), JoinSet::new());
+    let restart = kubelet::RestartAnnouncement::default();
     if let Some(role) = &installation.master {
         let config = master_config(data_dir, installation, role, &settings)?;
         if let Some((address, api)) = virtual_api(&settings).zip(settings.parsed("listen-api")) {
@@ -92,30 +98,46 @@ pub async fn roles(data_dir: &Path, installation: &Installation, flags: &Flags) 
         master::recorded();
         let proxy = proxy::run(proxy_config(data_dir, installation, role), link, shutdown.clone());
         roles.spawn(async move { proxy.await.context("the proxy stopped") });
-        let shutdown = shutdown.clone();
-        roles.spawn(async move { kubelet::run(config, shutdown).await.context("the node stopped") });
+        let (config, stop) = (kubelet::Config { restart: restart.clone(), ..config }, stop_kubelet.clone());
+        kubelet.spawn(async move { kubelet::run(config, stop).await.context("the node stopped") });
     }
     if roles.is_empty() {
         bail!("{} records no role; join this machine again", data_dir.display());
     }
     tracing::info!(name = installation.name, cluster = installation.cluster_id, "started");
     tokio::spawn(crate::memory::give_back_code());
-    let first = roles.join_next().await.context("a role was started")?;
-    let asked = shutdown.is_cancelled();
-    shutdown.cancel();
-    let rest = async {
-        let mut result = Ok(());
-        while let Some(ended) = roles.join_next().await {
-            result = result.and(flatten(ended));
-        }
-        result
+    let result = tokio::select! {
+        () = signalled.cancelled() => Ok(()),
+        Some(ended) = roles.join_next() => ended_early(ended),
+        Some(ended) = kubelet.join_next() => ended_early(ended),
     };
-    let rest = tokio::time::timeout(DRAIN_WITHIN, rest).await;
-    let result = flatten(first);
-    if result.is_ok() && !asked {
-        bail!("a role ended by itself; look at the log above");
+    if !kubelet.is_empty() {
+        match restart.announce().await {
+            true => tracing::info!("announced a restart to the masters; pods keep running"),
+            false => tracing::warn!(
+                "no master acknowledged the restart; pods keep running, but fencing leases are not extended"
+            ),
+        }
     }
-    result.and(rest.unwrap_or(Ok(())))
+    shutdown.cancel();
+    let result = result.and(drain(roles, DRAIN_WITHIN).await);
+    stop_kubelet.cancel();
+    result.and(drain(kubelet, KUBELET_STOP_TIMEOUT).await)
+}
+
+/// The error for a role that ended before it was asked to.
+fn ended_early(ended: Result<Result<()>, tokio::task::JoinError>) -> Result<()> {
+    flatten(ended)?;
+    bail!("a role ended by itself; look at the log above")
+}
+
+/// Waits for the tasks and returns their first error. Tasks that still run after `timeout` are aborted.
+async fn drain(mut tasks: JoinSet<Result<()>>, timeout: Duration) -> Result<()> {
+    let (mut result, deadline) = (Ok(()), tokio::time::Instant::now() + timeout);
+    while let Ok(Some(ended)) = tokio::time::timeout_at(deadline, tasks.join_next()).await {
+        result = result.and(flatten(ended));
+    }
+    result
 }
 
 fn flatten(ended: Result<Result<()>, tokio::task::JoinError>) -> Result<()> {
@@ -406,6 +428,7 @@ fn node_config(data_dir: &Path, installation: &Installation, role: &NodeRole, se
         static_pods: settings.text("static-pods").map(PathBuf::from),
         shutdown_grace: Some(settings.duration("shutdown-grace")),
         interrupted: Default::default(),
+        restart: Default::default(),
         metrics: Some(master::recorded),
     }
 }

@@ -149,7 +149,7 @@ pub const ALL: &[Setting] = &[
         "eviction-after",
         Unit::Duration,
         "5s",
-        "How long pods stay bound to a node that is not ready, unless they tolerate it themselves",
+        "How long pods stay on a node that is not Ready after they stop responding, unless they tolerate it longer",
     ),
     row(
         Group::Cluster,

@@ -8,16 +8,22 @@
 //! Who may run follows from the state alone, so no leader keeps a table of grants that the next would miss: a new one begins to
 //! wait anew. **Invariant:** every grant was asked for before the root that withholds it was committed, and so has ended
 //! before the fence acts. Only the rates of clocks are compared, never their times.
+//!
+//! A kubelet that announces a restart gets leases that last [`nodelife::RESTART_GRACE`] longer, but only from a state in which
+//! its Node records that restart. The record stays until no extended lease is left, and the fence waits as much longer meanwhile.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use objects::kinds::annotations::AT_MOST_ONCE;
 use state::{Command, Event, Expect, Key, Record, Revision, State};
 
+use crate::controllers::node::{end_lost, force_delete};
 use crate::emit::{self, Notice};
-use crate::{Context, json, record};
+use crate::{Context, json, nodelife, record};
 
+/// The first state version in which every master treats fencing as opt-in and waits for leases that a restart extended.
+pub const OPT_IN_VERSION: u32 = 6;
 /// For the guard to notice and to kill.
 const MARGIN: Duration = Duration::from_secs(2);
 /// A node's clock may be slower than the leader's by one part in so many.
@@ -29,10 +35,23 @@ pub fn duration(pod: &Record) -> Option<Duration> {
     (!pod.header.node.is_empty() && !emit::is_finished(pod)).then(|| Duration::from_secs(seconds))
 }
 
+/// Whether the pod opted in to running at most once and may still run, so that its replacement must wait. Unlike [`duration`],
+/// this includes pods that need no lease because they are pinned to their node.
+pub(crate) fn is_exclusive(pod: &Record) -> bool {
+    let is_running = !pod.header.node.is_empty() && !emit::is_finished(pod);
+    duration(pod).is_some() || (is_running && emit::field(pod, "at-most-once") == "true")
+}
+
 /// Whether a workload's template says that its pods run at most once. Then it never has more than its replicas, in a rollout
 /// neither: each new pod waits until an old one has stopped.
 pub(crate) fn is_asked_for(workload: &serde_json::Value) -> bool {
     json::entry(workload, "spec.template.metadata.annotations", AT_MOST_ONCE) == Some("true")
+}
+
+/// Whether builds before [`OPT_IN_VERSION`] may have fenced this pod without being asked to.
+pub(crate) fn was_fenced_by_default(pod: &serde_json::Value) -> bool {
+    objects::meta::controller(pod).is_some_and(|owner| owner.kind == "StatefulSet")
+        || !objects::kinds::pod_references(pod).claims.is_empty()
 }
 
 /// Which of its pods a node is trusted with.
@@ -75,10 +94,23 @@ pub fn granted<'a>(root: &'a State, node: &'a str) -> impl Iterator<Item = (&'a 
     pods.filter_map(|pod| Some((pod.header.uid.as_str(), duration(pod)?)))
 }
 
+/// Returns the commands that record a restart on every Node with a fenced pod. A restored or recovered state needs them, because it
+/// may have lost the record of a lease extension that is still in force. Each kubelet removes the record when it reconnects.
+pub fn assume_extended(state: &State, now: jiff::Timestamp) -> Vec<Command> {
+    let cx = Context::new(now, 0, Default::default());
+    let has_fenced_pod =
+        |node: &str| state.on_node(node).filter_map(|key| state.get(key)).any(|pod| duration(pod).is_some());
+    let nodes = state.list("", "nodes", None).filter(|(key, _)| has_fenced_pod(&key.name));
+    let commands = nodes.filter_map(|(key, node)| nodelife::record_restart(key, node, Some("unknown"), &cx));
+    commands.map(|command| Command { time_ms: cx.now_ms(), system: true, ..command }).collect()
+}
+
 /// Since when grants are withheld. A fresh one decides the same, only later.
 #[derive(Debug, Default)]
 pub struct Fence {
     withheld: BTreeMap<Key, Duration>,
+    /// Nodes that this leader saw deleted with no restart recorded. Any other missing Node may have held extended leases.
+    deleted_without_restart: BTreeSet<String>,
     revision: Option<Revision>,
 }
 
@@ -89,12 +121,18 @@ impl Fence {
             Some(Ok(events)) => events.for_each(|event| self.follow(root, event, now)),
             _ => {
                 self.withheld.clear();
+                self.deleted_without_restart.clear();
                 root.list("", "pods", None).for_each(|(key, _)| self.look(root, key, now));
             }
         }
+        self.deleted_without_restart.retain(|node| root.on_node(node).next().is_some());
         let due = self.withheld.iter().filter_map(|(key, since)| {
             let pod = root.get(key)?;
-            let lasts = duration(pod)?;
+            let may_be_extended = match root.get(&Key::node(&pod.header.node)) {
+                Some(node) => nodelife::restarting_instance(node).is_some(),
+                None => !self.deleted_without_restart.contains(&pod.header.node),
+            };
+            let lasts = duration(pod)? + if may_be_extended { nodelife::RESTART_GRACE } else { Duration::ZERO };
             let wait =
                 if state::mutants::is_chosen("hasty-fence") { Duration::ZERO } else { lasts + lasts / DRIFT + MARGIN };
             (now.saturating_sub(*since) >= wait).then_some((key, pod))
@@ -103,6 +141,12 @@ impl Fence {
     }
 
     fn follow(&mut self, root: &State, event: &Event, now: Duration) {
+        if let (Some(node), None, "nodes") = (&event.old, &event.new, event.key.resource.as_str()) {
+            match nodelife::restarting_instance(node) {
+                Some(_) => self.deleted_without_restart.remove(&event.key.name),
+                None => self.deleted_without_restart.insert(event.key.name.clone()),
+            };
+        }
         match (event.key.group.as_str(), event.key.resource.as_str()) {
             ("", "pods") => {
                 if event.old.is_none() {
@@ -139,16 +183,8 @@ fn end(root: &State, key: &Key, pod: &Record, cx: &mut Context) -> Option<Comman
         Some(present) => Expect::revision(node, present.revision),
         None => Expect::absent(node),
     };
-    let mut object = record::parse(pod);
-    let mut command = if pod.header.deletion_ms == 0 {
-        crate::controllers::node::end_lost(key, pod, cx)?
-    } else if pod.header.finalizers.is_empty() {
-        emit::remove(key, pod)
-    } else {
-        json::set(&mut object, "status.phase", "Failed".into());
-        json::set(&mut object, "metadata.deletionGracePeriodSeconds", 0.into());
-        emit::update(key, pod, &object)?
-    };
+    let object = record::parse(pod);
+    let mut command = if pod.header.deletion_ms == 0 { end_lost(key, pod, cx)? } else { force_delete(key, pod)? };
     command.expects.push(still_withheld);
     let message =
         format!("Its grant on node {} has ended: it has stopped, and another may take its place", pod.header.node);
@@ -240,8 +276,52 @@ mod tests {
     #[test]
     fn the_pods_of_a_deleted_node_are_waited_for_too() {
         let ((mut world, node), mut fence) = (struck(), Fence::default());
+        assert!(!moved(&mut world, &mut fence, 0));
         world.remove(&Key::node(node));
         assert!(!moved(&mut world, &mut fence, 0));
+        assert!(moved(&mut world, &mut fence, 8));
+    }
+
+    #[test]
+    fn an_extended_lease_is_waited_for_even_if_the_node_is_deleted_and_the_leader_changes() {
+        for (delete_node, new_leader) in [(false, false), (false, true), (true, false), (true, true)] {
+            let ((mut world, node), mut fence) = (struck(), Fence::default());
+            world.announce_restart(&node, Some("instance"));
+            world.hear(&[(&node, 6000)]);
+            assert!(!moved(&mut world, &mut fence, 0));
+            world.advance(Duration::from_secs(10));
+            if delete_node {
+                world.remove(&Key::node(&node));
+            }
+            if new_leader {
+                fence = Fence::default();
+            }
+            assert!(!moved(&mut world, &mut fence, 0));
+            assert!(!moved(&mut world, &mut fence, 127), "{delete_node} {new_leader}");
+            assert!(moved(&mut world, &mut fence, 129), "{delete_node} {new_leader}");
+        }
+    }
+
+    #[test]
+    fn a_restored_cluster_waits_as_if_the_lease_had_been_extended() {
+        let ((mut world, node), mut fence) = (struck(), Fence::default());
+        let commands = assume_extended(&world.root, world.now);
+        assert_eq!(commands.len(), 1, "only the node with a fenced pod");
+        world.apply(&commands[0]);
+        world.hear(&[(&node, 6000)]);
+        assert!(!moved(&mut world, &mut fence, 0));
+        world.advance(Duration::from_secs(10));
+        assert!(!moved(&mut world, &mut fence, 127));
+        assert!(moved(&mut world, &mut fence, 129));
+    }
+
+    #[test]
+    fn a_fenced_pod_moves_even_though_the_other_pods_of_its_silent_node_respond() {
+        let ((mut world, node), mut fence) = (struck(), Fence::default());
+        world.observe(&node, 6000, Some(true));
+        assert!(!moved(&mut world, &mut fence, 0));
+        assert!(!emit::is_ready(&world.pods()[0].1), "its guard has stopped it");
+        world.advance(Duration::from_secs(6));
         assert!(moved(&mut world, &mut fence, 8));
     }
 }

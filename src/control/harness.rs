@@ -299,16 +299,46 @@ impl World {
         self.said(name).iter().any(|said| said.0 == reason)
     }
 
-    /// Silence as the sessions of all masters would report it.
+    /// Reports how long each node has been silent, in milliseconds. The pods of a node beyond its grace period do not respond.
     pub fn hear(&mut self, silent: &[(&str, u64)]) -> usize {
-        let heard = silent.iter().map(|(node, ms)| ((*node).to_owned(), *ms)).collect();
+        let overdue = silent.iter().filter(|(_, ms)| u128::from(*ms) > self.settings.node_grace.as_millis());
+        self.sync_nodes(&nodelife::Observations {
+            silence_ms: silent.iter().map(|(node, ms)| ((*node).to_owned(), *ms)).collect(),
+            pods_reachable: overdue.map(|(node, _)| ((*node).to_owned(), false)).collect(),
+        })
+    }
+
+    /// Reports the silence of one node and whether its pods respond, and settles.
+    pub fn observe(&mut self, node: &str, silence_ms: u64, pods_reachable: Option<bool>) {
+        self.sync_nodes(&nodelife::Observations {
+            silence_ms: [(node.to_owned(), silence_ms)].into(),
+            pods_reachable: pods_reachable.map(|reachable| (node.to_owned(), reachable)).into_iter().collect(),
+        });
+        self.settle();
+    }
+
+    /// Records the restart of a kubelet process, or with `None` its end, and settles.
+    pub fn announce_restart(&mut self, node: &str, instance: Option<&str>) {
+        let (key, cx) = (Key::node(node), self.cx());
+        let command = nodelife::record_restart(&key, self.root.get(&key).expect("the node exists"), instance, &cx);
+        self.apply(&command.expect("a change"));
+        self.settle();
+    }
+
+    fn sync_nodes(&mut self, observed: &nodelife::Observations) -> usize {
         let mut cx = self.cx();
-        let commands = nodelife::plan(&self.root, &heard, &mut cx);
+        let commands = nodelife::plan(&self.root, observed, &mut cx);
         for command in &commands {
             let outcome = self.apply(command);
             assert_eq!(outcome.refusal, None);
         }
         commands.len()
+    }
+
+    /// Stops a node's kubelet for long enough that the Node is Unknown, with or without pods that still respond.
+    pub fn silence(&mut self, name: &str, pods_unreachable: bool) {
+        self.dead.insert(name.into());
+        self.observe(name, 130_000, Some(!pods_unreachable));
     }
 
     /// Runs everything until nothing is left to do at this time.

@@ -1,20 +1,32 @@
-//! From silence to readiness: a node nobody has heard from is Unknown, one that is heard again is what it was. As in
-//! Kubernetes every condition of its kubelet is Unknown meanwhile: nobody knows its memory or disk either.
+//! Turns the leader's observations of a node (how long its kubelet has been silent, whether its pods respond) into the Node object.
 //!
-//! What readiness means for taints, pods and endpoints stands in [`crate::controllers::node`], which works on the state
-//! alone; this is the only place that knows of silence.
+//! | Observation | Node |
+//! |---|---|
+//! | silent after announcing a restart, pods respond | stays Ready for [`RESTART_GRACE`] |
+//! | silent for longer than the grace period | all kubelet conditions are Unknown, as in Kubernetes |
+//! | not Ready, and its pods do not respond | also gets the annotation [`PODS_UNREACHABLE`] |
 //!
-//! **Invariant:** only changes of readiness are written; a beating heart costs no command (its Lease, one for all nodes
-//! each ten seconds).
+//! [`crate::controllers::node`] derives taints, pod readiness and evictions from the Node object alone.
+//!
+//! **Invariant:** only changes are written. A heartbeat costs no command, apart from one Lease renewal for all nodes every ten seconds.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use objects::kinds::{PODS_UNREACHABLE, RESTARTING};
 use serde_json::Value;
 use state::{Command, Key, Record, State};
 
 use crate::emit::{self, Notice};
 use crate::json::Condition;
 use crate::{Context, controllers, json, lease, record};
+
+/// How long a node stays Ready after its kubelet announced a restart and fell silent.
+pub const RESTART_GRACE: Duration = Duration::from_secs(120);
+/// How long pods stay on a failed node while they still respond. Kubernetes' default toleration.
+pub const REACHABLE_TOLERATION: Duration = Duration::from_secs(300);
+/// The number of pods of one node that are pinged.
+const MAX_PING_ADDRESSES: usize = 4;
 
 const ANNOTATIONS: &str = "metadata.annotations";
 const HEARTBEAT: &str = "lastHeartbeatTime";
@@ -45,56 +57,129 @@ const PRESSURES: &[Pressure] = &[
     ),
 ];
 
-/// Plans the changes of readiness, and renews the Leases of living nodes. `heard` maps a node's name to how long it has
-/// been silent, in milliseconds; a node that is not in it is not judged, so a new leader first grants a full grace.
-/// Called about once a second, and whenever `heard` grows beyond the grace.
-pub fn plan(root: &State, heard: &BTreeMap<String, u64>, cx: &mut Context) -> Vec<Command> {
-    let grace_ms = u64::try_from(cx.settings.node_grace.as_millis()).unwrap_or(u64::MAX);
+/// The leader's current observations, by node name.
+#[derive(Debug, Default)]
+pub struct Observations {
+    /// Milliseconds since the last heartbeat. A node that is absent is left as it is, which gives it a grace period under a new leader.
+    pub silence_ms: BTreeMap<String, u64>,
+    /// Whether the node's pods respond to other nodes. Absent where there is no conclusive result.
+    pub pods_reachable: BTreeMap<String, bool>,
+}
+
+/// Returns the commands that update readiness and reachability, and renew the Leases of nodes with a recent heartbeat.
+pub fn plan(root: &State, observed: &Observations, cx: &mut Context) -> Vec<Command> {
     let mut commands = Vec::new();
     let mut alive = Vec::new();
-    for (name, silent_ms) in heard {
+    for (name, silent_ms) in &observed.silence_ms {
         let key = Key::node(name);
-        let Some(present) = root.get(&key) else { continue };
-        let silent = *silent_ms > grace_ms;
-        if !silent {
+        let Some(current) = root.get(&key) else { continue };
+        let silence = Duration::from_millis(*silent_ms);
+        if silence <= cx.settings.node_grace {
             alive.push(name.as_str());
         }
-        commands.extend(judge(root, &key, present, silent, cx));
+        commands.extend(sync_node(root, (&key, current), silence, observed.pods_reachable.get(name).copied(), cx));
     }
     commands.extend(lease::plan(root, &alive, cx));
     commands
 }
 
-fn judge(root: &State, key: &Key, present: &Record, silent: bool, cx: &mut Context) -> Vec<Command> {
-    // Once a second for every node: most are seen to be as they should without reading their bodies.
-    let is_settled = match emit::field(present, "ready") {
-        "unknown" => silent && emit::field(present, "taints").contains(controllers::node::UNREACHABLE),
-        _ => !silent,
+fn sync_node(
+    state: &State,
+    (key, current): (&Key, &Record),
+    silence: Duration,
+    pods_reachable: Option<bool>,
+    cx: &mut Context,
+) -> Option<Command> {
+    let is_silent = silence > cx.settings.node_grace;
+    let is_restarting = restarting_instance(current).is_some() && silence <= RESTART_GRACE;
+    let pods_reachable = if state::mutants::is_chosen("silence-is-death") { Some(false) } else { pods_reachable };
+    let pods_reachable = pods_reachable.filter(|reachable| *reachable || state.on_node(&key.name).next().is_some());
+    let is_overdue = is_silent && (!is_restarting || pods_reachable == Some(false));
+    let was_unreachable = unreachable_since_ms(current).is_some();
+    // This runs for every node on every tick, so the common cases must not parse the object.
+    let readiness_is_current = match emit::field(current, "ready") {
+        "unknown" => is_silent && emit::field(current, "taints").contains(controllers::node::UNREACHABLE),
+        _ => !is_overdue,
     };
-    if is_settled {
-        return Vec::new();
+    let is_unreachable = |is_ready: bool| !is_ready && pods_reachable.map_or(was_unreachable, |reachable| !reachable);
+    if readiness_is_current && is_unreachable(emit::is_ready(current)) == was_unreachable {
+        return None;
     }
-    let mut node = record::parse(present);
+    let mut node = record::parse(current);
     let condition = json::condition(&node, "Ready");
     let status = condition.map_or("", |condition| json::text(condition, "status")).to_owned();
-    let ours = condition.is_some_and(|condition| json::text(condition, "reason") == SILENT);
-    let (reason, message) = match silent {
-        true if status == "Unknown" => return Vec::new(),
-        true => {
-            fall_silent(&mut node, &status, cx);
-            ("NodeNotReady", format!("Node {} status is now: NodeNotReady", key.name))
-        }
-        false if !(status == "Unknown" && ours) => return Vec::new(),
-        false => {
-            come_back(&mut node, cx);
-            ("NodeReady", format!("Node {} status is now: NodeReady", key.name))
-        }
-    };
-    // Together with the condition, so that no pod is placed there in between.
+    let set_by_leader = condition.is_some_and(|condition| json::text(condition, "reason") == SILENT);
+    let mut event = None;
+    if is_overdue && status != "Unknown" {
+        fall_silent(&mut node, &status, cx);
+        event = Some(("NodeNotReady", format!("Node {} status is now: NodeNotReady", key.name)));
+    } else if !is_silent && status == "Unknown" && set_by_leader {
+        come_back(&mut node, cx);
+        event = Some(("NodeReady", format!("Node {} status is now: NodeReady", key.name)));
+    }
+    match (was_unreachable, is_unreachable(json::condition_status(&node, "Ready") == "True")) {
+        (false, true) => json::set_entry(&mut node, ANNOTATIONS, PODS_UNREACHABLE, cx.time().into()),
+        (true, false) => json::remove_entry(&mut node, ANNOTATIONS, PODS_UNREACHABLE),
+        _ if event.is_none() => return None,
+        _ => {}
+    }
+    // In the same write as the condition, so that no pod is scheduled there in between.
     controllers::node::sync_taints(&mut node, cx);
-    let Some(command) = emit::update_spec(key, present, &mut node) else { return Vec::new() };
+    let command = emit::update_spec(key, current, &mut node)?;
+    let Some((reason, message)) = event else { return Some(command) };
     let notice = Notice { component: "node-controller", kind: "Normal", reason, message: &message };
-    vec![emit::told(command, emit::notice(root, &node, &notice, cx))]
+    Some(emit::told(command, emit::notice(state, &node, &notice, cx)))
+}
+
+/// Since when the pods of this Node have not responded, in milliseconds since the Unix epoch.
+pub fn unreachable_since_ms(node: &Record) -> Option<i64> {
+    emit::field(node, "pods-unreachable").parse().ok()
+}
+
+/// The kubelet process whose announced restart this Node records.
+pub fn restarting_instance(node: &Record) -> Option<&str> {
+    Some(emit::field(node, "restarting")).filter(|instance| !instance.is_empty())
+}
+
+/// Returns the command that records the restart of the kubelet process `instance`, or with `None` removes the record.
+/// The `NoSchedule` taint changes in the same write. Returns `None` if nothing changes.
+pub fn record_restart(key: &Key, current: &Record, instance: Option<&str>, cx: &Context) -> Option<Command> {
+    let mut node = record::parse(current);
+    match instance {
+        Some(instance) => json::set_entry(&mut node, ANNOTATIONS, RESTARTING, instance.into()),
+        None => json::remove_entry(&mut node, ANNOTATIONS, RESTARTING),
+    }
+    controllers::node::sync_taints(&mut node, cx);
+    emit::update_spec(key, current, &mut node)
+}
+
+/// The addresses at which other nodes can check whether the pods of a node still run.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct PodAddresses {
+    pub addresses: Vec<String>,
+    /// Whether the only address is that of the machine, which its `hostNetwork` pods share.
+    pub is_host_network: bool,
+}
+
+/// Selects a few running pods of the node to ping. Ordinary pods are preferred: a fenced pod stops when its kubelet is silent,
+/// and the address of a `hostNetwork` pod shows only that the machine is up.
+pub fn pod_addresses(state: &State, node: &str) -> PodAddresses {
+    let pods = state.on_node(node).filter_map(|key| state.get(key));
+    let mut pods =
+        Vec::from_iter(pods.filter(|pod| !emit::is_finished(pod) && !emit::field(pod, "status.podIP").is_empty()));
+    let is_host_network = |pod: &Record| emit::field(pod, "spec.hostNetwork") == "true";
+    pods.sort_by_key(|pod| {
+        // A pod that is starting or terminating can have an address and no sandbox.
+        let is_serving = emit::is_active(pod) && emit::is_ready(pod);
+        (crate::grants::duration(pod).is_some(), !is_serving, is_host_network(pod))
+    });
+    let on_host = pods.first().is_some_and(|pod| is_host_network(pod));
+    let selected =
+        pods.iter().filter(|pod| is_host_network(pod) == on_host).take(if on_host { 1 } else { MAX_PING_ADDRESSES });
+    PodAddresses {
+        addresses: selected.map(|pod| emit::field(pod, "status.podIP").to_owned()).collect(),
+        is_host_network: on_host,
+    }
 }
 
 fn fall_silent(node: &mut Value, status: &str, cx: &Context) {

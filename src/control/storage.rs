@@ -23,6 +23,7 @@ pub(crate) const BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// The label of a Node that says how many disks its machine takes.
 pub(crate) const DISKS_MAX: &str = "hactl.io/disks-max";
+const HOSTNAME: &str = "kubernetes.io/hostname";
 
 pub fn claim_key(namespace: &str, name: &str) -> Key {
     Key::new("", CLAIMS, namespace, name)
@@ -45,6 +46,26 @@ pub(crate) fn claim_of(volume: &Record) -> Option<Key> {
 /// The claims that a pod of this namespace names.
 pub(crate) fn claims_of<'a>(namespace: &'a str, pod: &'a Record) -> impl Iterator<Item = Key> + 'a {
     emit::field(pod, "volume-claims").split_terminator(',').map(move |name| claim_key(namespace, name))
+}
+
+/// Whether the pod has a claim whose volume is accessible from `node` only, so that no other node could run it.
+pub fn is_pinned(state: &State, pod: &Record, node: &str) -> bool {
+    let Some(key) = state.by_uid(&pod.header.uid) else { return false };
+    let hostname = state.get(&Key::node(node)).and_then(|node| node.header.labels.get(HOSTNAME)).unwrap_or(node);
+    let selects_only_node = |term: &Value| {
+        [("matchFields", "metadata.name", node), ("matchExpressions", HOSTNAME, hostname)].iter().any(
+            |(list, key, value)| {
+                let matches =
+                    |one: &Value| one["key"] == *key && one["operator"] == "In" && one["values"] == json!([value]);
+                json::items(term, list).iter().any(matches)
+            },
+        )
+    };
+    claims_of(&key.namespace, pod).filter_map(|claim| state.get(&volume_of(state.get(&claim)?)?)).any(|volume| {
+        let volume = record::parse(volume);
+        let terms = json::items(&volume, "spec.nodeAffinity.required.nodeSelectorTerms");
+        !terms.is_empty() && terms.iter().all(selects_only_node)
+    })
 }
 
 /// The pods on nodes that may have the claim mounted. Costs a look at every header of its namespace.

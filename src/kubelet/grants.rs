@@ -3,7 +3,6 @@
 //! Not here: who gets one (`control::grants`), and what happens when one ends (`guard`). **Invariant:** a grant counts here only
 //! once the guard knows it, and no container of such a pod starts before the guard knows its id.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +13,11 @@ use tokio::sync::{Mutex, Notify, watch};
 
 use crate::blocking;
 use crate::guard::{Deadlines, Guard};
+use crate::runtime::Container;
+
+/// Containers get SIGTERM when this fraction of their lease is left (1/5), but no earlier than [`MAX_TERMINATION_GRACE`] before its end.
+const TERMINATION_GRACE_DIVISOR: u32 = 5;
+const MAX_TERMINATION_GRACE: Duration = Duration::from_secs(30);
 
 /// What a pod without one says.
 pub const WAITING: (&str, &str) =
@@ -51,6 +55,16 @@ impl Grants {
         self.held.borrow().values().any(|pod| pod.until > self.now())
     }
 
+    /// Whether a lease that was extended for a restart is still in force.
+    pub fn are_extended(&self) -> bool {
+        self.held.borrow().values().any(|pod| pod.extended && pod.until > self.now())
+    }
+
+    /// Whether the guard knows this pod.
+    pub fn is_guarded(&self, uid: &str) -> bool {
+        self.held.borrow().contains_key(uid)
+    }
+
     /// # Errors
     /// When the guard could not kill what runs beside this sandbox.
     pub async fn check_reach(&self, sandbox: &str) -> Result<(), String> {
@@ -63,8 +77,13 @@ impl Grants {
             .ok_or_else(|| why.to_owned())
     }
 
-    /// How long the pod may still run; `None`: it may not.
+    /// The time until the guard begins to terminate the pod. `None` once it has, or if the pod has no lease.
     pub fn left(&self, uid: &str) -> Option<Duration> {
+        self.held.borrow().get(uid)?.terminate_at().checked_sub(self.now()).filter(|left| !left.is_zero())
+    }
+
+    /// The time until the pod's lease expires and its containers must be killed. `None` once it has.
+    pub fn until_expiry(&self, uid: &str) -> Option<Duration> {
         self.held.borrow().get(uid)?.until.checked_sub(self.now()).filter(|left| !left.is_zero())
     }
 
@@ -82,9 +101,15 @@ impl Grants {
     }
 
     /// Puts a pod under guard with these containers, which are all that it has.
-    pub async fn watch(&self, uid: &str, containers: BTreeSet<String>) -> Result<(), String> {
-        let is_new = !self.held.borrow().contains_key(uid);
-        self.change(|all| all.entry(uid.to_owned()).or_default().containers = containers).await?;
+    pub async fn watch(&self, uid: &str, containers: &[Container]) -> Result<(), String> {
+        let is_new = !self.is_guarded(uid);
+        self.change(|all| {
+            let pod = all.entry(uid.to_owned()).or_default();
+            pod.containers = containers.iter().map(|one| one.id.clone()).collect();
+            let applications = containers.iter().filter(|one| !one.is_sandbox());
+            pod.stop_signals = applications.map(|one| (one.id.clone(), one.stop_signal.clone())).collect();
+        })
+        .await?;
         if is_new {
             self.asked.notify_one();
         }
@@ -100,12 +125,17 @@ impl Grants {
         self.left(uid).map(drop).ok_or_else(|| WAITING.1.to_owned())
     }
 
-    /// Takes the answer to what was asked at this time of the guard's clock.
-    pub async fn renew(&self, asked: Duration, pods: &[pb::PodGrant]) -> Result<(), String> {
+    /// Takes the answer to what was asked at this time of the guard's clock. `extension` is added for a planned restart; the
+    /// first renewal without one shortens an extended lease again.
+    pub async fn renew(&self, asked: Duration, pods: &[pb::PodGrant], extension: Duration) -> Result<(), String> {
         self.change(|all| {
             for pod in pods {
                 if let Some(held) = all.get_mut(&pod.uid) {
-                    held.until = held.until.max(asked.saturating_add(Duration::from_secs(pod.seconds)));
+                    let duration = Duration::from_secs(pod.seconds);
+                    let until = asked.saturating_add(duration).saturating_add(extension);
+                    held.until = if held.extended { until } else { held.until.max(until) };
+                    held.extended = !extension.is_zero();
+                    held.termination_grace = (duration / TERMINATION_GRACE_DIVISOR).min(MAX_TERMINATION_GRACE);
                 }
             }
         })

@@ -1,8 +1,8 @@
-//! `hactl guard`: a process of its own that kills the containers of a pod whose grant has ended, whatever has become of the
-//! kubelet and of Docker.
+//! `hactl guard`: a separate process that stops a pod before its fencing lease expires, even if the kubelet and Docker are down.
+//! Containers get SIGTERM (or their own stop signal) shortly before the deadline, and SIGKILL at the deadline.
 //!
 //! ```text
-//! kubelet ─ renames ─▶ /run/hactl/<node>-<boot>/deadlines ◀─ reads ─ guard ─ SIGKILL ─▶ all in the containers' cgroups
+//! kubelet ─ renames ─▶ /run/hactl/<node>-<boot>/deadlines ◀─ reads ─ guard ─ signals ─▶ the containers' processes
 //! ```
 //!
 //! It is started with the first grant and ends with the last. A file rather than a socket: either side may die or freeze
@@ -34,10 +34,58 @@ const LOOK: Duration = Duration::from_millis(100);
 
 /// One pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Deadline {
     /// By the guard's clock.
     pub until: Duration,
     pub containers: BTreeSet<String>,
+    /// The stop signal of each container, by id; empty for SIGTERM. Sandboxes have no entry: the others need them to shut down.
+    pub stop_signals: BTreeMap<String, String>,
+    /// How long before `until` the containers get SIGTERM.
+    pub termination_grace: Duration,
+    /// Whether `until` includes the extension for a planned restart.
+    pub extended: bool,
+}
+
+impl Deadline {
+    /// When the containers get SIGTERM, by the guard's clock.
+    pub fn terminate_at(&self) -> Duration {
+        self.until.saturating_sub(self.termination_grace)
+    }
+}
+
+/// The containers that got SIGTERM, and when each gets SIGKILL. A late renewal does not cancel that: a process that has begun to
+/// shut down, such as a database that waits for its clients, may never serve again.
+#[derive(Default)]
+struct Terminations(BTreeMap<String, Duration>);
+
+impl Terminations {
+    /// Returns the containers that get their stop signal now.
+    fn begin(&mut self, deadlines: &Deadlines, now: Duration) -> Vec<(String, Signal)> {
+        let mut begun = Vec::new();
+        for pod in deadlines.values().filter(|pod| (pod.terminate_at()..pod.until).contains(&now)) {
+            for (id, signal) in &pod.stop_signals {
+                if !self.0.contains_key(id) {
+                    self.0.insert(id.clone(), pod.until);
+                    begun.push((id.clone(), parse_signal(signal).unwrap_or(Signal::SIGTERM)));
+                }
+            }
+        }
+        begun
+    }
+
+    /// Returns the containers whose grace period has ended.
+    fn take_overdue(&mut self, now: Duration) -> Vec<String> {
+        self.0.extract_if(.., |_, deadline| *deadline <= now).map(|(id, _)| id).collect()
+    }
+}
+
+/// Parses an image's `STOPSIGNAL`: a number, or a name with or without `SIG`.
+fn parse_signal(text: &str) -> Option<Signal> {
+    match text.parse::<i32>() {
+        Ok(number) => Signal::try_from(number).ok(),
+        Err(_) => format!("SIG{}", text.to_ascii_uppercase().trim_start_matches("SIG")).parse().ok(),
+    }
 }
 
 /// By pod uid.
@@ -90,6 +138,7 @@ impl Process {
     fn keep(&self, mut deadlines: Deadlines) -> Deadlines {
         // Whose containers were found dead, as of these deadlines.
         let mut done = Deadlines::new();
+        let mut terminations = Terminations::default();
         loop {
             // The clock first: a deadline that was put off in time is never taken for past.
             let now = self.now();
@@ -98,11 +147,16 @@ impl Process {
             done.retain(|uid, known| deadlines.get(uid) == Some(known));
             let past = deadlines.iter().filter(|(uid, pod)| pod.until <= now && !done.contains_key(*uid));
             let past: Deadlines = past.map(|(uid, pod)| (uid.clone(), pod.clone())).collect();
-            let ids: Vec<&String> = past.values().flat_map(|pod| &pod.containers).collect();
+            let overdue = terminations.take_overdue(now);
+            let ids: Vec<&String> = past.values().flat_map(|pod| &pod.containers).chain(&overdue).collect();
             if ids.is_empty() || orphans::kill_containers(&ids) == 0 {
                 done.extend(past);
             }
-            if done == deadlines {
+            let terminating = terminations.begin(&deadlines, now);
+            if !terminating.is_empty() {
+                orphans::terminate_containers(&terminating);
+            }
+            if done == deadlines && terminations.0.is_empty() {
                 return deadlines;
             }
             std::thread::sleep(LOOK);
@@ -206,5 +260,39 @@ impl Guard for Task {
     fn hold(&self, deadlines: &Deadlines) -> io::Result<()> {
         self.deadlines.send_replace(deadlines.clone());
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn containers_get_one_stop_signal_before_the_deadline_and_a_late_renewal_does_not_cancel_the_kill() {
+        let seconds = Duration::from_secs;
+        let lease_until = |until| {
+            let pod = Deadline {
+                until: seconds(until),
+                containers: ["app".into(), "sandbox".into()].into(),
+                stop_signals: [("app".into(), "int".into())].into(),
+                termination_grace: seconds(2),
+                extended: false,
+            };
+            Deadlines::from([("pod".into(), pod)])
+        };
+        let mut terminations = Terminations::default();
+        assert!(terminations.begin(&lease_until(10), seconds(7)).is_empty());
+        assert_eq!(terminations.begin(&lease_until(10), seconds(8)), [("app".to_owned(), Signal::SIGINT)]);
+        assert!(terminations.begin(&lease_until(10), seconds(9)).is_empty());
+        assert!(terminations.begin(&lease_until(20), seconds(9)).is_empty());
+        assert!(terminations.take_overdue(seconds(9)).is_empty());
+        assert_eq!(terminations.take_overdue(seconds(10)), ["app"]);
+    }
+
+    #[test]
+    fn deadlines_written_by_an_earlier_build_are_read() {
+        let old = r#"{"pod": {"until": {"secs": 9, "nanos": 0}, "containers": ["app"]}}"#;
+        let deadlines: Deadlines = serde_json::from_str(old).expect("readable");
+        assert_eq!(deadlines["pod"].terminate_at(), Duration::from_secs(9));
     }
 }

@@ -4,6 +4,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use async_trait::async_trait;
+use rpc::pb;
+
 /// Sizes, and how much of each is free.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Figures {
@@ -32,6 +35,7 @@ pub struct Identity {
     pub kernel: String,
 }
 
+#[async_trait]
 pub trait Host: Send + Sync + 'static {
     fn figures(&self, data_dir: &Path) -> Figures;
     fn identity(&self) -> Identity;
@@ -39,13 +43,25 @@ pub trait Host: Send + Sync + 'static {
     fn has_apparmor(&self) -> bool {
         false
     }
+    /// Reports within a second whether the pods of other nodes respond. Omits targets that this machine could not try.
+    async fn ping(&self, _targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
+        Vec::new()
+    }
 }
 
 pub struct ThisMachine;
 
 const PROCESSES_MAX: u64 = 32_768;
 
+#[async_trait]
 impl Host for ThisMachine {
+    async fn ping(&self, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
+        crate::ping::ping(targets).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to ping the pods of a silent node; its failover may take 300 s");
+            Vec::new()
+        })
+    }
+
     fn figures(&self, data_dir: &Path) -> Figures {
         let memory = read("/proc/meminfo");
         let kib = |name: &str| {

@@ -31,6 +31,7 @@ mod naming;
 mod network;
 mod node;
 mod outbox;
+mod ping;
 mod plan;
 mod podspec;
 mod pressure;
@@ -41,6 +42,7 @@ mod pull;
 mod pulled;
 mod recorder;
 mod registry;
+mod restart;
 mod roles;
 mod run;
 pub mod runtime;
@@ -67,6 +69,7 @@ pub use claims::provisioned as provisioned_volumes;
 pub use host::{Figures, Host, Identity};
 pub use network::bridge_interface;
 pub use pressure::Thresholds;
+pub use restart::RestartAnnouncement;
 pub use run::{Ways, kill_containers, known_masters_of, release_volumes, run, run_over, teardown};
 pub use sweep::Bounds as ImageBounds;
 pub use uplink::{Downs, Uplink};
@@ -97,6 +100,8 @@ pub struct Config {
     pub shutdown_grace: Option<std::time::Duration>,
     /// Told when the cloud is about to take the machine away.
     pub interrupted: std::sync::Arc<tokio::sync::Notify>,
+    /// Lets the caller announce a restart before it stops the kubelet.
+    pub restart: RestartAnnouncement,
     /// When images that are used no more are removed.
     pub images: ImageBounds,
     /// From when on the node takes no more pods, and ends some.

@@ -87,6 +87,8 @@ pub struct Memory {
     pub lack: Option<crate::allocation::Lack>,
     /// It runs at most once, and has no grant.
     pub ungranted: bool,
+    /// Set while the guard is terminating the pod: the time until its lease expires.
+    pub lease_grace_left: Option<std::time::Duration>,
     /// The containers that it had then, by id: their end was no crash.
     pub fenced: BTreeSet<String>,
     /// Kept on disk: it has ended because its time was over; its status tells so from then on.
@@ -216,6 +218,7 @@ pub fn plan(given: &Given<'_>) -> Plan {
     let mut plan = Plan::default();
     let running = || given.containers.iter().filter(|container| container.state == State::Running);
     match (given.order, given.pod) {
+        _ if given.memory.lease_grace_left.is_some() => {}
         // The guard does the same; this is for when it was killed.
         _ if given.memory.ungranted && running().next().is_some() => {
             running().for_each(|container| plan.act(Action::Kill { id: container.id.clone() }));

@@ -151,6 +151,8 @@ async fn run_known(
         assignments,
         trust: told,
         usage: usage_seen,
+        instance: format!("{:016x}", rand::random::<u64>()),
+        restart: config.restart.clone(),
     };
     if !alive.is_empty() {
         crate::disks::look(&shared).await;

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use rpc::pb;
 use rpc::pb::master_message::Message as Down;
 use rpc::pb::node_message::Message as Up;
@@ -20,11 +21,16 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use crate::outbox::{Outbox, Subject, Write};
+use crate::restart::RestartAnnouncement;
 use crate::shared::Shared;
 use crate::streams;
 use crate::uplink::{Downs, Uplink};
 
 const HEARTBEAT: Duration = Duration::from_secs(1);
+/// The heartbeat interval while a restart waits for its acknowledgement.
+const ANNOUNCEMENT_HEARTBEAT: Duration = Duration::from_millis(50);
+/// Ping requests in flight. Further ones get no response, and the master asks other nodes.
+const MAX_PINGS: usize = 64;
 /// A master that says nothing for so long, heartbeats unanswered, is given up.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// And one that leaves a request for grants unanswered for so long: the shortest grant must outlast the way to the next.
@@ -55,6 +61,9 @@ pub struct Session {
     pub trust: watch::Sender<Option<pb::Trust>>,
     /// What this node uses, as measured last.
     pub usage: watch::Receiver<Option<Arc<pb::NodeUsage>>>,
+    /// Identifies this kubelet process to the masters.
+    pub instance: String,
+    pub restart: RestartAnnouncement,
 }
 
 enum End {
@@ -110,6 +119,7 @@ impl Session {
                 epoch_proof: self.shared.epoch_proof().into(),
                 wire_version: rpc::version::WIRE,
                 wire_needs: rpc::version::OLDEST,
+                instance: self.instance.clone(),
             };
             let first = message(Up::Hello(hello));
             up.send(first).await.map_err(|e| e.to_string())?;
@@ -170,6 +180,8 @@ impl Session {
         let mut beat = tokio::time::interval(HEARTBEAT);
         beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut sequence = 0;
+        let mut announcing = false;
+        let mut pings = FuturesUnordered::new();
         let grants = &self.shared.grants;
         let mut heard = tokio::time::Instant::now();
         let outbox = self.shared.outbox.clone();
@@ -193,14 +205,34 @@ impl Session {
                         break format!("{address} has not answered a write for {} s", ANSWER_MAX.as_secs());
                     }
                     sequence += 1;
-                    let beat = pb::Heartbeat { sequence, wants_grant: grants.are_wanted() };
+                    if self.restart.is_pending() {
+                        beat.reset_after(ANNOUNCEMENT_HEARTBEAT);
+                        under_way.first_announcement.get_or_insert(sequence);
+                    }
+                    let beat = pb::Heartbeat {
+                        sequence,
+                        wants_grant: grants.are_wanted(),
+                        restarting: self.restart.is_requested(),
+                        holds_extended_lease: grants.are_extended(),
+                    };
                     under_way.grants.extend(beat.wants_grant.then(|| (sequence, grants.now())));
                     if up.try_send(message(Up::Heartbeat(beat))).is_err() && up.is_closed() {
                         break format!("{address} closed the connection");
                     }
                 }
                 () = grants.asked.notified(), if under_way.grants.is_empty() => beat.reset_immediately(),
+                () = self.restart.requested.cancelled(), if !self.restart.acknowledged.is_cancelled() && !announcing => {
+                    announcing = true;
+                    beat.reset_immediately();
+                }
+                // If the channel is full the master gets no results, which it does not count as a failure.
+                Some(response) = pings.next() => drop(up.try_send(message(Up::Ping(response)))),
                 received = incoming.next() => match received {
+                    Some(Ok(pb::MasterMessage { message: Some(Down::Ping(request)) })) => {
+                        if pings.len() < MAX_PINGS {
+                            pings.push(self.ping(request));
+                        }
+                    }
                     Some(Ok(received)) => {
                         heard = tokio::time::Instant::now();
                         if let Some(down) = received.message
@@ -233,6 +265,10 @@ impl Session {
         End::Broken(why, true)
     }
 
+    async fn ping(&self, request: pb::PingRequest) -> pb::PingResponse {
+        pb::PingResponse { id: request.id, results: self.shared.sources.host.ping(&request.targets).await }
+    }
+
     /// Says whether the node goes on.
     async fn receive(
         &self,
@@ -252,10 +288,18 @@ impl Session {
             Down::Grant(grant) => {
                 let asked = under_way.grants.get(&grant.sequence).copied();
                 under_way.grants.retain(|sequence, _| *sequence > grant.sequence);
-                if let Some(asked) = asked
-                    && let Err(why) = self.shared.grants.renew(asked, &grant.pods).await
-                {
-                    tracing::error!(why, "grants are not renewed");
+                let Some(asked) = asked else { return true };
+                let extension = Duration::from_secs(grant.extension_seconds);
+                match self.shared.grants.renew(asked, &grant.pods, extension).await {
+                    Err(why) => tracing::error!(why, "failed to renew fencing leases"),
+                    Ok(()) if !extension.is_zero() => self.restart.acknowledged.cancel(),
+                    Ok(()) => {}
+                }
+            }
+            // With fencing leases, only their extension acknowledges the restart.
+            Down::HeartbeatAck(ack) if !ack.restart_pending && !self.shared.grants.are_wanted() => {
+                if under_way.first_announcement.is_some_and(|first| ack.sequence >= first) {
+                    self.restart.acknowledged.cancel();
                 }
             }
             Down::Trust(trust) => drop(self.trust.send_replace(Some(trust))),
@@ -272,7 +316,7 @@ impl Session {
                     }
                 });
             }
-            Down::Welcome(_) | Down::HeartbeatAck(_) => {}
+            Down::Welcome(_) | Down::HeartbeatAck(_) | Down::Ping(_) => {}
         }
         true
     }
@@ -287,6 +331,8 @@ fn message(message: Up) -> pb::NodeMessage {
 struct UnderWay {
     /// The heartbeats that asked for grants, and when by the guard's clock.
     grants: BTreeMap<u64, Duration>,
+    /// The sequence number of the first heartbeat that announced a restart.
+    first_announcement: Option<u64>,
     last: u64,
     writes: BTreeMap<u64, Write>,
     /// Their subjects, and those at rest.

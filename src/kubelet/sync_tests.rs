@@ -203,15 +203,41 @@ async fn a_pod_that_runs_at_most_once_runs_only_under_a_grant_though_the_guard_i
     let (grants, granted) = (&node.shared.grants, [pb::PodGrant { uid: "a".into(), seconds: 5 }]);
     let asked = grants.now();
     tokio::time::advance(Duration::from_secs(6)).await;
-    grants.renew(asked, &granted).await.expect("held");
+    grants.renew(asked, &granted, Duration::ZERO).await.expect("held");
     assert_eq!(grants.left("a"), None, "it counts from when it was asked for");
     assert_eq!(runtime.list(None).await.expect("a list"), []);
-    grants.renew(grants.now(), &granted).await.expect("held");
+    grants.renew(grants.now(), &granted, Duration::ZERO).await.expect("held");
     node.ready("a").await;
+    while !runtime.all_running().is_empty() {
+        assert!(grants.now() < asked + Duration::from_secs(12), "the pod outlives its lease");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    assert_eq!(grants.until_expiry("a"), None, "the kubelet must leave the pod its termination grace");
     node.status("a", "a pod that waits again", waits).await;
-    assert_eq!(runtime.all_running(), []);
-    grants.renew(grants.now(), &granted).await.expect("held");
+    grants.renew(grants.now(), &granted, Duration::ZERO).await.expect("held");
     node.ready("a").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_is_extended_for_a_restart_shortened_afterwards_and_released_with_its_annotation() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = hollow_node(&dir, Saved::default(), Duration::ZERO).await;
+    let mut fenced = pod("a", sample());
+    fenced["metadata"]["annotations"] = json!({"hactl.io/grant-seconds": "5"});
+    node.assign(true, &[("pods", &fenced)]).await;
+    node.status("a", "a pod that waits for its lease", |_| true).await;
+    let shared = node.shared.clone();
+    let (grants, granted) = (&shared.grants, [pb::PodGrant { uid: "a".into(), seconds: 5 }]);
+    grants.renew(grants.now(), &granted, Duration::from_secs(120)).await.expect("held");
+    node.ready("a").await;
+    let running = runtime.all_running();
+    tokio::time::sleep(Duration::from_secs(100)).await;
+    assert!(grants.are_extended());
+    grants.renew(grants.now(), &granted, Duration::ZERO).await.expect("held");
+    assert_eq!((grants.are_extended(), grants.until_expiry("a")), (false, Some(Duration::from_secs(5))));
+    node.assign(true, &[("pods", &pod("a", sample()))]).await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert_eq!((grants.are_wanted(), runtime.all_running()), (false, running));
 }
 
 #[tokio::test]

@@ -147,6 +147,8 @@ impl Worker {
     /// One look and what follows from it; how long to sleep, unless woken.
     async fn step(&mut self, wanted: &Wanted) -> Option<Duration> {
         if let Some(pod) = &wanted.pod {
+            // Before the container runtime is asked, which may take longer than the lease lasts.
+            self.release_unneeded_lease(pod).await;
             self.shared.proxy.announce(pod, &self.record);
             if wanted.order != Order::Run && self.memory.drains.is_none() {
                 self.memory.drains = Some(crate::proxy::is_behind_service(&self.shared, pod));
@@ -194,7 +196,8 @@ impl Worker {
             self.publish(pod, wanted.order, &containers, now).await;
         }
         let deferred = self.memory.lack.as_ref().filter(|lack| !lack.is_final).map(|_| admit::DEFERRED_AGAIN);
-        self.execute(wanted, &containers, plan).await.into_iter().chain(deferred).min()
+        let lease_grace_left = self.memory.lease_grace_left;
+        self.execute(wanted, &containers, plan).await.into_iter().chain(deferred).chain(lease_grace_left).min()
     }
 
     /// Carries the plan out; how long to sleep afterwards.

@@ -214,6 +214,7 @@ pub(crate) async fn run_with(
     tasks.spawn(agreement::watch(shared.clone(), serving, stop.clone()));
     tasks.spawn(disk::step_aside(shared.clone(), stop.clone()));
     tasks.spawn(upkeep::follow(shared.clone(), settings, stop.clone()));
+    tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::ping_suspects(shared.clone())));
     tasks.spawn(upkeep::take_part(shared.clone(), file, stop.clone()));
     if config.settings.network.virtual_ip.is_some() {
         tasks.spawn(stop.clone().run_until_cancelled_owned(MasterHealth { shared: shared.clone() }.publish()));

@@ -17,6 +17,7 @@ mod epochs;
 mod ports;
 mod quota;
 mod secrets;
+mod silence;
 mod store;
 mod tokens;
 mod usage;

@@ -106,8 +106,6 @@ async fn report(shared: &Shared) -> bool {
     if connected.is_empty() && !shared.sessions.feeds_any() || leadership.leading.is_some() {
         return true;
     }
-    let leader = shared.addresses.member(leadership.leader).filter(|leader| leader.id != shared.config.member_id);
-    let Some(leader) = leader else { return false };
     let silences = shared.heard.silences();
     let nodes = connected
         .into_iter()
@@ -115,15 +113,34 @@ async fn report(shared: &Shared) -> bool {
         .filter(|(silent_ms, _)| *silent_ms < ALIVE_MAX_MS)
         .map(|(silent_ms, name)| pb::NodeAlive { name, uid: String::new(), silent_ms })
         .collect();
-    let mut request = Request::new(pb::NodesAliveRequest { nodes });
+    call_leader(shared, pb::NodesAliveRequest { nodes, ping_results: Vec::new() }).await.is_some()
+}
+
+/// Has this master's nodes ping the pods of the nodes that the leader suspects. Runs until it is dropped.
+pub async fn ping_suspects(shared: Arc<Shared>) {
+    let shared = &*shared;
+    let exchange = |ping_results: Vec<pb::PingResult>| async move {
+        if shared.replica.leadership().borrow().leading.is_some() {
+            return shared.heard.reachability().exchange(&ping_results);
+        }
+        let response = call_leader(shared, pb::NodesAliveRequest { nodes: Vec::new(), ping_results }).await;
+        response.map(|response| response.ping_targets).unwrap_or_default()
+    };
+    shared.sessions.run_pings(exchange).await;
+}
+
+/// Returns `None` if no other master is known to lead, or the call fails.
+async fn call_leader(shared: &Shared, request: pb::NodesAliveRequest) -> Option<pb::NodesAliveResponse> {
+    let leader = shared.replica.leadership().borrow().leader;
+    let leader = shared.addresses.member(leader).filter(|leader| leader.id != shared.config.member_id)?;
+    let mut request = Request::new(request);
     request.set_timeout(REPORT_LIMIT);
     let mut client = shared.peers.client(leader.id, &leader.peer_address, Lane::General);
-    let told = tokio::time::timeout(REPORT_LIMIT, client.nodes_alive(request)).await;
-    let told = matches!(told, Ok(Ok(_)));
-    if !told {
-        tracing::debug!(leader = leader.name, "the leader was not told of the living nodes");
+    let response = tokio::time::timeout(REPORT_LIMIT, client.nodes_alive(request)).await.ok().and_then(Result::ok);
+    if response.is_none() {
+        tracing::debug!(leader = leader.name, "failed to report node health to the leader");
     }
-    told
+    response.map(tonic::Response::into_inner)
 }
 
 /// Makes this master a voter: the first one begins the cluster, a later one asks the leader, first to learn, then to vote.

@@ -52,5 +52,5 @@ pub type Revision = u64;
 /// it would apply commands differently from the others.
 ///
 /// 2: quota. 3: half of its headroom is the cluster's own. 4: bounds of namespaces. 5: nothing new here, but pods get the token of
-/// their account.
-pub const VERSION: u32 = 5;
+/// their account. 6: nothing new here, but fencing leases are opt-in and kubelets announce restarts.
+pub const VERSION: u32 = 6;

@@ -47,7 +47,7 @@ fn what_a_pod_writes_to_a_claim_the_next_one_reads() {
         kubectl.says("describe pod writer", &format!("persistentvolumeclaim {claim:?} not found"));
         kubectl.create(&volume_and_claim(claim, source));
         kubectl.sh("writer", "echo kept > /part/file");
-        assert_eq!(kubectl.get("pod/writer", r"{.metadata.annotations.hactl\.io/at-most-once}"), "true");
+        assert_eq!(kubectl.get("pod/writer", r"{.metadata.annotations.hactl\.io/at-most-once}"), "", "not fenced");
         let node = kubectl.get("pod/writer", "{.spec.nodeName}");
         assert!(claim != "disk" || node == "node-2", "where its volume is");
         let mut intruder = user("intruder", claim, false);

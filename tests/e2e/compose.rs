@@ -40,6 +40,13 @@ fn compose_starts_a_cluster_whose_services_outlive_a_node() {
     };
     let before = eventually("the Service answers", all_four_answer);
     sh("$compose kill node-2");
+    eventually("the node is not Ready", || {
+        sh("hactl get node node-2").contains("NotReady").then_some(()).ok_or("Ready")
+    });
+    assert_eq!(eventually("its pods still answer", all_four_answer), before);
+    sh(r#"for pod in $(hactl get pods -o wide | awk '/ node-2 / { print $1 }'); do
+            docker rm -f $(docker ps -q --filter "label=hactl.io/pod-name=$pod")
+          done"#);
     eventually("new pods answer", || {
         all_four_answer().and_then(|now| if now == before { Err("the old") } else { Ok(()) })
     });

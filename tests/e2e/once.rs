@@ -3,6 +3,7 @@
 //! The witness is the kernel, which all machines here share: each instance takes a lock on one file, and says so if it is taken.
 
 use std::fs::File;
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 
@@ -11,8 +12,9 @@ use crate::pods::{IDLE, Kubectl, READY, deployment, pod};
 use crate::support::eventually;
 use crate::support::tools::{IMAGE, Tools};
 
-const HOLD: &str =
-    r#"exec perl -e 'open F, ">>/shared/holders"; syswrite F, flock(F, 6) ? "$ENV{NODE}\n" : "TWICE\n"; sleep'"#;
+/// Records SIGTERM and ignores it, so that only SIGKILL releases the lock.
+const HOLD: &str = r#"exec perl -e '$SIG{TERM} = sub { open T, ">/shared/terminated" };
+    open F, ">>/shared/holders"; syswrite F, flock(F, 6) ? "$ENV{NODE}\n" : "TWICE\n"; sleep while 1'"#;
 
 #[test]
 fn never_two_at_once() {
@@ -49,8 +51,23 @@ fn never_two_at_once() {
     kubectl.is("pod/ordinary", READY, "True");
     kubectl.run("uncordon b", &[]);
 
+    // A planned restart extends the lease, here beyond its 8 s, and the Node stays Ready.
+    a.signal_hactl("-TERM");
+    assert!(a.hactl_ends());
+    let stopped = Instant::now();
+    eventually("the lease would have expired", || {
+        assert_eq!(kubectl.get("node/a", READY), "True");
+        (stopped.elapsed() > Duration::from_secs(10)).then_some(()).ok_or("not yet")
+    });
+    assert_eq!(kubectl.get("node/a", "{.spec.taints[*].key}"), "hactl.io/restarting");
+    a.run_again();
+    kubectl.is("node/a", "{.spec.taints[*].key}", "");
+    let terminated = shared.path().join("terminated");
+    assert_eq!((std::fs::read_to_string(&file).expect("the file").as_str(), terminated.exists()), ("a\n", false));
+
     a.unplug();
     runs_on("b");
+    assert!(terminated.exists(), "the guard sends SIGTERM before SIGKILL");
     a.plug(&lan);
     kubectl.is("node/a", READY, "True");
 

@@ -108,6 +108,13 @@ pub const ALL: &[Fault] = &[
     fault!(on nodes: 4, "kubelet", "a kubelet is killed and started again; its containers run on", nodes::kubelet),
     fault!(on nodes: 4, "machine", "a node's machine stops, and all its containers", nodes::machine),
     fault!(on nodes: 4, "cut-node", "a node is cut off from all or some masters", nodes::cut),
+    fault!(on nodes: 3, "isolate-node", "a node is cut off from all masters and all other nodes", nodes::isolate),
+    fault!(
+        on nodes: 5,
+        "restart-kubelet",
+        "a kubelet announces a restart and returns soon or late; its machine may fail at either moment",
+        nodes::restart
+    ),
     fault!(on nodes: 2, "engine", "a container engine does not answer", nodes::engine),
     fault!(on nodes: 2, "pressure", "a node's disk is nearly full", nodes::pressure),
     fault!(on nodes: 4, "container", "a container ends by itself, well or badly", nodes::container),

@@ -6,6 +6,7 @@ mod hoard;
 mod quotas;
 pub mod registers;
 mod services;
+pub(super) mod steady;
 pub mod terms;
 
 use std::sync::Arc;

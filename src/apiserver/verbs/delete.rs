@@ -279,7 +279,7 @@ fn pod_grace(pod: &Value, asked: Option<i64>) -> i64 {
         return 0;
     }
     // Without grace it would be gone, and replaced, before it has stopped: of one that runs at most once that must be asked for.
-    let least = i64::from(!meta::annotation(pod, objects::kinds::annotations::GRANT_SECONDS).is_empty());
+    let least = i64::from(meta::annotation(pod, objects::kinds::annotations::AT_MOST_ONCE) == "true");
     asked
         .unwrap_or_else(|| {
             meta::int(pod, &["spec", "terminationGracePeriodSeconds"]).unwrap_or(GRACE_DEFAULT_S).max(least)

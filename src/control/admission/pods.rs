@@ -1,13 +1,12 @@
 //! Pods: the account they run as, with its token, whether they run at most once, and how long they tolerate a lost node.
 
-use objects::kinds::annotations::{AT_MOST_ONCE, GRANT_SECONDS, GRANT_SECONDS_RANGE, MIRROR};
+use objects::kinds::annotations::{AT_MOST_ONCE, FENCING_OPT_IN, GRANT_SECONDS, GRANT_SECONDS_RANGE, MIRROR};
 use objects::meta;
 use serde_json::{Value, json};
 use state::{Key, State};
 
 use super::{Denied, Request};
 use crate::record;
-use crate::storage::{self, Sharing};
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
@@ -96,28 +95,29 @@ fn token_volume(name: &str) -> Value {
     ]}})
 }
 
-/// Writes on the pod that it runs at most once, and how long its grants last. An update that leaves this out keeps it.
-pub(super) fn at_most_once(request: &mut Request<'_>, root: &State) -> Result<(), Denied> {
+/// Gives a pod that opts in to fencing the default lease duration. An update that omits these annotations keeps them.
+pub(super) fn at_most_once(request: &mut Request<'_>, _state: &State) -> Result<(), Denied> {
     let pod = &mut *request.object;
-    let [once, seconds] = [AT_MOST_ONCE, GRANT_SECONDS].map(|name| ["metadata", "annotations", name]);
+    let [once, seconds, opt_in] =
+        [AT_MOST_ONCE, GRANT_SECONDS, FENCING_OPT_IN].map(|name| ["metadata", "annotations", name]);
     if let Some(old) = request.old {
-        for (path, value) in [once, seconds].iter().filter_map(|path| Some((path, meta::at(old, path)?))) {
+        for (path, value) in [once, seconds, opt_in].iter().filter_map(|path| Some((path, meta::at(old, path)?))) {
             meta::set_absent(pod, path, value.clone());
+        }
+        // The lease was removed because the pod is pinned to its node. Its original manifest must still apply.
+        if meta::text(old, &once) == "true" && meta::at(old, &seconds).is_none() {
+            meta::remove(pod, &seconds);
         }
         return Ok(());
     }
-    // A claim that is not there yet may be of any sort.
-    let is_exclusive = |name: &String| {
-        let claim = root.get(&storage::claim_key(meta::namespace(pod), name));
-        claim.is_none_or(|claim| Sharing::of(&record::parse(claim)) != Sharing::Any)
-    };
-    let is_stateful = meta::controller(pod).is_some_and(|owner| owner.kind == "StatefulSet");
-    if is_stateful || objects::kinds::pod_references(pod).claims.iter().any(is_exclusive) {
+    // Earlier builds fenced these pods by default, so their templates may set only the duration. That counts as opting in.
+    if meta::at(pod, &seconds).is_some() && crate::grants::was_fenced_by_default(pod) {
         meta::set_absent(pod, &once, "true".into());
     }
     if meta::text(pod, &once) == "true" {
         let (least, most) = GRANT_SECONDS_RANGE.into_inner();
         meta::set_absent(pod, &seconds, request.settings.node_grace.as_secs().clamp(least, most).to_string().into());
+        meta::set(pod, &opt_in, "true".into());
     }
     Ok(())
 }

@@ -12,6 +12,7 @@ mod endpoints;
 mod endpointslice;
 mod endpointslicemirroring;
 mod eventttl;
+mod fencing;
 pub(crate) mod gc;
 mod history;
 mod ingress;
@@ -19,7 +20,7 @@ mod job;
 pub mod loadbalancer;
 mod namespace;
 mod networkpolicy;
-pub(crate) mod node;
+pub mod node;
 mod nodecidr;
 mod persistentvolume;
 mod podgc;
@@ -72,6 +73,7 @@ pub const ALL: &[Row] = &[
     job::ROW,
     cronjob::ROW,
     restart::ROW,
+    fencing::ROW,
 ];
 
 /// Every key of a resource.

@@ -3,23 +3,26 @@
 //!
 //! ```text
 //! conditions ─▶ taints ─(toleration runs out)─▶ pods marked deleted ─▶ ReplicaSets replace them
-//! Ready=Unknown ─▶ its pods Ready=False ─▶ endpoints drop them       (back: as their containers are)
+//! pods unreachable ─▶ pods Ready=False ─▶ endpoints drop them         (back: as their containers are)
+//! not Ready and out-of-service ─▶ terminating pods removed ─▶ StatefulSets replace them
 //! no Node object ─▶ its pods removed
 //! ```
 //!
 //! A silent node's conditions are made Unknown by [`crate::nodelife`], which alone knows of silence.
 //!
-//! **Invariant:** no pod is evicted for its node's failure before [`super::zones`] has given that node up.
+//! **Invariant:** no pod is evicted for its node's failure before [`super::zones`] has given that node up, nor within
+//! [`nodelife::REACHABLE_TOLERATION`] while the node's pods still respond, nor ever if nothing could replace it.
 
 use std::time::Duration;
 
+use objects::kinds::RESTARTING;
 use serde_json::{Value, json};
 use state::{Command, Event, Key, Record, State};
 
 use crate::emit::{self, Notice, is_ready};
 use crate::json::Condition;
 use crate::placement::{self, tolerates};
-use crate::{Context, Plan, Row, json, nodelife, record};
+use crate::{Context, Plan, Row, grants, json, nodelife, record, storage};
 
 use super::{job, keys_of, zones};
 
@@ -29,6 +32,9 @@ const BURST: usize = 500;
 const SILENT: &str = "NodeStatusUnknown";
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
+/// The taint by which an operator asserts that a machine is off, so that its stateful pods and volumes may move.
+/// See "Non-graceful node shutdown" in the Kubernetes documentation.
+pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// Condition, its status, the taint it means, its effects.
 const TAINTS: &[(&str, &str, &str, &[&str])] = &[
@@ -54,6 +60,7 @@ fn keys(root: &State, event: &Event) -> Vec<Key> {
     let quiet = root.get(&key).is_some_and(|node| match is_ready(node) {
         _ if came && placement::taints(node).iter().any(|taint| drives_out_ms(node, taint).is_some()) => false,
         true => true,
+        false if is_out_of_service(node) => false,
         false => !is_ready(pod) && zones::given_up_ms(node).is_none(),
     });
     if quiet { Vec::new() } else { vec![key] }
@@ -74,6 +81,24 @@ fn drives_out_ms(node: &Record, taint: &Value) -> Option<i64> {
         UNREACHABLE | NOT_READY => zones::given_up_ms(node),
         _ => Some(i64::MIN),
     }
+}
+
+/// Whether the Node is not Ready and carries the [`OUT_OF_SERVICE`] taint.
+pub fn is_out_of_service(node: &Record) -> bool {
+    !is_ready(node) && placement::taints(node).iter().any(|taint| taint["key"] == OUT_OF_SERVICE)
+}
+
+/// Completes the deletion of a terminating pod without its kubelet. A pod with finalizers fails and waits for those alone.
+pub(crate) fn force_delete(key: &Key, pod: &Record) -> Option<Command> {
+    if pod.header.finalizers.is_empty() {
+        return Some(emit::remove(key, pod));
+    }
+    let mut object = record::parse(pod);
+    if !emit::is_finished(pod) {
+        json::set(&mut object, "status.phase", "Failed".into());
+    }
+    json::set(&mut object, "metadata.deletionGracePeriodSeconds", 0.into());
+    emit::update(key, pod, &object)
 }
 
 /// A pod whose Node is deleted goes, once its Job has counted it.
@@ -98,7 +123,7 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     let Some(present) = root.get(key) else {
         let pods = root.on_node(&key.name).filter_map(|key| Some((key, root.get(key)?)));
         // Those that run at most once may run yet: they are the fence's.
-        let pods = pods.filter(|(_, pod)| crate::grants::duration(pod).is_none());
+        let pods = pods.filter(|(_, pod)| grants::duration(pod).is_none());
         plan.commands.extend(pods.filter_map(|(key, pod)| end_lost(key, pod, cx)).take(BURST));
         if plan.commands.len() == BURST {
             plan.look_again(Duration::ZERO);
@@ -115,10 +140,17 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
         json::remove_entry(&mut node, "metadata.annotations", objects::kinds::GIVEN_UP);
     }
     plan.commands.extend(emit::update_spec(key, present, &mut node));
+    let out_of_service = is_out_of_service(present);
     for pod_key in root.on_node(&key.name) {
         let Some(pod) = root.get(pod_key) else { continue };
-        if plan.commands.len() < BURST {
-            plan.commands.extend(sync_pod_readiness(pod_key, pod, &status, cx));
+        if plan.commands.len() >= BURST {
+            plan.look_again(Duration::ZERO);
+            break;
+        }
+        if out_of_service && pod.header.deletion_ms != 0 {
+            plan.commands.extend(force_delete(pod_key, pod));
+        } else {
+            plan.commands.extend(sync_pod_readiness(pod_key, pod, present, cx));
         }
     }
     evict(root, (key, present), &node, cx, &mut plan);
@@ -138,9 +170,12 @@ pub fn sync_taints(node: &mut Value, cx: &Context) {
     if json::flag(node, "spec.unschedulable") {
         wanted.push((CORDON, "NoSchedule"));
     }
+    if json::entry(node, "metadata.annotations", RESTARTING).is_some() {
+        wanted.push((RESTARTING, "NoSchedule"));
+    }
     let ours = |taint: &Value| {
         let key = json::text(taint, "key");
-        key == CORDON || TAINTS.iter().any(|row| row.2 == key)
+        key == CORDON || key == RESTARTING || TAINTS.iter().any(|row| row.2 == key)
     };
     let is = |taint: &Value, (key, effect): (&str, &str)| {
         json::text(taint, "key") == key && json::text(taint, "effect") == effect
@@ -165,18 +200,23 @@ pub fn sync_taints(node: &mut Value, cx: &Context) {
     }
 }
 
-/// A pod on a silent node is not ready; when the node is back it is as ready as its containers were.
-fn sync_pod_readiness(key: &Key, pod: &Record, node_status: &str, cx: &Context) -> Option<Command> {
-    let ready = emit::field(pod, "ready") == "true";
-    if emit::is_finished(pod) || ready == (node_status == "True") {
+/// Whether the pod has lost its fencing lease, so that its guard stops it whatever the node's other pods do.
+fn is_fenced_off(node: &Record, pod: &Record) -> bool {
+    grants::duration(pod).is_some() && emit::field(node, "ready") == "unknown"
+}
+
+/// A pod is not ready while its node's pods are unreachable. Afterwards it is as ready as its containers were.
+fn sync_pod_readiness(key: &Key, pod: &Record, node: &Record, cx: &Context) -> Option<Command> {
+    let is_down = (!is_ready(node) && nodelife::unreachable_since_ms(node).is_some()) || is_fenced_off(node, pod);
+    if emit::is_finished(pod) || is_ready(pod) != is_down {
         return None;
     }
     let mut object = record::parse(pod);
     let silent = json::condition(&object, "Ready").is_some_and(|condition| json::text(condition, "reason") == SILENT);
-    let (status, reason) = match node_status {
-        "Unknown" if ready => ("False", SILENT),
-        "True" if silent && json::condition_status(&object, "ContainersReady") == "True" => ("True", ""),
-        _ => return None,
+    let (status, reason) = match is_down {
+        true => ("False", SILENT),
+        false if silent && json::condition_status(&object, "ContainersReady") == "True" => ("True", ""),
+        false => return None,
     };
     json::set_condition(&mut object, &Condition { kind: "Ready", status, reason, message: "" }, "", &cx.time());
     emit::update(key, pod, &object)
@@ -196,11 +236,17 @@ fn evict(root: &State, (key, present): (&Key, &Record), node: &Value, cx: &mut C
             continue;
         }
         let object = record::parse(pod);
-        let Some(at_ms) =
-            taints.iter().filter_map(|(taint, since_ms)| deadline_ms(&object, taint, *since_ms, cx)).min()
-        else {
-            continue;
-        };
+        let deadlines = taints.iter().filter_map(|(taint, since_ms)| {
+            let since_ms = json::time_ms(taint, "timeAdded").unwrap_or_else(|| cx.now_ms()).max(*since_ms);
+            let toleration_ms = toleration_ms(&object, taint)?;
+            let earliest_ms = match json::text(taint, "key") {
+                UNREACHABLE | NOT_READY if is_irreplaceable(root, pod, &object) => return None,
+                UNREACHABLE | NOT_READY => earliest_eviction_ms(present, pod, since_ms, toleration_ms, cx),
+                _ => since_ms,
+            };
+            Some(since_ms.saturating_add(toleration_ms).max(earliest_ms))
+        });
+        let Some(at_ms) = deadlines.min() else { continue };
         let left_ms = at_ms.saturating_sub(cx.now_ms());
         if left_ms > 0 {
             plan.look_again(Duration::from_millis(u64::try_from(left_ms).unwrap_or(0)));
@@ -232,16 +278,30 @@ fn evict(root: &State, (key, present): (&Key, &Record), node: &Value, cx: &mut C
     }
 }
 
-/// When this taint drives the pod out, counted from `since_ms` at the earliest; `None` if it is tolerated for ever.
-fn deadline_ms(pod: &Value, taint: &Value, since_ms: i64, cx: &Context) -> Option<i64> {
-    let since_ms = json::time_ms(taint, "timeAdded").unwrap_or_else(|| cx.now_ms()).max(since_ms);
+/// How long the pod tolerates this `NoExecute` taint, in milliseconds. `None` means forever.
+fn toleration_ms(pod: &Value, taint: &Value) -> Option<i64> {
     match json::items(pod, "spec.tolerations").iter().find(|toleration| tolerates(toleration, taint)) {
-        None => Some(since_ms),
-        Some(toleration) => {
-            let wait_ms = |s: i64| s.max(0).saturating_mul(1000);
-            json::int(toleration, "tolerationSeconds").map(|s| since_ms.saturating_add(wait_ms(s)))
-        }
+        None => Some(0),
+        Some(toleration) => json::int(toleration, "tolerationSeconds").map(|s| s.max(0).saturating_mul(1000)),
     }
+}
+
+/// Whether no other node could take over for this pod, so that evicting it from a failed node would only destroy it.
+fn is_irreplaceable(state: &State, pod: &Record, object: &Value) -> bool {
+    emit::is_mirror(pod)
+        || objects::meta::controller(object).is_some_and(|owner| owner.kind == "DaemonSet")
+        || storage::is_pinned(state, pod, &pod.header.node)
+}
+
+/// The earliest time at which a pod may be evicted from a node that failed at `since_ms`, however short its toleration.
+fn earliest_eviction_ms(node: &Record, pod: &Record, since_ms: i64, toleration_ms: i64, cx: &Context) -> i64 {
+    // An opted-in pod is evicted promptly in any case: its user prefers failover to waiting.
+    if grants::duration(pod).is_some() {
+        return since_ms;
+    }
+    let while_reachable = since_ms.saturating_add(nodelife::REACHABLE_TOLERATION.as_secs() as i64 * 1000);
+    let wait_ms = toleration_ms.min(cx.settings.toleration_s.saturating_mul(1000));
+    nodelife::unreachable_since_ms(node).map_or(while_reachable, |ms| ms.saturating_add(wait_ms).min(while_reachable))
 }
 
 #[cfg(test)]
@@ -295,6 +355,99 @@ mod tests {
         world.settle_quietly();
         assert!(taints(&world, "node-1").is_empty());
         assert!(on(&world, "node-1").is_empty());
+    }
+
+    /// Two nodes. `node-1` has one pod of a Deployment, and its kubelet has just stopped.
+    fn with_stopped_kubelet() -> (World, Key) {
+        let mut world = World::with_nodes(2);
+        world.create("apps", "deployments", deployment("web", 2));
+        world.settle_quietly();
+        world.dead.insert("node-1".into());
+        let pod = on(&world, "node-1")[0].0.clone();
+        (world, pod)
+    }
+
+    /// The readiness of `node-1`, and what has become of the pod.
+    fn summary(world: &World, pod: &Key) -> (String, &'static str) {
+        let pod = match world.root.get(pod) {
+            None => "gone",
+            Some(pod) if pod.header.deletion_ms != 0 => "terminating",
+            Some(pod) if is_ready(pod) => "ready",
+            Some(_) => "not ready",
+        };
+        (json::condition_status(&world.object(&Key::node("node-1")), "Ready").to_owned(), pod)
+    }
+
+    #[test]
+    fn pods_that_respond_or_cannot_be_checked_stay_ready_and_are_evicted_after_300_seconds() {
+        for pods_reachable in [Some(true), None] {
+            let (mut world, pod) = with_stopped_kubelet();
+            world.observe("node-1", 5_100, pods_reachable);
+            world.advance(Duration::from_secs(299));
+            assert_eq!(summary(&world, &pod), ("Unknown".into(), "ready"));
+            world.advance(Duration::from_secs(2));
+            assert_eq!(summary(&world, &pod), ("Unknown".into(), "terminating"));
+        }
+    }
+
+    #[test]
+    fn pods_that_stop_responding_later_are_evicted_5_seconds_after_that_unless_they_respond_again() {
+        let (mut world, pod) = with_stopped_kubelet();
+        world.observe("node-1", 5_100, Some(true));
+        world.advance(Duration::from_secs(60));
+        world.observe("node-1", 65_000, Some(false));
+        world.advance(Duration::from_secs(4));
+        assert_eq!(summary(&world, &pod).1, "not ready");
+        world.observe("node-1", 6_000, None);
+        assert_eq!(summary(&world, &pod).1, "not ready", "a new leader keeps the last result");
+        world.observe("node-1", 69_000, Some(true));
+        world.advance(Duration::from_secs(60));
+        assert_eq!(summary(&world, &pod).1, "ready");
+        world.observe("node-1", 130_000, Some(false));
+        world.advance(Duration::from_secs(6));
+        assert_eq!(summary(&world, &pod).1, "terminating");
+    }
+
+    #[test]
+    fn a_node_that_reports_not_ready_keeps_its_pods_while_they_respond() {
+        let (mut world, pod) = with_stopped_kubelet();
+        let mut node = world.object(&Key::node("node-1"));
+        node["status"]["conditions"] = json!([{"type": "Ready", "status": "False", "reason": "NetworkNotReady"}]);
+        world.put(&node, &Key::node("node-1"));
+        world.observe("node-1", 0, Some(true));
+        world.advance(Duration::from_secs(60));
+        assert_eq!(summary(&world, &pod), ("False".into(), "ready"));
+        world.observe("node-1", 0, Some(false));
+        world.advance(Duration::from_secs(6));
+        assert_eq!(summary(&world, &pod), ("False".into(), "terminating"));
+    }
+
+    #[test]
+    fn a_restarting_node_stays_ready_for_two_minutes_and_gets_no_new_pods() {
+        let (mut world, pod) = with_stopped_kubelet();
+        world.announce_restart("node-1", Some("instance"));
+        assert_eq!(taints(&world, "node-1"), [format!("{RESTARTING}:NoSchedule")]);
+        world.observe("node-1", 119_000, Some(true));
+        world.create("apps", "deployments", deployment("more", 4));
+        world.settle();
+        assert_eq!((summary(&world, &pod), on(&world, "node-1").len()), (("True".into(), "ready"), 1));
+        world.observe("node-1", 121_000, Some(true));
+        assert_eq!(summary(&world, &pod), ("Unknown".into(), "ready"));
+        world.observe("node-1", 6_000, Some(true));
+        assert_eq!(summary(&world, &pod).0, "Unknown", "a new leader does not take it for Ready");
+        world.observe("node-1", 0, None);
+        world.announce_restart("node-1", None);
+        assert_eq!((summary(&world, &pod), taints(&world, "node-1")), (("True".into(), "ready"), Vec::new()));
+    }
+
+    #[test]
+    fn a_machine_that_dies_after_announcing_a_restart_fails_over_at_once() {
+        let (mut world, pod) = with_stopped_kubelet();
+        world.announce_restart("node-1", Some("instance"));
+        world.observe("node-1", 20_000, Some(false));
+        assert_eq!(summary(&world, &pod), ("Unknown".into(), "not ready"));
+        world.advance(Duration::from_secs(6));
+        assert_eq!(summary(&world, &pod).1, "terminating");
     }
 
     #[test]

@@ -42,7 +42,7 @@ pub const OF_CONTROLLERS: Row = Row {
 fn plan(root: &State, key: &Key, component: &'static str, cx: &mut Context) -> Plan {
     let Some(mut set) = Workload::read(root, key, component, cx) else { return Plan::default() };
     let mut pods = set.claim(("", "pods"), |_| true);
-    let stopping = pods.iter().filter(|(_, pod)| !is_active(pod) && grants::duration(pod).is_some()).count();
+    let stopping = pods.iter().filter(|(_, pod)| !is_active(pod) && grants::is_exclusive(pod)).count();
     pods.retain(|(_, pod)| is_active(pod));
     let (wanted, mut made) = (json::size(&set.object, "spec.replicas"), Ok(()));
     if set.is_alive() && pods.len() > wanted {
@@ -79,7 +79,7 @@ fn predecessors(own @ Workload { root, object: set, .. }: &Workload<'_>) -> usiz
     let pods = emit::selected(root, ("", "pods"), meta::namespace(set), &selector);
     let others = pods.iter().filter(|(_, pod)| emit::controller_of(pod) != Some(meta::uid(set)));
     // Its set is gone, or that set's Deployment.
-    others.filter(|(_, pod)| crate::grants::duration(pod).is_some() && is_abandoned(root, pod, 2)).count()
+    others.filter(|(_, pod)| grants::is_exclusive(pod) && is_abandoned(root, pod, 2)).count()
 }
 
 fn create_pod(set: &mut Workload<'_>) -> Result<(), String> {

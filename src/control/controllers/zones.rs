@@ -15,7 +15,7 @@ use objects::kinds::GIVEN_UP;
 use state::{Event, Key, Record, State};
 
 use super::workload::Owned;
-use crate::{Context, Plan, Row, emit, json, placement, record};
+use crate::{Context, Plan, Row, emit, json, nodelife, placement, record};
 
 const WINDOW_MS: i64 = 10_000;
 /// A node that was given up so long ago says nothing about its zone any more; nor does one that was emptied before it went.
@@ -35,7 +35,9 @@ fn zone(node: &Record) -> &str {
 
 fn keys(root: &State, event: &Event) -> Vec<Key> {
     let concerns = match (event.key.resource.as_str(), &event.new) {
-        ("nodes", _) => emit::changes(event, |node| (emit::is_ready(node), zone(node), given_up_ms(node))),
+        ("nodes", _) => emit::changes(event, |node| {
+            (emit::is_ready(node), zone(node), given_up_ms(node), nodelife::unreachable_since_ms(node))
+        }),
         (_, Some(pod)) if !pod.header.node.is_empty() && emit::changes(event, |pod| &pod.header.node) => root
             .get(&Key::node(&pod.header.node))
             .is_some_and(|node| !emit::is_ready(node) && given_up_ms(node).is_none()),
@@ -60,18 +62,23 @@ fn plan(root: &State, _: &Key, cx: &mut Context) -> Plan {
     let any_ready = zones.values().any(|(ready, _)| *ready > 0);
     for (ready, failed) in zones.into_values() {
         let stops = !any_ready || (ready > 0 && failed.len() >= 3 && failed.len() * 100 >= (ready + failed.len()) * 55);
-        let lately = failed
-            .iter()
-            .filter_map(|(_, node)| given_up_ms(node))
-            .filter(|since_ms| !plan.is_due(since_ms + WINDOW_MS, cx))
-            .count();
-        let changing = failed.iter().filter(|(_, node)| given_up_ms(node).is_some() == stops).filter(has_pods);
-        for (key, present) in
-            changing.take(if stops { usize::MAX } else { cx.settings.eviction_nodes.saturating_sub(lately) })
-        {
-            let mut node = record::parse(present);
-            json::set_entry(&mut node, "metadata.annotations", GIVEN_UP, (!stops).then(|| cx.time()).into());
-            plan.commands.extend(emit::update(key, present, &node));
+        // Nodes whose pods still respond have a rate limit of their own, so that they do not delay the failover of a dead machine.
+        let (unreachable, others): (Vec<&Owned<'_>>, Vec<_>) =
+            failed.iter().partition(|(_, node)| nodelife::unreachable_since_ms(node).is_some());
+        for nodes in [unreachable, others] {
+            let lately = nodes
+                .iter()
+                .filter_map(|(_, node)| given_up_ms(node))
+                .filter(|since_ms| !plan.is_due(since_ms + WINDOW_MS, cx))
+                .count();
+            let changing = nodes.into_iter().filter(|(_, node)| given_up_ms(node).is_some() == stops).filter(has_pods);
+            for (key, present) in
+                changing.take(if stops { usize::MAX } else { cx.settings.eviction_nodes.saturating_sub(lately) })
+            {
+                let mut node = record::parse(present);
+                json::set_entry(&mut node, "metadata.annotations", GIVEN_UP, (!stops).then(|| cx.time()).into());
+                plan.commands.extend(emit::update(key, present, &node));
+            }
         }
         if let Some((_, node)) = failed.iter().filter(|_| stops).find(has_pods) {
             let why = "Most nodes of its zone are not Ready: no pod is evicted there until they are back, or their Nodes are deleted";

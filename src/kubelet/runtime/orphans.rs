@@ -47,6 +47,19 @@ pub fn kill_containers(ids: &[&String]) -> usize {
     count
 }
 
+/// Sends each container's main process the given signal, as the container runtime would. Processes started by `exec` get it too.
+pub fn terminate_containers(signals: &[(String, Signal)]) {
+    for (pid, parent) in parents() {
+        let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+        if let Some((_, signal)) =
+            signals.iter().find(|(id, _)| !id.is_empty() && groups.contains(id) && !is_of(parent, id))
+        {
+            // It may have exited meanwhile.
+            let _ = kill(Pid::from_raw(pid), *signal);
+        }
+    }
+}
+
 /// Whether a process of the container is seen from here, and may be signalled.
 pub fn can_kill(id: &str) -> bool {
     pids().any(|pid| is_of(pid, id) && kill(Pid::from_raw(pid), None).is_ok())

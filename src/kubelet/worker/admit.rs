@@ -100,6 +100,17 @@ impl Worker {
         }
     }
 
+    /// Takes the pod away from the guard after the leader has removed its fencing lease.
+    pub(super) async fn release_unneeded_lease(&mut self, pod: &core::Pod) {
+        if grants::is_needed(pod) || !self.shared.grants.is_guarded(&self.uid) {
+            return;
+        }
+        (self.guarded, self.memory.ungranted, self.memory.lease_grace_left) = (false, false, None);
+        if let Err(why) = self.shared.grants.forget(&self.uid).await {
+            self.shared.recorder.pod(pod, None, "Warning", "FailedGuard", &why);
+        }
+    }
+
     /// Keeps a pod that runs at most once under guard for as long as anything of it may run, and notes whether it may.
     pub(super) async fn guard(&mut self, pod: &core::Pod, containers: &[Container]) {
         if !grants::is_needed(pod) {
@@ -109,19 +120,19 @@ impl Worker {
         let was_granted = self.guarded && !self.memory.ungranted;
         self.guarded = !self.memory.finished || containers.iter().any(|one| one.state == State::Running);
         let told = match self.guarded {
-            true => grants.watch(&self.uid, containers.iter().map(|one| one.id.clone()).collect()).await,
+            true => grants.watch(&self.uid, containers).await,
             false => grants.forget(&self.uid).await,
         };
         if let Err(why) = told {
             self.shared.recorder.pod(pod, None, "Warning", "FailedGuard", &why);
         }
         self.memory.ungranted = self.guarded && grants.left(&self.uid).is_none();
+        self.memory.lease_grace_left = grants.until_expiry(&self.uid).filter(|_| self.memory.ungranted);
         if self.memory.ungranted {
             self.memory.fenced = containers.iter().map(|one| one.id.clone()).collect();
         }
         if was_granted && self.memory.ungranted {
-            let text =
-                "The pod runs at most once, and the masters did not renew its grant in time: its containers are killed";
+            let text = "The pod runs at most once, and the masters did not renew its grant in time: its containers are stopped";
             tracing::warn!(pod = podspec::name(pod), "{text}");
             self.shared.recorder.pod(pod, None, "Warning", "GrantExpired", text);
         }

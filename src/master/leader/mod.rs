@@ -20,6 +20,7 @@ mod history;
 mod nodes;
 mod queue;
 mod quota;
+mod reachability;
 mod scheduling;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -36,6 +37,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 pub use nodes::Heard;
+pub use reachability::Reachability;
 
 use crate::StoreBounds;
 

@@ -1,6 +1,6 @@
 //! Node life on the leader: how long each node has been silent, and its pods without a grant, judged once a second or oftener.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -9,12 +9,16 @@ use state::State;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
+use super::reachability::Reachability;
 use super::{Leader, guarded};
 
 /// How often silence is judged, at least.
 const JUDGE_EVERY: Duration = Duration::from_secs(1);
 /// And at most: a look costs a few microseconds a node.
 const JUDGE_EVERY_MIN: Duration = Duration::from_millis(100);
+
+/// The interval while a node is suspected, which keeps failover well within 15 s.
+const JUDGE_SUSPECTS_EVERY: Duration = Duration::from_millis(250);
 
 /// A silence is noticed a quarter of the grace late at worst.
 fn judge_every(grace: Duration) -> Duration {
@@ -24,7 +28,7 @@ fn judge_every(grace: Duration) -> Duration {
 /// When each node was last heard from, by any master's session. Every master keeps one: the sessions of a master feed its
 /// own, and the leader's is fed by the other masters' reports too.
 #[derive(Clone, Debug, Default)]
-pub struct Heard(Arc<Mutex<BTreeMap<String, Sign>>>);
+pub struct Heard(Arc<Mutex<BTreeMap<String, Sign>>>, Reachability);
 
 /// The last sign of life of a node.
 #[derive(Clone, Copy, Debug)]
@@ -41,6 +45,11 @@ impl Sign {
 }
 
 impl Heard {
+    /// What other nodes report about the pods of silent nodes. Only the leader's is in use.
+    pub fn reachability(&self) -> &Reachability {
+        &self.1
+    }
+
     /// The node was heard from `silent` ago; an older report than the known one changes nothing.
     pub fn heard(&self, node: &str, silent: Duration) {
         let now = Instant::now();
@@ -107,20 +116,57 @@ impl Heard {
     }
 }
 
+/// The nodes that the state records as Unknown or restarting. Only a live kubelet ends either, and its write can reach the
+/// leader before its master's next report of heartbeats. Without this, the leader would mark such a node Unknown on its return.
+#[derive(Default)]
+struct AbsentNodes {
+    unknown: BTreeSet<String>,
+    restarting: BTreeSet<String>,
+}
+
+impl AbsentNodes {
+    fn of(state: &State) -> Self {
+        let mut absent = Self::default();
+        for (key, node) in state.list("", "nodes", None) {
+            absent.unknown.extend((control::emit::field(node, "ready") == "unknown").then(|| key.name.clone()));
+            absent.restarting.extend(control::nodelife::restarting_instance(node).map(|_| key.name.clone()));
+        }
+        absent
+    }
+
+    /// The nodes that are no longer Unknown, or no longer restarting, in `current`.
+    fn returned<'a>(&'a self, current: &'a Self) -> impl Iterator<Item = &'a String> {
+        self.unknown.difference(&current.unknown).chain(self.restarting.difference(&current.restarting))
+    }
+}
+
 pub async fn run(leader: Leader, term: Term, ended: CancellationToken) {
-    let mut judge = tokio::time::interval(judge_every(leader.context().settings.node_grace));
+    let period = judge_every(leader.context().settings.node_grace);
+    let mut judge = tokio::time::interval(period);
     judge.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut fence, begun) = (control::grants::Fence::default(), Instant::now());
+    let reachability = leader.heard.reachability();
+    // Results from before a lapse of the leader's lease are too old to act on.
+    reachability.clear();
+    let mut absent = AbsentNodes::default();
     loop {
         tokio::select! {
             () = ended.cancelled() => return,
             _ = judge.tick() => {}
         }
         let root = leader.replica.root();
+        let previously_absent = std::mem::replace(&mut absent, AbsentNodes::of(&root));
+        previously_absent.returned(&absent).for_each(|node| leader.heard.heard(node, Duration::ZERO));
         leader.heard.follow(&root);
         let mut context = leader.context();
-        let heard = leader.heard.judged(context.settings.node_grace);
-        let commands = guarded("node life", "all nodes", || control::nodelife::plan(&root, &heard, &mut context));
+        let observed = control::nodelife::Observations {
+            pods_reachable: reachability.update(&root, &leader.heard.silences(), &context.settings),
+            silence_ms: leader.heard.judged(context.settings.node_grace),
+        };
+        if reachability.has_recent_suspect() {
+            judge.reset_after(JUDGE_SUSPECTS_EVERY.min(period));
+        }
+        let commands = guarded("node life", "all nodes", || control::nodelife::plan(&root, &observed, &mut context));
         let mut commands = commands.unwrap_or_default();
         commands.extend(fence.plan(&root, begun.elapsed(), &mut context));
         drop(root);

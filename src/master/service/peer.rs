@@ -137,7 +137,8 @@ impl Peer for PeerService {
         request: Request<pb::NodesAliveRequest>,
     ) -> Result<Response<pb::NodesAliveResponse>, Status> {
         self.member(&request)?;
-        for node in request.into_inner().nodes {
+        let request = request.into_inner();
+        for node in request.nodes {
             self.0.heard.heard(&node.name, Duration::from_millis(node.silent_ms));
         }
         // Who told must know that no leader heard it: its nodes are better off elsewhere.
@@ -145,7 +146,8 @@ impl Peer for PeerService {
         if leadership.leading.is_none() {
             return Err(Status::failed_precondition("this master does not lead"));
         }
-        Ok(Response::new(pb::NodesAliveResponse { term: leadership.term }))
+        let ping_targets = self.0.heard.reachability().exchange(&request.ping_results);
+        Ok(Response::new(pb::NodesAliveResponse { term: leadership.term, ping_targets }))
     }
 
     type RelayStream = ReceiverStream<Result<pb::StreamFrame, Status>>;

@@ -15,6 +15,7 @@
 mod assignment;
 mod links;
 mod mirrors;
+mod pings;
 mod streams;
 mod usage;
 mod writes;
@@ -25,7 +26,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use control::seal::Sealer;
-use control::{Context, Seeds};
+use control::{Context, Seeds, nodelife};
 use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt};
 use replica::Replica;
@@ -55,6 +56,10 @@ const WRITES_MAX: usize = 64;
 const GRANTS_MAX: usize = 8;
 /// A session without a heartbeat for so long is closed.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// The id of a kubelet process is stored on its Node.
+const MAX_INSTANCE_BYTES: usize = 64;
+/// Kubelets of earlier builds keep enforcing a lease after it was removed from the pod, so they get one that never expires.
+const UNLIMITED_LEASE: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// Before a registration that found no leader is made again.
 const REGISTER_PAUSE: Duration = Duration::from_secs(1);
@@ -86,6 +91,7 @@ struct Inner {
     parts: Parts,
     connected: Mutex<BTreeMap<String, Connected>>,
     waiting: streams::Waiting,
+    pings: pings::PendingPings,
     usages: usage::Held,
     traffic: usage::Held,
     dismissal: Mutex<CancellationToken>,
@@ -100,6 +106,8 @@ struct Connected {
     down: mpsc::Sender<Result<pb::MasterMessage, Status>>,
     /// Ends the session when the node opened a newer one.
     ended: CancellationToken,
+    /// False for kubelets of earlier builds.
+    can_ping: bool,
 }
 
 impl Sessions {
@@ -110,6 +118,7 @@ impl Sessions {
             traffic: usage::Held::default(),
             connected: Mutex::default(),
             waiting: streams::Waiting::default(),
+            pings: pings::PendingPings::default(),
             usages: usage::Held::default(),
             serial: AtomicU64::new(1),
             writing: tokio::sync::Semaphore::new(writes::AT_ONCE),
@@ -182,6 +191,9 @@ impl Sessions {
                 hello.node
             )));
         }
+        if hello.instance.len() > MAX_INSTANCE_BYTES {
+            return Err(Status::invalid_argument(format!("instance: must be at most {MAX_INSTANCE_BYTES} bytes")));
+        }
         rpc::version::check(&format!("node {name}"), hello.wire_version, hello.wire_needs)
             .map_err(Status::failed_precondition)?;
         if let Some(epochs) = &self.0.parts.epochs {
@@ -201,6 +213,7 @@ impl Sessions {
             serial: self.0.serial.fetch_add(1, Ordering::Relaxed),
             down: down.clone(),
             ended: self.dismissal(),
+            can_ping: !hello.instance.is_empty(),
         };
         if let Some(older) = self.connected().insert(name.clone(), connected.clone()) {
             older.ended.cancel();
@@ -208,10 +221,17 @@ impl Sessions {
         let sessions = self.clone();
         tokio::spawn(async move {
             tracing::info!(node = name, "session opened");
-            let why =
-                Session { sessions: &sessions, name: &name, uid: &uid, down: &connected.down, ended: &connected.ended }
-                    .run(root, hello, up)
-                    .await;
+            let instance = hello.instance.clone();
+            let session = Session {
+                sessions: &sessions,
+                name: &name,
+                uid: &uid,
+                instance: &instance,
+                serial: connected.serial,
+                down: &connected.down,
+                ended: &connected.ended,
+            };
+            let why = session.run(root, hello, up).await;
             let mut map = sessions.connected();
             if map.get(&name).is_some_and(|present| present.serial == connected.serial) {
                 map.remove(&name);
@@ -236,16 +256,22 @@ pub fn check_node(root: &State, name: &str, uid: &str) -> Result<(), Status> {
         // Before its first command a cluster has no objects at all; the first machine's node is early.
         None if root.revision() == 0 => Err(Status::unavailable("the cluster is being made; try again")),
         None => Err(Status::permission_denied(format!(
-            "node {name} was deleted; `hactl cluster leave` there, then join again"
+            "node {name} was deleted; run `hactl cluster leave` there, which keeps volume data, then join again"
         ))),
     }
 }
+
+/// The Node records the restart of a kubelet process that may be newer than the one of this session.
+struct SupersededSession;
 
 /// The loop of one session.
 struct Session<'a> {
     sessions: &'a Sessions,
     name: &'a str,
     uid: &'a str,
+    /// Identifies the kubelet process. Empty for kubelets of earlier builds.
+    instance: &'a str,
+    serial: u64,
     down: &'a mpsc::Sender<Result<pb::MasterMessage, Status>>,
     ended: &'a CancellationToken,
 }
@@ -263,6 +289,8 @@ impl Session<'_> {
         let mut watched = Watched::new(self.sessions.replica(), self.name, root.revision());
         let full = assigned.full(&root, self.name, parts.epoch);
         watched.follow(self.sessions.replica(), assigned.referred(), root.revision());
+        let node = root.get(&Key::node(self.name));
+        let earlier_restart = node.and_then(|node| nodelife::restarting_instance(node)).map(str::to_owned);
         drop(root);
         let welcome = pb::Welcome {
             epoch: parts.epoch,
@@ -285,12 +313,14 @@ impl Session<'_> {
         let order = tokio::sync::Mutex::new(());
         let mut writes = FuturesUnordered::new();
         let mut grants = FuturesUnordered::new();
+        let mut restart_writes = FuturesUnordered::new();
         let registration = pb::Write { id: 0, write: Some(pb::write::Write::NodeStatus(node_json.clone())) };
         writes.push(self.write(&order, registration));
 
         let silence = tokio::time::sleep(SILENCE_MAX);
         tokio::pin!(silence);
         let mut register_at = None;
+        let mut was_marked_unknown = false;
         loop {
             tokio::select! {
                 () = self.ended.cancelled() => return "replaced by a newer session, or shutting down".into(),
@@ -305,10 +335,21 @@ impl Session<'_> {
                         Some(Up::Heartbeat(beat)) => {
                             silence.as_mut().reset(tokio::time::Instant::now() + SILENCE_MAX);
                             if beat.wants_grant && grants.len() < GRANTS_MAX {
-                                grants.push(self.grant(beat.sequence));
+                                grants.push(self.grant(beat));
                             }
                             parts.heard.heard(self.name, Duration::ZERO);
-                            if !self.send(Down::HeartbeatAck(pb::HeartbeatAck { sequence: beat.sequence })).await {
+                            // An open session is no sign of life: that of a machine without power stays open until it times out.
+                            if std::mem::take(&mut was_marked_unknown) {
+                                register_at = Some(tokio::time::Instant::now());
+                            }
+                            let Ok(restart_write) = self.restart_command(&beat, earlier_restart.as_deref()) else {
+                                return "another kubelet process announced a restart".into();
+                            };
+                            let restart_pending = beat.restarting && restart_write.is_some();
+                            if let Some(command) = restart_write.filter(|_| restart_writes.is_empty()) {
+                                restart_writes.push(self.sessions.replica().propose(command));
+                            }
+                            if !self.send(Down::HeartbeatAck(pb::HeartbeatAck { sequence: beat.sequence, restart_pending })).await {
                                 return "the node went away".into();
                             }
                         }
@@ -325,7 +366,14 @@ impl Session<'_> {
                             writes.push(self.write(&order, write));
                         }
                         Some(Up::Usage(usage)) => self.sessions.0.usages.keep(self.name, self.uid, usage),
+                        Some(Up::Ping(response)) => self.sessions.0.pings.complete(self.serial, response),
                         Some(Up::Hello(_)) | None => return "an unexpected message".into(),
+                    }
+                }
+                Some(outcome) = restart_writes.next() => {
+                    // After an error or a conflict, the next heartbeat retries.
+                    if let Err(error) = outcome {
+                        tracing::debug!(node = self.name, %error, "failed to update the node's restart annotation");
                     }
                 }
                 Some(grant) = grants.next() => {
@@ -360,10 +408,7 @@ impl Session<'_> {
                             let _ = self.down.try_send(Err(refused.clone()));
                             return refused.message().to_owned();
                         }
-                        // The leader judged it silent, but here it is: its own word stands again.
-                        if is_unknown(&root, self.name) {
-                            register_at = Some(tokio::time::Instant::now());
-                        }
+                        was_marked_unknown |= is_unknown(&root, self.name);
                     }
                     if let Some(changes) = assigned.changes(&root, self.name, parts.epoch) {
                         watched.follow(self.sessions.replica(), assigned.referred(), root.revision());
@@ -403,13 +448,48 @@ impl Session<'_> {
         self.sessions.write(self.name, self.uid, write).await
     }
 
+    /// Returns the command that records the restart which this heartbeat announces, or that removes the record of an earlier
+    /// process. Only `earlier_restart`, the record at the start of this session, is ever removed, so that a delayed heartbeat
+    /// cannot hide an extended lease from the leader.
+    fn restart_command(
+        &self,
+        heartbeat: &pb::Heartbeat,
+        earlier_restart: Option<&str>,
+    ) -> Result<Option<state::Command>, SupersededSession> {
+        let (state, key) = (self.sessions.root(), Key::node(self.name));
+        let Some(node) = state.get(&key).filter(|node| node.header.uid == self.uid) else { return Ok(None) };
+        let instance = match nodelife::restarting_instance(node) {
+            Some(recorded) if recorded == self.instance => return Ok(None),
+            Some(recorded) if Some(recorded) != earlier_restart => return Err(SupersededSession),
+            _ if heartbeat.restarting && state.version() >= control::grants::OPT_IN_VERSION => Some(self.instance),
+            Some(_) if !heartbeat.holds_extended_lease => None,
+            _ => return Ok(None),
+        };
+        let cx = self.sessions.context();
+        let command = nodelife::record_restart(&key, node, instance, &cx);
+        Ok(command.map(|command| state::Command { time_ms: cx.now_ms(), system: true, ..command }))
+    }
+
     /// `None` without a quorum: the node's next heartbeat asks again.
-    async fn grant(&self, sequence: u64) -> Option<pb::Grant> {
+    async fn grant(&self, heartbeat: pb::Heartbeat) -> Option<pb::Grant> {
         let root = self.sessions.replica().read().await.ok()?;
         check_node(&root, self.name, self.uid).ok()?;
-        let pods = control::grants::granted(&root, self.name);
-        let pods = pods.map(|(uid, lasts)| pb::PodGrant { uid: uid.to_owned(), seconds: lasts.as_secs() });
-        Some(pb::Grant { sequence, pods: pods.collect() })
+        let mut leases = Vec::from_iter(control::grants::granted(&root, self.name));
+        if self.instance.is_empty() {
+            let pods = root.on_node(self.name).filter_map(|key| root.get(key));
+            let unfenced = pods.filter(|pod| control::emit::field(pod, "grant-seconds").is_empty());
+            leases.extend(unfenced.map(|pod| (pod.header.uid.as_str(), UNLIMITED_LEASE)));
+        }
+        let is_extended = heartbeat.restarting
+            && nodelife::restarting_instance(root.get(&Key::node(self.name))?) == Some(self.instance);
+        Some(pb::Grant {
+            sequence: heartbeat.sequence,
+            pods: leases
+                .iter()
+                .map(|(uid, lasts)| pb::PodGrant { uid: (*uid).to_owned(), seconds: lasts.as_secs() })
+                .collect(),
+            extension_seconds: if is_extended { nodelife::RESTART_GRACE.as_secs() } else { 0 },
+        })
     }
 
     /// False when the session is over: a node that takes no messages for so long is as silent as one that sends none, and

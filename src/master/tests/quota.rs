@@ -47,7 +47,7 @@ impl Running {
 /// The session of a master's own node, which heartbeats go through.
 pub(super) struct Session {
     pub(super) up: tokio::sync::mpsc::Sender<pb::NodeMessage>,
-    down: tonic::Streaming<pb::MasterMessage>,
+    pub(super) down: tonic::Streaming<pb::MasterMessage>,
     _beats: tokio_util::task::AbortOnDropHandle<()>,
 }
 
@@ -79,7 +79,7 @@ impl Session {
             let mut every = tokio::time::interval(Duration::from_millis(500));
             for sequence in 0.. {
                 every.tick().await;
-                let beat = pb::node_message::Message::Heartbeat(pb::Heartbeat { sequence, wants_grant: false });
+                let beat = pb::node_message::Message::Heartbeat(pb::Heartbeat { sequence, ..Default::default() });
                 if beats.send(up(beat)).await.is_err() {
                     return;
                 }

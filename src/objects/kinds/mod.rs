@@ -64,7 +64,7 @@ use crate::{At, Errors, FieldError, meta, names, patch};
 use decode::{Typed, decode};
 
 pub use decode::unfit;
-pub use node::GIVEN_UP;
+pub use node::{GIVEN_UP, PODS_UNREACHABLE, RESTARTING};
 pub use pod::{Amounts, References, amounts, annotations, pod_amounts, pod_references};
 pub use printed::{human_duration, is_default_class};
 pub use priorityclass::SYSTEM as SYSTEM_PRIORITIES;

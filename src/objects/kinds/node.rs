@@ -9,6 +9,10 @@ use crate::{At, Errors, meta, names, patch, quantity};
 
 /// The annotation that says since when the pods of a failed node may be evicted.
 pub const GIVEN_UP: &str = "hactl.io/given-up";
+/// Node annotation: the time (RFC 3339) since which other nodes get no response from this node's pods.
+pub const PODS_UNREACHABLE: &str = "hactl.io/pods-unreachable";
+/// Node annotation and `NoSchedule` taint: the kubelet announced a restart. The annotation's value identifies that kubelet process.
+pub const RESTARTING: &str = "hactl.io/restarting";
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
 const ROLE_LABEL: &str = "kubernetes.io/role";
 
@@ -122,8 +126,14 @@ fn fields(object: &Value, fields: &mut Fields) {
     };
     fields.insert("ready".into(), ready.into());
     fields.insert("taints".into(), meta::canonical(meta::list(object, &["spec", "taints"]).into()));
-    if let Some(since) = meta::time(object, &["metadata", "annotations", GIVEN_UP]) {
-        fields.insert("given-up".into(), since.as_millisecond().to_string());
+    for (field, annotation) in [("given-up", GIVEN_UP), ("pods-unreachable", PODS_UNREACHABLE)] {
+        if let Some(since) = meta::time(object, &["metadata", "annotations", annotation]) {
+            fields.insert(field.into(), since.as_millisecond().to_string());
+        }
+    }
+    let restarting = meta::annotation(object, RESTARTING);
+    if !restarting.is_empty() {
+        fields.insert("restarting".into(), restarting.into());
     }
     if let Some(id) = meta::at(object, &["spec", "providerID"]).and_then(Value::as_str) {
         fields.insert("spec.providerID".into(), id.into());

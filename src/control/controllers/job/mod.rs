@@ -174,7 +174,7 @@ impl<'a> Job<'a> {
     /// Whether a pod that is being deleted keeps its place, and may still succeed.
     fn is_awaited(&self, pod: &Record) -> bool {
         is_terminating(pod)
-            && (self.own.object["spec"]["podReplacementPolicy"] == "Failed" || grants::duration(pod).is_some())
+            && (self.own.object["spec"]["podReplacementPolicy"] == "Failed" || grants::is_exclusive(pod))
     }
 
     fn with_status(&mut self, command: Option<Command>) {

@@ -1,6 +1,7 @@
 //! The annotations that decide how a pod is run: at most once, or out of a file on its node.
 //!
-//! **Invariant:** they stay as they were when the pod was made, so that its node and every master read the same.
+//! **Invariant:** no client changes them after the pod was created. The only later change is that the leader removes a fencing
+//! lease that the pod does not need (`control::controllers::fencing`).
 
 use std::ops::RangeInclusive;
 
@@ -9,10 +10,11 @@ use serde_json::Value;
 use super::{Fields, pod_references};
 use crate::{At, Errors, meta};
 
-/// `"true"`: the pod runs only under a grant, and none takes its place before that has ended. `"false"`: not so, though it
-/// belongs to a StatefulSet or holds a ReadWriteOnce claim.
+/// `"true"`: the pod runs only under a fencing lease, and is not replaced before that lease has expired. The default is `"false"`.
 pub const AT_MOST_ONCE: &str = "hactl.io/at-most-once";
-/// How long one grant lasts. Admission writes it on every pod that runs at most once.
+/// Written by admission beside [`AT_MOST_ONCE`]. It distinguishes a user's choice from the value that earlier builds set by default.
+pub const FENCING_OPT_IN: &str = "hactl.io/fencing-opt-in";
+/// The duration of the fencing lease in seconds. A pod needs a lease exactly while it has this annotation; admission sets a default.
 pub const GRANT_SECONDS: &str = "hactl.io/grant-seconds";
 /// The shortest leaves a node the time to go from a dead master to another one.
 pub const GRANT_SECONDS_RANGE: RangeInclusive<u64> = 5..=86_400;
@@ -27,6 +29,7 @@ const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 /// Their header fields.
 pub(super) fn insert(pod: &Value, fields: &mut Fields) {
     for (field, annotation) in [
+        ("at-most-once", AT_MOST_ONCE),
         ("grant-seconds", GRANT_SECONDS),
         ("mirror", MIRROR),
         ("deschedule", DESCHEDULE),

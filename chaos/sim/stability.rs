@@ -1,0 +1,269 @@
+//! The static stability invariant: no failure of kubelets or masters harms a pod that needs no fencing lease.
+//!
+//! A pod is *protected* once it runs and is Ready. From then on its containers must keep running, it must stay Ready, and it must
+//! not be evicted before its node has been not Ready for 300 s. Protection ends when a workload deletes the pod, or a fault hits
+//! the pod or its machine. Such a fault declares itself with [`StabilityChecker::exempt`]; every other fault must be harmless.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use control::{emit, grants, json, nodelife, record};
+use kubelet::runtime::{Container, label};
+use state::{Event, Key, Record, State};
+use tokio::time::Instant;
+
+use super::workloads::steady;
+
+/// The name under which violations are reported.
+pub const INVARIANT: &str = "a healthy pod outlives failures of hactl";
+/// After a fault, how long a pod must run before it is protected again. The leader acts on ping results that are up to 5 s old.
+const RECOVERY_PERIOD: Duration = Duration::from_secs(10);
+/// 300 s, as measured by the fastest clock of the fault `drift`.
+const MIN_EVICTION_DELAY: Duration = Duration::from_secs(270);
+/// Every simulated pod has a sandbox and one app container.
+const CONTAINERS_PER_POD: usize = 2;
+
+/// What a fault hits.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FaultTarget {
+    /// The machine of the node with this name, or its link to the other nodes.
+    Machine(String),
+    /// A container of the pod with this uid.
+    Pod(String),
+    /// The wall clock of a master. Tolerations are measured by it, so a jump excuses an early eviction and nothing else.
+    Clock,
+}
+
+/// Checks the invariant against every change of the state and the containers that really run.
+#[derive(Default)]
+pub struct StabilityChecker(Mutex<Inner>);
+
+#[derive(Default)]
+struct Inner {
+    /// The newest state that any master has shown.
+    state: Arc<State>,
+    /// By pod uid.
+    pods: BTreeMap<String, TrackedPod>,
+    faults: BTreeMap<FaultTarget, FaultHistory>,
+    /// By node name.
+    not_ready_since: BTreeMap<String, Instant>,
+}
+
+struct TrackedPod {
+    key: Key,
+    node: String,
+    container_ids: BTreeSet<String>,
+    protected_from: Instant,
+}
+
+#[derive(Default)]
+struct FaultHistory {
+    active: u32,
+    last_end: Option<Instant>,
+}
+
+/// Suspends the protection of the pods that a fault hits, until it is dropped.
+pub struct Exemption<'a> {
+    checker: &'a StabilityChecker,
+    target: FaultTarget,
+}
+
+impl Drop for Exemption<'_> {
+    fn drop(&mut self) {
+        let mut inner = self.checker.lock();
+        let history = inner.faults.entry(self.target.clone()).or_default();
+        history.active -= 1;
+        history.last_end = Some(Instant::now());
+    }
+}
+
+impl StabilityChecker {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Declares a fault that may harm pods. Call it before the fault takes effect.
+    pub fn exempt(&self, target: FaultTarget) -> Exemption<'_> {
+        let mut inner = self.lock();
+        inner.pods.retain(|uid, pod| !targets(uid, &pod.node).contains(&target));
+        inner.faults.entry(target.clone()).or_default().active += 1;
+        Exemption { checker: self, target }
+    }
+
+    /// The newest state that any master has shown.
+    pub fn state(&self) -> Arc<State> {
+        self.lock().state.clone()
+    }
+
+    /// The number of pods that are protected now.
+    pub fn protected_pods(&self) -> usize {
+        self.lock().pods.values().filter(|pod| pod.protected_from <= Instant::now()).count()
+    }
+
+    /// Checks the changes that `state` has beyond the newest state so far, and returns the violations.
+    pub fn check_state(&self, state: &Arc<State>) -> Vec<String> {
+        let mut inner = self.lock();
+        if state.revision() <= inner.state.revision() {
+            return Vec::new();
+        }
+        let previous = std::mem::replace(&mut inner.state, state.clone());
+        let Ok(events) = state.events_after(previous.revision()) else {
+            // The changes were compacted, so the reason for a deletion is unknown.
+            inner.pods.clear();
+            return Vec::new();
+        };
+        events.filter_map(|event| inner.check_event(event)).collect()
+    }
+
+    /// Checks the containers that run on all nodes, begins to protect healthy pods, and returns the violations.
+    pub fn check_containers(&self, running: &[Container]) -> Vec<String> {
+        let mut by_pod: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
+        for container in running {
+            by_pod.entry(container.label(label::POD_UID)).or_default().insert(container.id.clone());
+        }
+        let mut inner = self.lock();
+        let stopped = inner.pods.extract_if(.., |uid, pod| by_pod.get(uid.as_str()) != Some(&pod.container_ids));
+        let violations = stopped.filter_map(|(_, pod)| pod.violation("had a container stopped")).collect();
+        for (uid, container_ids) in by_pod.into_iter().filter(|(_, ids)| ids.len() == CONTAINERS_PER_POD) {
+            if !inner.pods.contains_key(uid)
+                && let Some(pod) = inner.track(uid, container_ids)
+            {
+                inner.pods.insert(uid.to_owned(), pod);
+            }
+        }
+        violations
+    }
+}
+
+/// The faults that may harm this pod.
+fn targets(uid: &str, node: &str) -> [FaultTarget; 2] {
+    [FaultTarget::Pod(uid.to_owned()), FaultTarget::Machine(node.to_owned())]
+}
+
+impl TrackedPod {
+    fn violation(&self, harm: &str) -> Option<String> {
+        (self.protected_from <= Instant::now()).then(|| format!("pod {} on {} {harm}", self.key.name, self.node))
+    }
+}
+
+impl Inner {
+    /// Returns `None` if the running pod with this uid is fenced, unhealthy or under a fault.
+    fn track(&self, uid: &str, container_ids: BTreeSet<String>) -> Option<TrackedPod> {
+        let key = self.state.by_uid(uid)?;
+        let pod = self.state.get(key).filter(|pod| emit::is_active(pod) && emit::is_ready(pod))?;
+        let node = self.state.get(&Key::node(&pod.header.node))?;
+        let faults = Vec::from_iter(targets(uid, &pod.header.node).iter().filter_map(|one| self.faults.get(one)));
+        // Without a fault of the machine, "unreachable" is a false verdict and no reason to leave a pod unprotected.
+        let is_recovering =
+            faults.iter().any(|fault| fault.active > 0 || nodelife::unreachable_since_ms(node).is_some());
+        (grants::duration(pod).is_none() && !is_recovering).then(|| TrackedPod {
+            key: key.clone(),
+            node: pod.header.node.clone(),
+            container_ids,
+            protected_from: Instant::now() + if faults.is_empty() { Duration::ZERO } else { RECOVERY_PERIOD },
+        })
+    }
+
+    fn check_event(&mut self, event: &Event) -> Option<String> {
+        if event.key.resource == "nodes" {
+            if event.new.as_deref().is_some_and(|node| !emit::is_ready(node)) {
+                self.not_ready_since.entry(event.key.name.clone()).or_insert_with(Instant::now);
+            } else {
+                self.not_ready_since.remove(&event.key.name);
+            }
+            return None;
+        }
+        let old = event.old.as_deref().filter(|_| event.key.resource == "pods")?;
+        let new = event.new.as_deref();
+        if new.is_some_and(|pod| emit::is_active(pod) && emit::is_ready(pod)) {
+            return None;
+        }
+        let pod = self.pods.remove(&old.header.uid)?;
+        match new {
+            Some(new) if new.header.deletion_ms == 0 => {
+                let object = record::parse(new);
+                let reason = json::condition(&object, "Ready").map_or("", |ready| json::text(ready, "reason"));
+                pod.violation(&format!("was marked not Ready ({reason})"))
+            }
+            Some(new) if is_evicted(new) && self.may_evict(&pod.node) => None,
+            Some(new) if is_evicted(new) => pod.violation("was evicted"),
+            _ if steady::owns(old) => pod.violation("was deleted"),
+            // The other workloads scale down and roll out all the time.
+            _ => None,
+        }
+    }
+
+    fn may_evict(&self, node: &str) -> bool {
+        self.not_ready_since.get(node).is_some_and(|since| {
+            let clock = self.faults.get(&FaultTarget::Clock);
+            since.elapsed() >= MIN_EVICTION_DELAY
+                || clock.is_some_and(|clock| {
+                    clock.active > 0 || clock.last_end.is_some_and(|end| end + RECOVERY_PERIOD >= *since)
+                })
+        })
+    }
+}
+
+fn is_evicted(pod: &Record) -> bool {
+    json::condition_status(&record::parse(pod), "DisruptionTarget") == "True"
+}
+
+#[cfg(test)]
+mod tests {
+    use kubelet::runtime::hollow::Hollow;
+    use kubelet::runtime::{Runtime as _, Spec};
+    use state::{Command, EntryId, Header, Op, Put};
+
+    use super::*;
+
+    /// A checker that knows one Ready pod on node n1, and the running containers of that pod.
+    async fn one_pod() -> (StabilityChecker, Vec<Container>) {
+        let put = |key: Key, node: &str| {
+            let mut header = Header { uid: key.name.clone(), node: node.to_owned(), ..Header::default() };
+            header.fields = [("ready".to_owned(), "true".to_owned())].into_iter().collect();
+            Op::put(Put { key, header, ..Put::default() })
+        };
+        let pod = Key::new("", "pods", "default", "a");
+        let ops = vec![put(Key::node("n1"), ""), put(Key::namespace("default"), ""), put(pod, "n1")];
+        let mut state = State::default();
+        state.apply(EntryId { term: 1, index: 1 }, &Command { ops, ..Command::default() });
+        let engine = Hollow::new("cluster", "n1");
+        engine.publish("image");
+        engine.pull("image", None, &mut |_, _| {}).await.expect("it is published");
+        for name in ["sandbox", "app"] {
+            let labels = [(label::POD_UID.to_owned(), "a".to_owned())].into();
+            let spec = Spec { name: name.into(), image: "image".into(), labels, ..Spec::default() };
+            engine.start(&engine.create(&spec).await.expect("its image is here")).await.expect("it was created");
+        }
+        let checker = StabilityChecker::default();
+        assert!(checker.check_state(&Arc::new(state)).is_empty());
+        assert!(checker.check_containers(&engine.all_running()).is_empty());
+        (checker, engine.all_running())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stopped_container_is_a_violation_unless_a_fault_hit_its_pod_or_machine() {
+        for (target, is_excused) in [
+            (FaultTarget::Machine("n1".into()), true),
+            (FaultTarget::Pod("a".into()), true),
+            (FaultTarget::Machine("n2".into()), false),
+            (FaultTarget::Clock, false),
+        ] {
+            let (checker, containers) = one_pod().await;
+            let _exemption = checker.exempt(target.clone());
+            assert!(checker.check_containers(&containers).is_empty());
+            assert_eq!(checker.check_containers(&containers[..1]).is_empty(), is_excused, "{target:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pod_is_protected_again_after_it_has_recovered() {
+        let (checker, containers) = one_pod().await;
+        drop(checker.exempt(FaultTarget::Machine("n1".into())));
+        assert!(checker.check_containers(&containers).is_empty());
+        assert_eq!(checker.protected_pods(), 0);
+        tokio::time::sleep(RECOVERY_PERIOD).await;
+        assert_eq!(checker.check_containers(&[]), ["pod a on n1 had a container stopped"]);
+    }
+}

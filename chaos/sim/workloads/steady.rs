@@ -1,0 +1,79 @@
+//! Applications that are deployed before the first fault and never changed, so that anything that happens to them is hactl's doing.
+
+use std::time::Duration;
+
+use http::Method;
+use serde_json::{Value, json};
+use state::Record;
+
+use crate::sim::nodes::IMAGES;
+use crate::sim::world::World;
+
+/// A Deployment. The name of each application is also the name of its container.
+pub const STATELESS: &str = "web";
+/// A StatefulSet with default settings.
+pub const STATEFUL: &str = "db";
+/// A StatefulSet with one pod, which opts in to a fencing lease of the default duration.
+pub const FENCED: &str = "writer";
+
+const MAX_REPLICAS: usize = 3;
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The number of pods of an application: one per node, within a limit.
+pub fn replicas(world: &World, name: &str) -> usize {
+    if name == FENCED { 1 } else { world.nodes.ids().len().min(MAX_REPLICAS) }
+}
+
+/// Whether the pod belongs to one of these applications.
+pub fn owns(pod: &Record) -> bool {
+    pod.header.labels.get("app").is_some_and(|name| [STATELESS, STATEFUL, FENCED].contains(&name))
+}
+
+/// Creates the applications and waits until all their pods are Ready.
+///
+/// # Errors
+/// If that fails or takes too long, although no fault is active.
+pub async fn deploy(world: &World) -> Result<(), String> {
+    let master = world.process(1).ok_or("the first master does not run")?;
+    let ready = |resource: &str| {
+        let state = master.replica.root();
+        state.list("", resource, None).filter(|(_, record)| control::emit::is_ready(record)).count()
+    };
+    // Otherwise all pods would go to the node that registers first.
+    world.wait_until("all nodes are Ready", START_TIMEOUT, || ready("nodes") == world.nodes.ids().len()).await?;
+    let mut pods = 0;
+    for (kind, name) in [("Deployment", STATELESS), ("StatefulSet", STATEFUL), ("StatefulSet", FENCED)] {
+        let path = format!("/apis/apps/v1/namespaces/default/{}s", kind.to_lowercase());
+        let manifest = manifest(kind, name, replicas(world, name));
+        let (status, response) = master.control.request(Method::POST, &path, Some(&manifest)).await;
+        if status != 201 {
+            return Err(format!("failed to create {kind} {name}: {response}"));
+        }
+        pods += replicas(world, name);
+        world.wait_until(&format!("{name} is Ready"), START_TIMEOUT, || ready("pods") == pods).await?;
+    }
+    Ok(())
+}
+
+fn manifest(kind: &str, name: &str, replicas: usize) -> Value {
+    let mut manifest = json!({
+        "apiVersion": "apps/v1",
+        "kind": kind,
+        "metadata": {"name": name, "namespace": "default"},
+        "spec": {
+            "replicas": replicas,
+            "selector": {"matchLabels": {"app": name}},
+            "template": {
+                "metadata": {"labels": {"app": name}},
+                "spec": {"containers": [{"name": name, "image": IMAGES[0]}]},
+            },
+        },
+    });
+    if kind == "StatefulSet" {
+        manifest["spec"]["serviceName"] = json!(name);
+    }
+    if name == FENCED {
+        manifest["spec"]["template"]["metadata"]["annotations"] = json!({"hactl.io/at-most-once": "true"});
+    }
+    manifest
+}

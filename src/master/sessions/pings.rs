@@ -1,0 +1,104 @@
+//! Asks this master's nodes to ping the pods of the nodes that the leader suspects. See `leader::reachability`.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use rpc::pb;
+use state::Key;
+use tokio::sync::oneshot;
+
+use super::{Connected, Down, Sessions};
+
+/// The minimum time between two exchanges with the leader.
+const ROUND_INTERVAL: Duration = Duration::from_millis(500);
+/// A node pings for less than a second.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The number of this master's nodes that ping the same target.
+const NODES_PER_TARGET: usize = 3;
+/// Keeps the packets of one request within a socket's send buffer while they wait for ARP.
+const MAX_TARGETS_PER_REQUEST: usize = 16;
+
+/// The requests that await a response, by session serial and request id.
+#[derive(Default)]
+pub(super) struct PendingPings(Mutex<Responders>);
+
+type Responders = BTreeMap<(u64, u64), oneshot::Sender<Vec<pb::PingResult>>>;
+
+impl PendingPings {
+    fn lock(&self) -> MutexGuard<'_, Responders> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Delivers a node's response. One that is late, or was never requested from this session, is ignored.
+    pub(super) fn complete(&self, session: u64, response: pb::PingResponse) {
+        if let Some(responder) = self.lock().remove(&(session, response.id)) {
+            // The receiver is gone if the request has just timed out.
+            let _ = responder.send(response.results);
+        }
+    }
+}
+
+impl Sessions {
+    /// Runs until it is dropped. `exchange` passes results to the leader and returns its next targets, or none without a leader.
+    pub async fn run_pings<F>(&self, exchange: impl Fn(Vec<pb::PingResult>) -> F)
+    where
+        F: Future<Output = Vec<pb::PingTarget>>,
+    {
+        let (mut results, mut next_node) = (Vec::new(), 0);
+        loop {
+            let has_nodes = !self.connected().is_empty();
+            let targets = if has_nodes { exchange(results).await } else { Vec::new() };
+            (results, ()) = tokio::join!(self.ping(&targets, &mut next_node), tokio::time::sleep(ROUND_INTERVAL));
+        }
+    }
+
+    /// One round. `next_node` rotates, so that a node with a broken network is not asked every time.
+    async fn ping(&self, targets: &[pb::PingTarget], next_node: &mut usize) -> Vec<pb::PingResult> {
+        if targets.is_empty() {
+            return Vec::new();
+        }
+        let state = self.root();
+        let is_healthy = |name: &str| {
+            state.get(&Key::node(name)).is_some_and(|node| control::emit::is_ready(node))
+                && targets.binary_search_by(|target| target.node.as_str().cmp(name)).is_err()
+        };
+        let nodes: Vec<Connected> = {
+            let connected = self.connected();
+            connected
+                .iter()
+                .filter(|(name, node)| node.can_ping && is_healthy(name))
+                .map(|(_, node)| node.clone())
+                .collect()
+        };
+        let requests = FuturesUnordered::new();
+        for chunk in targets.chunks(MAX_TARGETS_PER_REQUEST) {
+            for _ in 0..NODES_PER_TARGET.min(nodes.len()) {
+                *next_node = (*next_node + 1) % nodes.len();
+                requests.push(self.request_ping(&nodes[*next_node], chunk));
+            }
+        }
+        requests.concat().await
+    }
+
+    /// Returns no results if the node is busy or does not respond in time.
+    async fn request_ping(&self, node: &Connected, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
+        let id = self.0.serial.fetch_add(1, Ordering::Relaxed);
+        let (responder, response) = oneshot::channel();
+        self.0.pings.lock().insert((node.serial, id), responder);
+        let request = Down::Ping(pb::PingRequest { id, targets: targets.to_vec() });
+        let mut results = match node.down.try_send(Ok(pb::MasterMessage { message: Some(request) })) {
+            Ok(()) => {
+                tokio::time::timeout(RESPONSE_TIMEOUT, response).await.ok().and_then(Result::ok).unwrap_or_default()
+            }
+            Err(_) => Vec::new(),
+        };
+        self.0.pings.lock().remove(&(node.serial, id));
+        // A node may report only on the nodes that it was asked about.
+        results.truncate(targets.len());
+        results.retain(|result| targets.iter().any(|target| target.node == result.node));
+        results
+    }
+}
