@@ -3,8 +3,8 @@
 //! Unlike in Kubernetes, a pod that never got ready on a template that was taken back is replaced without waiting for it
 //! (kubernetes #67250).
 //!
-//! **Invariant:** an identity is a name, so there is one pod of it; the next is made when that is gone, which for one that runs at
-//! most once means that it has stopped (`grants`).
+//! **Invariant:** an identity is a name, so there is one pod of it; the next is made when that is gone, which means that
+//! it is known to have stopped.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -94,6 +94,12 @@ impl Set<'_, '_> {
     /// Gives each claim the owner that it is to go with: its pod, the set, or none. Whether all have it.
     fn settle_claims(&mut self) -> bool {
         let (root, set) = (self.own.root, self.own.present);
+        // While a wanted pod is unavailable, a condemned pod that is evicted must not take its claims with it.
+        let may_shrink = !self.ordered
+            || self
+                .wanted
+                .clone()
+                .all(|ordinal| self.pods.get(&ordinal).is_some_and(|(_, pod)| self.own.is_available(pod)));
         let with_set = self.deletes_claims("whenDeleted").then_some(set);
         let left = root
             .owned_by(&set.header.uid)
@@ -101,7 +107,11 @@ impl Set<'_, '_> {
         let mut owners = BTreeMap::from_iter(left.map(|key| (key.clone(), (with_set, set))));
         for (ordinal, (_, pod)) in &self.pods {
             let with_pod = (!self.wanted.contains(ordinal) && self.deletes_claims("whenScaled")).then_some(&***pod);
-            owners.extend(self.claims(*ordinal).map(|(key, _)| (key, (with_pod.or(with_set), &***pod))));
+            for (key, _) in self.claims(*ordinal) {
+                let is_handed_over =
+                    root.get(&key).is_some_and(|claim| emit::controller_of(claim) == Some(pod.header.uid.as_str()));
+                owners.insert(key, (with_pod.filter(|_| may_shrink || is_handed_over).or(with_set), &***pod));
+            }
         }
         let changes = owners.iter().filter_map(|(key, (wanted, pod))| {
             let (present, is_ours) = (root.get(key)?, |uid: &str| uid == set.header.uid || uid == pod.header.uid);
@@ -115,7 +125,8 @@ impl Set<'_, '_> {
             let references = json::list(&mut claim, "metadata.ownerReferences");
             references.retain(|one| !is_ours(json::text(one, "uid")));
             references.extend(wanted.map(|owner| meta::owner_reference(&record::parse(owner))));
-            emit::update(key, present, &claim)
+            // The policy or the replicas may have changed in the meantime, or the set was deleted with its claims orphaned.
+            Some(emit::if_unchanged(emit::update(key, present, &claim)?, self.own.key, set))
         });
         let changes = Vec::from_iter(changes.take(workload::BURST));
         if changes.is_empty() {
@@ -220,15 +231,23 @@ impl Set<'_, '_> {
         json!({"metadata": metadata, "spec": template["spec"]})
     }
 
-    /// Deletes those too many, the highest first. Whether the set may go on.
+    /// Deletes the condemned pods, the highest ordinal first. Returns whether the set may go on to a rolling update.
+    ///
+    /// An OrderedReady set deletes one at a time, and an unavailable pod only if no lower ordinal is unavailable too.
+    /// Upstream: `processCondemned`.
     fn shrink(&mut self) -> bool {
-        for (_, pod) in self.pods.iter().rev().filter(|(ordinal, _)| !self.wanted.contains(ordinal)) {
-            self.own.delete(*pod);
-            if self.ordered {
-                return false;
-            }
+        let condemned = self.pods.iter().filter(|(ordinal, _)| !self.wanted.contains(ordinal));
+        let condemned = Vec::from_iter(condemned.map(|(_, pod)| *pod));
+        if !self.ordered {
+            condemned.into_iter().rev().for_each(|pod| self.own.delete(pod));
+            return true;
         }
-        true
+        let Some((&highest, lower)) = condemned.split_last() else { return true };
+        // The wanted pods are all available, or `fill` would have stopped the set.
+        if self.own.is_available(highest.1) || lower.iter().all(|(_, pod)| self.own.is_available(pod)) {
+            self.own.delete(highest);
+        }
+        false
     }
 
     /// Deletes pods of older templates, the highest first, while few enough are unavailable.

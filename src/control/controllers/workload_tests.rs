@@ -94,6 +94,100 @@ fn claims_are_provisioned_grow_and_stay_as_the_policy_says() {
     }
 }
 
+fn set_ready(world: &mut World, name: &str, ready: bool) {
+    let key = Key::new("", "pods", "default", name);
+    let conditions = json!([{"type": "Ready", "status": if ready { "True" } else { "False" }}]);
+    world.put(&with(world.object(&key), "status.conditions", conditions), &key);
+}
+
+/// Reconciles only this key, and returns the commands without applying them.
+fn late_commands(world: &mut World, controller: &str, key: &Key) -> Vec<state::Command> {
+    let row = super::ALL.iter().find(|row| row.name == controller).expect("a controller");
+    let mut cx = world.cx();
+    (row.plan)(&world.root, key, &mut cx).commands
+}
+
+fn stateful_set_with_claims(world: &mut World, policy: Value) -> Key {
+    let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let spec = json!({"replicas": 2, "volumeClaimTemplates": [named("data", claim)]});
+    let db = set(world, "statefulsets", "db", with(spec, "persistentVolumeClaimRetentionPolicy", policy));
+    world.settle_quietly();
+    db
+}
+
+#[test]
+fn an_ordered_stateful_set_does_not_scale_down_or_roll_while_unhealthy() {
+    for (policy, unready, replicas, expected) in [
+        ("OrderedReady", &["s-1", "s-2"][..], 1, "111"),
+        ("OrderedReady", &["s-0"], 1, "111"),
+        ("OrderedReady", &["s-0", "s-2"], 0, "111"),
+        ("OrderedReady", &["s-1"], 3, "111"),
+        ("OrderedReady", &["s-2"], 3, "111"),
+        ("OrderedReady", &["s-2"], 1, "2"),
+        ("OrderedReady", &["s-1"], 1, "2"),
+        ("Parallel", &["s-1", "s-2"], 1, "2"),
+    ] {
+        let mut world = World::with_nodes(1);
+        let key = set(&mut world, "statefulsets", "s", json!({"replicas": 3, "podManagementPolicy": policy}));
+        world.settle();
+        unready.iter().for_each(|name| set_ready(&mut world, name, false));
+        world.edit(&key, |set| set["spec"]["replicas"] = replicas.into());
+        set_image(&mut world, &key, 2);
+        assert_eq!(tags(&mut world), expected, "{policy}, {unready:?} not ready, scaled to {replicas}");
+        world.pods().iter().for_each(|(key, _)| set_ready(&mut world, &key.name, true));
+        assert_eq!(tags(&mut world), "2".repeat(replicas), "{policy}, {unready:?} ready again");
+    }
+}
+
+#[test]
+fn a_pod_that_is_evicted_while_scaling_down_is_blocked_leaves_its_claim() {
+    let mut world = World::with_nodes(1);
+    let db = stateful_set_with_claims(&mut world, json!({"whenScaled": "Delete"}));
+    set_ready(&mut world, "db-0", false);
+    world.change(&db, "spec.replicas", 1.into());
+    world.delete(&Key::new("", "pods", "default", "db-1"));
+    world.settle();
+    assert_eq!(names(&world, "", storage::CLAIMS), "data-db-0 data-db-1");
+}
+
+#[test]
+fn a_retention_policy_that_was_taken_back_does_not_delete_claims() {
+    let mut world = World::with_nodes(1);
+    let db = stateful_set_with_claims(&mut world, json!({}));
+    let when_deleted = |world: &mut World, policy: &str| {
+        world.edit(&db, |set| set["spec"]["persistentVolumeClaimRetentionPolicy"]["whenDeleted"] = policy.into());
+    };
+    when_deleted(&mut world, "Delete");
+    let late = late_commands(&mut world, "statefulset", &db);
+    when_deleted(&mut world, "Retain");
+    assert!(late.len() >= 2, "one for each claim");
+    late.iter().for_each(|command| drop(world.apply(command)));
+    world.delete(&db);
+    world.settle();
+    assert_eq!(names(&world, "", storage::CLAIMS), "data-db-0 data-db-1");
+}
+
+#[test]
+fn an_owner_that_was_deleted_in_the_meantime_adopts_nothing() {
+    for (controller, resource) in [("replicaset", "replicasets"), ("deployment", "deployments")] {
+        let mut world = World::with_nodes(1);
+        let kept = match resource {
+            "replicasets" => world.create("", "pods", pod("web", json!({}))),
+            _ => {
+                let set = with(named("old", deployment("web", 1)["spec"].take()), "metadata.labels.app", "web".into());
+                world.create("apps", "replicasets", set)
+            }
+        };
+        let owner = set(&mut world, resource, "web", json!({"replicas": 1}));
+        let late = late_commands(&mut world, controller, &owner);
+        assert!(late.iter().any(|command| command.expects[0].key == kept), "{controller} adopts it");
+        world.delete(&owner);
+        late.iter().for_each(|command| drop(world.apply(command)));
+        world.settle();
+        assert!(world.root.get(&kept).is_some(), "{controller}");
+    }
+}
+
 #[test]
 fn a_daemon_set_follows_nodes_and_rolls_within_its_bounds() {
     for (surge, unavailable, stuck) in [(0, 2, [2, 2]), (1, 0, [4, 1])] {
@@ -154,6 +248,12 @@ proptest::proptest! {
             }
         }
         world.settle();
+        // As in Kubernetes, an OrderedReady set does not scale down past two failed pods until somebody deletes one.
+        for (key, pod) in world.list("", "pods", "default") {
+            if kind == 2 && pod["status"]["phase"] == "Failed" && key.name >= format!("it-{wanted}") {
+                world.remove(&key);
+            }
+        }
         world.advance(MINUTE * 20);
         assert_eq!(tags(&mut world), tag.to_string().repeat(wanted));
         assert!(world.pods().iter().all(|(_, pod)| emit::is_ready(pod)));
