@@ -4,8 +4,8 @@
 //! claim ─▶ disk ─▶ volume ─▶ attached, and the volume says where ─▶ the kubelet mounts it … no pod there ─▶ detached
 //! ```
 //!
-//! **Invariant:** a disk is taken from a machine only when its node has said that it is not mounted, or the cloud that the
-//! machine has stopped. A volume names a device only while the disk is there.
+//! **Invariant:** a disk is taken from a machine only when its node has said that it is not mounted, or the cloud or the
+//! operator (with the out-of-service taint) that the machine has stopped. A volume names a device only while the disk is there.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +17,7 @@ use state::{Command, Key, Record, State};
 use super::journal::{self, Effect, Phase};
 use super::model::{Cause, Disk, Problem, Resource};
 use super::{Seen, has_finalizer, nodes, warn};
+use crate::controllers::node::is_out_of_service;
 use crate::controllers::provision;
 use crate::storage::{self, CLAIMS, SELECTED_NODE, Sharing, VOLUMES};
 use crate::{Context, emit, json, placement, record};
@@ -227,7 +228,8 @@ impl Volume<'_> {
         let listed = seen.instances.values().map(|(one, _)| one).find(|one| one.id == disk.instance);
         let holder = self.holder();
         let speaks = holder.is_some_and(|(.., speaks)| speaks);
-        let is_dead = !speaks && seen.is_current() && listed.map_or(holder.is_none(), |one| one.stopped);
+        let is_stopped = seen.is_current() && listed.map_or(holder.is_none(), |one| one.stopped);
+        let is_dead = !speaks && (is_stopped || holder.is_some_and(|(_, node, _)| is_out_of_service(node)));
         if !speaks && !is_dead {
             return Err(Cause::Pending.because(format!(
                 "the disk stays with {}, which is silent and may be writing to it; stop that machine",

@@ -51,6 +51,13 @@ pub(super) fn guests<'a>(root: &'a State, node: &'a str) -> impl Iterator<Item =
     pods.filter(move |(_, pod)| !emit::is_finished(pod) && !emit::is_mirror(pod) && !is_daemon(pod))
 }
 
+/// Whether terminating the machine of a silent node would kill pods that still serve: they answer on the pod network, and
+/// not all of them have been evicted and have had their grace period. `now_ms` is in milliseconds since 1970.
+pub(super) fn has_serving_pods(root: &State, node: &str, now_ms: i64) -> bool {
+    root.get(&Key::node(node)).is_some_and(|node| emit::field(node, "pods-unreachable").is_empty())
+        && guests(root, node).any(|(_, pod)| pod.header.deletion_ms == 0 || pod.header.deletion_ms > now_ms)
+}
+
 /// To parse only those that may matter.
 pub(super) fn mentions(record: &Record, word: &str) -> bool {
     str::from_utf8(&record.body).is_ok_and(|body| body.contains(word))

@@ -131,7 +131,9 @@ pub(super) fn tend(root: &State, seen: &Seen, cx: &mut Context) -> Vec<Command> 
         for instance in stock.instances.clone() {
             let silence = seen.silent.get(&instance.name).filter(|_| !drain::holds_data(root, &instance.name));
             if boot::has_spoken(root, &instance.name) {
-                if silence.is_some_and(|silence| instance.stopped || repairs && *silence > SILENCE_MAX) {
+                let is_lost =
+                    |silence| silence > SILENCE_MAX && !drain::has_serving_pods(root, &instance.name, cx.now_ms());
+                if silence.is_some_and(|silence| instance.stopped || repairs && is_lost(*silence)) {
                     stock.doom(instance);
                 }
             } else if seen

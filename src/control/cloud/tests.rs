@@ -357,6 +357,52 @@ fn a_disk_follows_its_pod_but_not_off_a_machine_that_may_live() {
 }
 
 #[test]
+fn a_disk_waits_for_a_terminating_pod_until_its_node_is_out_of_service() {
+    let mut sky = Sky::of(2);
+    let [_, user] = sky.store("data");
+    let home = sky.disk().unwrap().instance;
+    sky.silence(&home, 60);
+    sky.world.silence(&home, true);
+    sky.world.delete(&user);
+    let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]);
+    let next = sky.world.create("", "pods", pod("next", json!({"volumes": volumes})));
+    sky.pass(3);
+    assert_eq!(
+        (sky.disk().unwrap().instance, &sky.world.object(&next)["spec"]["nodeName"]),
+        (home.clone(), &Value::Null)
+    );
+    let taint =
+        json!({"key": crate::controllers::node::OUT_OF_SERVICE, "value": "nodeshutdown", "effect": "NoExecute"});
+    sky.world.edit(&Key::node(&home), |node| json::list(node, "spec.taints").push(taint));
+    sky.pass(1);
+    assert!(sky.disk().is_some_and(|disk| disk.force && disk.instance != home));
+}
+
+#[test]
+fn a_silent_machine_is_not_terminated_while_its_pods_serve() {
+    for pods_unreachable in [false, true] {
+        let mut sky = Sky::of(3);
+        let name = sky.names().remove(0);
+        let spec =
+            json!({"nodeName": name, "tolerations": [{"operator": "Exists"}], "terminationGracePeriodSeconds": 100});
+        let guest = sky.world.create("", "pods", pod("guest", spec));
+        sky.pass(1);
+        sky.silence(&name, 600);
+        sky.world.silence(&name, pods_unreachable);
+        let runs = |sky: &Sky| sky.instances.iter().any(|one| one.name == name);
+        sky.pass(3);
+        assert_eq!(runs(&sky), !pods_unreachable, "{name}");
+        if !pods_unreachable {
+            sky.world.delete(&guest);
+            sky.pass(3);
+            assert!(runs(&sky), "{name} during the grace period");
+            sky.pass(5);
+            assert!(!runs(&sky), "{name} after the eviction");
+        }
+    }
+}
+
+#[test]
 fn a_disk_stays_until_its_node_has_unmounted_it() {
     let mut sky = Sky::of(1);
     let ([_, user], home) = (sky.store("data"), Key::node(&sky.names()[0]));

@@ -89,7 +89,9 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     pods.iter().for_each(|pod| by_node.entry(node_of(pod.1)).or_default().push(*pod));
     let (mut posts, mut misplaced, spec) = (Vec::new(), 0, &template["spec"]);
     for (Key { name, .. }, node) in root.list("", "nodes", None) {
-        let taints = placement::taints(node);
+        let mut taints = placement::taints(node);
+        // A restart of hactl changes neither where pods belong nor the status. The scheduler delays new pods meanwhile.
+        taints.retain(|taint| taint["key"] != objects::kinds::RESTARTING);
         let bears = |effect| placement::untolerated(spec, &taints, &[effect]).next().is_none();
         if ["", name].contains(&json::text(spec, "nodeName"))
             && placement::is_for(spec, name, &node.header.labels)

@@ -189,6 +189,25 @@ fn an_owner_that_was_deleted_in_the_meantime_adopts_nothing() {
 }
 
 #[test]
+fn a_daemon_set_keeps_its_pods_on_restarting_and_silent_nodes() {
+    let mut world = World::with_nodes(3);
+    let agent = set(&mut world, "daemonsets", "agent", json!({}));
+    world.settle();
+    let before = names(&world, "", "pods");
+    let restarting = Key::node("node-1");
+    let mut node = world.object(&restarting);
+    node["metadata"]["annotations"] = json!({objects::kinds::RESTARTING: world.cx().time()});
+    node["spec"]["taints"] = json!([{"key": objects::kinds::RESTARTING, "effect": "NoSchedule"}]);
+    world.put(&node, &restarting);
+    world.settle();
+    let status = &world.object(&agent)["status"];
+    assert_eq!([&status["desiredNumberScheduled"], &status["numberMisscheduled"]], [3, 0]);
+    world.silence("node-2", true);
+    world.advance(MINUTE * 20);
+    assert_eq!((names(&world, "", "pods"), world.pods().len()), (before, 3));
+}
+
+#[test]
 fn a_daemon_set_follows_nodes_and_rolls_within_its_bounds() {
     for (surge, unavailable, stuck) in [(0, 2, [2, 2]), (1, 0, [4, 1])] {
         let mut world = World::with_nodes(3);

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use state::{Command, State};
+use state::{Command, Key, State};
 
 use super::node::Resident;
 use super::pod::Pod;
@@ -48,6 +48,9 @@ impl Scheduler {
 
     fn move_on(&mut self, root: &State, node: usize, resident: Arc<Resident>, cx: &mut Context) -> Option<Command> {
         let present = root.get(&resident.key)?;
+        // Whether pods leave a node that is silent or restarting is for the node controller to decide.
+        root.get(&Key::node(&present.header.node))
+            .filter(|node| emit::is_ready(node) && emit::field(node, "restarting").is_empty())?;
         let object = record::parse(present);
         let pod = Pod::read(root, &mut self.cluster, (resident.clone(), present), &object["spec"]).ok()?;
         self.cluster.count(node, &resident, -1);

@@ -310,6 +310,22 @@ fn only_pods_that_ask_are_descheduled_and_within_their_budget() {
 }
 
 #[test]
+fn no_pod_is_descheduled_because_its_node_restarts() {
+    for (taint, evicted) in [(objects::kinds::RESTARTING, 0), ("example.com/other", 1)] {
+        let mut world = zoned("ab", 20);
+        let web = deploy(&mut world, "web", 1, json!({}));
+        world.change(&web, "spec.template.metadata.annotations", json!({"hactl.io/deschedule": "true"}));
+        let mut cx = world.cx();
+        let key = Key::node(&world.pods()[0].1.header.node);
+        let mut node = world.object(&key);
+        node["metadata"]["annotations"] = json!({taint: cx.time()});
+        node["spec"]["taints"] = json!([{"key": taint, "effect": "NoSchedule"}]);
+        world.put(&node, &key);
+        assert_eq!(Scheduler::default().deschedule(&world.root, &mut cx).len(), evicted, "{taint}");
+    }
+}
+
+#[test]
 fn every_refusal_says_what_would_help() {
     let mut world = zoned("abc", 9);
     let port = container(json!({"ports": [{"containerPort": 80, "hostPort": 80}]}));
