@@ -69,6 +69,7 @@ pub mod json;
 mod lease;
 pub mod network;
 pub mod nodelife;
+pub mod outage;
 mod placement;
 pub mod rbac;
 pub mod record;

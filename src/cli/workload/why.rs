@@ -10,7 +10,7 @@ use super::{Scope, encoded, read};
 /// Of nodes that say the same.
 const NAMED_MAX: usize = 5;
 
-/// Say why a pod has no node, and what would give it one
+/// Say why a pod has no node or waits for a dead one, and what would help
 #[derive(Debug, clap::Args)]
 pub struct Why {
     pod: String,

@@ -15,7 +15,7 @@ use super::scores;
 use super::topology::{Counted, Tally};
 use super::volumes::Objection::{Elsewhere, InUse, NoVolume, TooManyDisks};
 use crate::storage::Sharing;
-use crate::{json, placement, record};
+use crate::{json, outage, placement, record};
 
 /// The answer of `pods/why`.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -68,6 +68,11 @@ pub fn explain(root: &State, key: &Key, present: &Record) -> Explanation {
                 }
             }
         }
+    };
+    let summary = match outage::explain_pod(root, key, present) {
+        Some(outage) if present.header.node.is_empty() => format!("{summary}\n{outage}"),
+        Some(outage) => outage,
+        None => summary,
     };
     Explanation { summary, nodes }
 }
@@ -151,7 +156,8 @@ impl Objection<'_> {
             Self::Volume(claim, Elsewhere) => (
                 "VolumeBinding",
                 format!(
-                    "the volume of {claim} is elsewhere: only its own node will do; if that is lost, delete the claim"
+                    "the volume of {claim} is on another node, which `kubectl describe pv` names: make that node available, or join \
+                     it again under the same name if it has left. Deleting the claim instead gives up its data for good"
                 ),
             ),
             Self::Volume(claim, NoVolume) => {

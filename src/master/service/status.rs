@@ -158,6 +158,8 @@ pub async fn cluster(shared: &Shared) -> pb::ClusterStatusResponse {
     let mut problems = problems(&members, &nodes, leader, &refused, shared.unix());
     let each = root.list("", "nodes", None);
     problems.extend(each.filter_map(|(key, record)| pressed(&key.name, &control::record::parse(record))));
+    let outages = tokio::task::spawn_blocking(move || control::outage::problems(&root)).await;
+    problems.extend(outages.unwrap_or_else(|error| vec![format!("failed to check the nodes: {error}")]));
     pb::ClusterStatusResponse {
         cluster_id: shared.config.cluster_id.clone(),
         epoch: shared.config.epoch,
@@ -289,9 +291,6 @@ fn problems(
             disk.store_bytes >> 20,
             disk.store_quota_bytes >> 20
         ));
-    }
-    for node in nodes.iter().filter(|node| !node.ready.eq_ignore_ascii_case("true")) {
-        problems.push(format!("node {} is not ready: `kubectl describe node {}` says more", node.name, node.name));
     }
     for node in nodes {
         let Some(certificate) = &node.certificate else { continue };
