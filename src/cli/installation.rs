@@ -11,6 +11,8 @@ use anyhow::{Context, Result, bail};
 use nix::fcntl::Flock;
 use serde::{Deserialize, Serialize};
 
+use super::cleanup;
+
 const FILE: &str = "hactl.json";
 pub const NONCE: &str = "join.nonce";
 /// There while a data dir is being prepared.
@@ -63,7 +65,11 @@ impl Installation {
             Err(error) => return Err(error).with_context(|| format!("cannot read {}; are you root?", path.display())),
         };
         serde_json::from_slice(&text).with_context(|| {
-            format!("{} is damaged; restore it, or remove the data dir and join this machine again", path.display())
+            format!(
+                "{} is damaged; restore it, or remove everything in the data dir except `volumes`, which holds the data of \
+                 claims, and join this machine again under the same name",
+                path.display()
+            )
         })
     }
 
@@ -84,12 +90,12 @@ pub struct Draft {
 
 impl Draft {
     /// # Errors
-    /// When the directory is in use, or holds something that is not ours.
+    /// When the directory is in use, or holds something other than what `hactl cluster leave` keeps.
     pub fn begin(dir: &Path) -> Result<Self> {
         if Installation::exists(dir) {
             let present = Installation::load(dir)?;
             bail!(
-                "{} already belongs to cluster {} as `{}`; `hactl cluster leave` undoes that, or give another --data-dir",
+                "{} already belongs to cluster {} as `{}`; `hactl cluster leave` undoes that and keeps volume data, or give another --data-dir",
                 dir.display(),
                 present.cluster_id,
                 present.name
@@ -102,15 +108,14 @@ impl Draft {
             .create(dir)
             .with_context(|| format!("cannot create {}; are you root?", dir.display()))?;
         let lock = super::run::lock(dir)?;
-        let interrupted = dir.join(DRAFT).exists();
-        for name in foreign(dir)? {
-            if !interrupted {
-                bail!("{} is not empty (it holds {name}) and is no cluster's; give an empty --data-dir", dir.display());
-            }
-            let path = dir.join(name);
-            std::fs::remove_file(&path)
-                .or_else(|_| std::fs::remove_dir_all(&path))
-                .with_context(|| format!("cannot remove {}, which an interrupted command left", path.display()))?;
+        let (leftovers, unknown) = (leftovers(dir)?, cleanup::entries(dir)?.unknown);
+        let unexpected = (unknown.first().filter(|_| !dir.join(cleanup::FORMER_DATA_DIR_MARKER).exists()))
+            .or(leftovers.first().filter(|_| !dir.join(DRAFT).exists()));
+        if let Some(name) = unexpected {
+            bail!("{} is not empty (it holds {name}) and is no cluster's; give an empty --data-dir", dir.display());
+        }
+        for name in leftovers {
+            cleanup::remove_entry(dir, &name).context("cannot clean up after an interrupted command")?;
         }
         let begun = File::create(dir.join(DRAFT)).and_then(|mark| mark.sync_all()).and_then(|()| sync(dir));
         begun.with_context(|| format!("cannot write to {}; are you root?", dir.display()))?;
@@ -142,29 +147,22 @@ impl Drop for Draft {
         }
         // Best effort: the error that led here is what the user must see.
         if self.created {
-            let _ = std::fs::remove_dir_all(&self.dir);
+            let _ = cleanup::empty_data_dir(&self.dir, false);
             return;
         }
-        for name in foreign(&self.dir).unwrap_or_default() {
-            let path = self.dir.join(name);
-            let _ = std::fs::remove_file(&path).or_else(|_| std::fs::remove_dir_all(&path));
+        for name in leftovers(&self.dir).unwrap_or_default() {
+            let _ = cleanup::remove_entry(&self.dir, &name);
         }
         let _ = std::fs::remove_file(self.dir.join(DRAFT));
     }
 }
 
-/// What stands in a data dir beside that which may stand there before the first start: a local cluster's process log and
+/// What hactl has created in a data dir, except what may be there before the first start: a local cluster's process log and
 /// record, and what tells a machine from another.
-fn foreign(dir: &Path) -> Result<Vec<String>> {
-    let ours = ["hactl.log", "process.json", "lock", DRAFT, NONCE];
-    let entries = std::fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
-    let mut names = Vec::new();
-    for entry in entries {
-        let name = entry?.file_name().to_string_lossy().into_owned();
-        if !ours.contains(&name.as_str()) {
-            names.push(name);
-        }
-    }
+fn leftovers(dir: &Path) -> Result<Vec<String>> {
+    let allowed = ["hactl.log", "process.json", "lock", DRAFT, NONCE, cleanup::FORMER_DATA_DIR_MARKER];
+    let mut names = cleanup::entries(dir)?.owned;
+    names.retain(|name| !allowed.contains(&name.as_str()));
     Ok(names)
 }
 
@@ -226,6 +224,20 @@ mod tests {
         assert_eq!(again.nonce().expect("nonce"), nonce, "the masters recognise it");
         again.keep();
         assert!(!dir.path().join(DRAFT).exists());
+    }
+
+    #[test]
+    fn what_leave_kept_is_accepted_and_survives_a_failed_or_interrupted_join() {
+        let dir = tempfile::tempdir().expect("dir");
+        let kept = ["volumes/pvc-1", "backups"].map(|name| dir.path().join(name));
+        kept.iter().for_each(|path| std::fs::create_dir_all(path).expect("directory"));
+        cleanup::empty_data_dir(dir.path(), false).expect("left");
+        for is_killed in [true, false] {
+            let mut draft = Draft::begin(dir.path()).expect("begin");
+            std::fs::create_dir(dir.path().join("pki")).expect("pki");
+            draft.kept = is_killed;
+        }
+        assert!(kept.iter().all(|path| path.exists()) && !dir.path().join("pki").exists());
     }
 
     #[test]

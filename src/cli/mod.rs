@@ -4,6 +4,7 @@
 //! Not here: anything about how the cluster works. Only this module and tests know the command line.
 
 mod bench;
+mod cleanup;
 mod cloud;
 mod cluster;
 mod completion;

@@ -64,9 +64,11 @@ pub async fn roles(data_dir: &Path, installation: &Installation, flags: &Flags) 
     }
     allow_all_files()?;
     let _lock = lock(data_dir)?;
+    reject_interrupted_restore(data_dir)?;
     if master::epoch::is_interrupted(data_dir) {
         bail!(
-            "a recovery of {0} was interrupted; complete it with `hactl cluster recover --from-this-member --data-dir {0}`",
+            "a recovery of {0} was interrupted. If the other masters are lost, complete it with `hactl cluster recover \
+             --from-this-member --data-dir {0}`; if they serve, rejoin them with `hactl cluster replace --data-dir {0}`",
             data_dir.display()
         );
     }
@@ -76,16 +78,8 @@ pub async fn roles(data_dir: &Path, installation: &Installation, flags: &Flags) 
     let restart = kubelet::RestartAnnouncement::default();
     if let Some(role) = &installation.master {
         let config = master_config(data_dir, installation, role, &settings)?;
-        if let Some((address, api)) = virtual_api(&settings).zip(settings.parsed("listen-api")) {
-            let (cluster, ready, shutdown) = (config.cluster_id.clone(), config.ready.subscribe(), shutdown.clone());
-            roles.spawn(async move {
-                proxy::hold_virtual_ip(&cluster, address, api, ready, shutdown)
-                    .await
-                    .context("virtual-ip cannot be held")
-            });
-        }
-        let shutdown = shutdown.clone();
-        roles.spawn(async move { master::run(config, shutdown).await.context("the master stopped") });
+        let virtual_ip = virtual_api(&settings).zip(settings.parsed("listen-api"));
+        roles.spawn(master_role(config, virtual_ip, installation.node.is_some(), shutdown.clone()));
     }
     if let Some(role) = &installation.node {
         let link = std::sync::Arc::<rpc::link::Link>::default();
@@ -138,6 +132,51 @@ async fn drain(mut tasks: JoinSet<Result<()>>, timeout: Duration) -> Result<()> 
         result = result.and(flatten(ended));
     }
     result
+}
+
+/// Runs the master, and holds `virtual_ip` (the address, and where the API listens) for as long as it runs.
+///
+/// A master that needs to be replaced does not end a machine that `has_node`: its pods must not depend on that.
+async fn master_role(
+    config: master::Config,
+    virtual_ip: Option<(std::net::SocketAddrV4, std::net::SocketAddr)>,
+    has_node: bool,
+    shutdown: CancellationToken,
+) -> Result<()> {
+    let stop = shutdown.child_token();
+    let (cluster, ready) = (config.cluster_id.clone(), config.ready.subscribe());
+    let held = async {
+        let Some((address, api)) = virtual_ip else { return Ok(()) };
+        let _stop_master = stop.clone().drop_guard();
+        proxy::hold_virtual_ip(&cluster, address, api, ready, stop.clone()).await
+    };
+    let ran = async {
+        let _release_virtual_ip = stop.clone().drop_guard();
+        master::run(config, stop.clone()).await
+    };
+    let (held, ran) = tokio::join!(held, ran);
+    held.context("virtual-ip cannot be held")?;
+    match ran {
+        Err(error) if has_node && error.needs_replacement() => {
+            tracing::error!("the master stopped, and the node keeps running: {error}");
+            shutdown.cancelled().await;
+            Ok(())
+        }
+        ran => ran.context("the master stopped"),
+    }
+}
+
+/// # Errors
+/// When `hactl cluster snapshot restore` has begun to replace the database in this data dir and has not finished.
+pub fn reject_interrupted_restore(data_dir: &Path) -> Result<()> {
+    if data_dir.join(super::cleanup::RESTORE_MARKER).exists() {
+        bail!(
+            "a restore into {0} was interrupted. If no other master serves, run `hactl cluster snapshot restore` again; \
+             otherwise rejoin them with `hactl cluster replace --data-dir {0}`",
+            data_dir.display()
+        );
+    }
+    Ok(())
 }
 
 fn flatten(ended: Result<Result<()>, tokio::task::JoinError>) -> Result<()> {
@@ -257,12 +296,19 @@ pub async fn stop(data_dir: &Path) -> Result<()> {
             nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGTERM)
                 .with_context(|| format!("cannot stop process {pid}; are you root?"))?;
         }
-        if since.elapsed() > DRAIN_WITHIN + Duration::from_secs(5) {
-            bail!("`hactl run` on {} does not end; kill it and run this again with --force", data_dir.display());
+        if since.elapsed() > DRAIN_WITHIN + KUBELET_STOP_TIMEOUT + Duration::from_secs(8) {
+            bail!("`hactl run` on {} does not end; kill it and run this again", data_dir.display());
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     Ok(())
+}
+
+/// # Errors
+/// When `snapshot-dir` is a directory that hactl removes or replaces.
+pub fn check_snapshot_dir(data_dir: &Path, settings: &Settings) -> Result<()> {
+    let Some(dir) = settings.text("snapshot-dir").map(Path::new).filter(|dir| dir.is_absolute()) else { return Ok(()) };
+    super::cleanup::reject_owned_path(dir, Some(data_dir)).context("snapshot-dir cannot be used")
 }
 
 pub fn master_config(
@@ -271,6 +317,7 @@ pub fn master_config(
     role: &MasterRole,
     settings: &Settings,
 ) -> Result<master::Config> {
+    check_snapshot_dir(data_dir, settings)?;
     let mut config = master::Config::new(data_dir, &installation.cluster_id, role.member_id);
     config.epoch = installation.epoch;
     config.name = installation.name.clone();

@@ -157,7 +157,8 @@ impl Keeper {
 fn ended(why: &str) -> String {
     format!(
         "{why}. It has ended. Masters that run renew it for as long as their setting certificate-grace says: raise it there until this \
-         node is back, or take this machine out (`hactl cluster leave --force`, `kubectl delete node`) and join it again"
+         node is back, or take this machine out (`hactl cluster leave --force`, which keeps volume data; `kubectl delete \
+         node`) and join it again under the same name"
     )
 }
 

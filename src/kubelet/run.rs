@@ -86,6 +86,8 @@ async fn run_known(
     let mut saved = store.load();
     if saved.epoch < config.epoch {
         saved.epoch = config.epoch;
+        // The saved revision belongs to the earlier epoch, and can be higher than those of a restored snapshot.
+        saved.revision = 0;
     }
     let identity = host.identity();
     let boot_id = identity.boot_id.clone();
@@ -328,7 +330,7 @@ pub async fn kill_containers(docker_host: &str, cluster_id: &str, node_uid: &str
     Ok(containers.len())
 }
 
-/// Removes everything of this node from the machine: containers, network, volumes (`hactl cluster leave`).
+/// Removes this node's containers, network and pod directories (`hactl cluster leave`). The data of claims stays.
 ///
 /// # Errors
 /// When the engine does not answer or refuses, or a volume cannot be unmounted.

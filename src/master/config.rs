@@ -156,7 +156,7 @@ impl MasterFile {
         let bytes = match std::fs::read(&path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                return Err(Error::Invalid(format!(
+                return Err(Error::Fenced(format!(
                     "there is no {}, though this machine is a master: its data was lost. A new member takes its place: `hactl cluster \
                      replace --data-dir {}`",
                     path.display(),
@@ -166,8 +166,8 @@ impl MasterFile {
             Err(source) => return Err(Error::File { path, source }),
         };
         serde_json::from_slice(&bytes).map_err(|cause| {
-            Error::Invalid(format!(
-                "{} is damaged ({cause}); restore it, or remove this master and join it again",
+            Error::Fenced(format!(
+                "{} is damaged ({cause}); restore it, or make this machine a new member with `hactl cluster replace`",
                 path.display()
             ))
         })
@@ -215,6 +215,14 @@ pub fn network_settings(settings: &control::Settings) -> impl Iterator<Item = (S
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_missing_or_damaged_master_file_needs_replacement() {
+        let dir = tempfile::tempdir().expect("dir");
+        assert!(MasterFile::load(dir.path()).expect_err("missing").needs_replacement());
+        std::fs::write(dir.path().join(MasterFile::NAME), "{").expect("write");
+        assert!(MasterFile::load(dir.path()).expect_err("damaged").needs_replacement());
+    }
 
     #[test]
     fn hosts_of_addresses() {

@@ -15,13 +15,13 @@ use std::path::{Path, PathBuf};
 use consensus::recovery;
 use rpc::pki::{ApiName, Bundles, DataKeys, Dir, Issuers, Lifetimes, NodeName, PeerName, files, kubeconfig, unix_now};
 use serde::{Deserialize, Serialize};
-use state::{Command, EntryId, Key, Revision, State};
+use state::{Command, EntryId, Key, Op, Revision, State};
 
 use crate::config::{MasterFile, shared_ips};
 use crate::records::{self, MemberRecord};
 use crate::setup::{api_hosts, write_kubeconfig};
 use crate::snapshot::Opened;
-use crate::{Error, own, sessions};
+use crate::{Error, own, reachability, sessions};
 
 pub use consensus::Member;
 pub use consensus::recovery::Survey;
@@ -49,6 +49,10 @@ pub struct Restore {
     pub api_names: Vec<String>,
     /// The name of the node on this machine, if it shall run pods too.
     pub node: Option<String>,
+    /// The uid that this machine's node has now, if it has one. It is kept, because the node's containers carry it.
+    pub node_uid: Option<String>,
+    /// The highest epoch that this machine knows of; 0 for an empty machine.
+    pub known_epoch: u64,
     pub settings: control::Settings,
     pub lifetimes: Lifetimes,
 }
@@ -64,7 +68,7 @@ pub struct Begun {
     pub objects: usize,
 }
 
-/// Makes an empty data dir that of the only master of the snapshot's cluster, in a new epoch. Blocks.
+/// Makes a data dir without a database that of the only master of the snapshot's cluster, in a new epoch. Blocks.
 ///
 /// # Errors
 /// When the snapshot's parts do not fit each other or the disk refuses.
@@ -79,7 +83,7 @@ pub fn restore(options: &Restore, opened: Opened) -> Result<Begun, Error> {
     }
     let now = jiff::Timestamp::now();
     let seconds = now.as_second();
-    let epoch = following(header.epoch, seconds);
+    let epoch = following(header.epoch.max(options.known_epoch), seconds);
     let bundles =
         Bundles { peer: manifest.peer_issuer_pem, node: manifest.node_issuer_pem, client: manifest.client_issuer_pem };
     let keys: [String; 3] = serde_json::from_slice(&manifest.master_secrets)
@@ -94,11 +98,12 @@ pub fn restore(options: &Restore, opened: Opened) -> Result<Begun, Error> {
         joiner: String::new(),
     };
     let mut commands = vec![records::remove_members(&state, None, now)];
+    commands.extend(control::grants::assume_extended(&state, now));
     let (member_id, registered) = records::registration(&state, &record, now);
     commands.push(registered);
     let node_uid = match &options.node {
         None => None,
-        Some(name) => Some(own_node(&state, name, now, &mut commands)?),
+        Some(name) => Some(own_node(&state, name, options.node_uid.as_deref(), now, &mut commands)?),
     };
 
     let dir = Dir::of(&options.data_dir);
@@ -153,11 +158,22 @@ pub fn restore(options: &Restore, opened: Opened) -> Result<Begun, Error> {
 }
 
 /// The uid of this machine's node: the one it had, so that its containers are still its own, or a new one.
-fn own_node(state: &State, name: &str, now: jiff::Timestamp, commands: &mut Vec<Command>) -> Result<String, Error> {
+fn own_node(
+    state: &State,
+    name: &str,
+    present_uid: Option<&str>,
+    now: jiff::Timestamp,
+    commands: &mut Vec<Command>,
+) -> Result<String, Error> {
     if let Some(node) = state.get(&Key::node(name)) {
-        return Ok(node.header.uid.clone());
+        if present_uid.is_none_or(|uid| uid == node.header.uid) {
+            return Ok(node.header.uid.clone());
+        }
+        // The machine has left and joined again since the snapshot was saved.
+        let ops = vec![Op::delete(Key::node(name))];
+        commands.push(Command { ops, time_ms: now.as_millisecond(), ..Command::default() });
     }
-    let uid = uuid::Uuid::new_v4().to_string();
+    let uid = present_uid.map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned);
     commands.push(sessions::new_node(name, &uid, None, now).map_err(|refused| Error::Invalid(refused.1))?);
     Ok(uid)
 }
@@ -173,6 +189,15 @@ pub fn survey(data_dir: &Path, cluster_id: &str, member_id: u64) -> Result<Surve
 #[derive(Serialize, Deserialize)]
 struct Mark {
     epoch: u64,
+    /// The API addresses of the masters before the recovery, which removes them from the database.
+    #[serde(default)]
+    masters: Vec<String>,
+}
+
+/// The API addresses of the masters before an interrupted recovery; empty if there is no readable record of one. Blocks.
+pub fn masters_before_recovery(data_dir: &Path) -> Vec<String> {
+    let mark = std::fs::read(data_dir.join(MARK)).ok().and_then(|bytes| serde_json::from_slice::<Mark>(&bytes).ok());
+    mark.map(|mark| mark.masters).unwrap_or_default()
 }
 
 /// Whether a recovery of this data dir was interrupted: nothing may start on it before it was completed.
@@ -195,14 +220,19 @@ pub fn recover(
 ) -> Result<Begun, Error> {
     let now = jiff::Timestamp::now();
     let epoch = following(epoch, now.as_second());
-    let mark = serde_json::to_vec(&Mark { epoch }).map_err(|cause| Error::Invalid(cause.to_string()))?;
+    let mut masters = masters_before_recovery(data_dir);
+    if masters.is_empty() {
+        masters.extend(survey.members.iter().map(|member| member.api_address.clone()));
+    }
+    let mark = serde_json::to_vec(&Mark { epoch, masters }).map_err(|cause| Error::Invalid(cause.to_string()))?;
     files::write_private(&data_dir.join(MARK), &mark)?;
 
     let dir = Dir::of(data_dir);
     let peer = PeerName { cluster_id: cluster_id.to_owned(), epoch, member: member.id };
     dir.write_credential(files::PEER, &own::peer(&dir.issuers()?, &peer, lifetimes, now.as_second())?)?;
     let beginning = recovery::Beginning { at: survey.next_position(), ahead: state::EPOCH_AHEAD };
-    let commands = [records::remove_members(&survey.state, Some(member.id), now)];
+    let mut commands = vec![records::remove_members(&survey.state, Some(member.id), now)];
+    commands.extend(control::grants::assume_extended(&survey.state, now));
     let member_id = member.id;
     let state = recovery::found(data_dir, cluster_id, member, survey.state, beginning, &commands)?;
     let file = MasterFile { cluster_id: cluster_id.to_owned(), member_id, members: Vec::new(), started: true };
@@ -252,6 +282,7 @@ pub async fn ask_others(
     let certificate = rpc::tls::Certificate::new(&credential, files::PEER)?;
     let tls = rpc::tls::peer_client(&certificate, &issuers.bundles())?;
     let peers = rpc::peer::PeerClients::new(std::sync::Arc::new(rpc::transport::Tcp), tls, me.clone());
+    let client_issuer = &issuers.bundles().client;
     let others = survey.members.iter().filter(|member| member.id != me.member).map(|member| {
         let peers = peers.clone();
         async move {
@@ -265,6 +296,11 @@ pub async fn ask_others(
                 Ok(Err(status)) if status.code() == tonic::Code::Unavailable => (false, status.message().to_owned()),
                 Ok(Err(status)) => (true, status.message().to_owned()),
                 Err(_) => (false, format!("does not answer within {} s", ASK_LIMIT.as_secs())),
+            };
+            let (lives, message) = if !lives && reachability::serves_api(client_issuer, &member.api_address).await {
+                (true, reachability::peer_port_closed(&member.peer_address))
+            } else {
+                (lives, message)
             };
             Answered { voter: survey.voters.contains(&member.id), member: member.clone(), lives, message }
         }

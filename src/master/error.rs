@@ -16,6 +16,9 @@ pub enum Error {
     Lost(String),
     #[error("{0}")]
     Invalid(String),
+    /// This member must never take part again: it was removed, its epoch is over, or its files are lost, damaged or outdated.
+    #[error("{0}")]
+    Fenced(String),
     #[error(
         "cannot listen on {address} for the {what} port: {source}; end what uses it, or choose another with `{setting}`"
     )]
@@ -24,4 +27,12 @@ pub enum Error {
     File { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
     Consensus(#[from] consensus::Error),
+}
+
+impl Error {
+    /// Whether only `hactl cluster replace` makes this machine a master again. A restart does not help, and the machine's
+    /// other roles are not affected.
+    pub fn needs_replacement(&self) -> bool {
+        matches!(self, Self::Fenced(_) | Self::Consensus(consensus::Error::Corrupt(_)))
+    }
 }

@@ -5,10 +5,11 @@
 //!   before the ports are taken   does somebody answer at our own address?            a copy runs
 //!   before they are served       what do the others say of us, our epoch, our log?   removed; overtaken; an old copy
 //!   while running                whoever refuses us for our epoch, calls us from a
-//!                                higher one, or proves one (nodes do); our address   overtaken; a copy runs
+//!                                higher one, or proves one (nodes do); whoever has
+//!                                a silent member's address; our own address          overtaken; a copy runs
 //! ```
 //!
-//! Whoever is overtaken ends, and writes that down.
+//! An overtaken master ends, and writes that down. The machine's node keeps running (`Error::needs_replacement`).
 //!
 //! Members that come back together ask each other before they serve, so none of them can be elected before it has asked.
 
@@ -31,6 +32,8 @@ use crate::{Config, Error};
 const ASK_LIMIT: Duration = Duration::from_millis(300);
 /// How often a running master looks who answers at its address.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// How often a running master asks the members that it has not heard for so long for their epoch.
+const EPOCH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 async fn ask(mut client: Client) -> Result<pb::MemberStatusResponse, Option<Status>> {
     match tokio::time::timeout(ASK_LIMIT, client.member_status(pb::MemberStatusRequest::default())).await {
@@ -143,19 +146,28 @@ struct Overtaken {
 /// # Errors
 /// When it must not start.
 pub fn remembered(config: &Config) -> Result<(), Error> {
-    let path = config.data_dir.join(MARK);
+    let known = known_epoch(&config.data_dir)?;
+    // A recovery from this member began a later one.
+    if known <= config.epoch {
+        return Ok(());
+    }
+    Err(Error::Fenced(overtaken(&config.data_dir, &config.cluster_id, config.epoch, known)))
+}
+
+/// The epoch that overtook the master of this data dir, or 0 if it has not heard of one.
+///
+/// # Errors
+/// When the record of it cannot be read.
+pub fn known_epoch(data_dir: &Path) -> Result<u64, Error> {
+    let path = data_dir.join(MARK);
     let bytes = match std::fs::read(&path) {
         Ok(bytes) => bytes,
-        Err(source) if source.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        Err(source) if source.kind() == std::io::ErrorKind::NotFound => return Ok(0),
         Err(source) => return Err(Error::File { path, source }),
     };
     let known: Overtaken = serde_json::from_slice(&bytes)
         .map_err(|cause| Error::Invalid(format!("{} is damaged: {cause}", path.display())))?;
-    // A recovery from this member began a later one.
-    if known.epoch <= config.epoch {
-        return Ok(());
-    }
-    Err(Error::Invalid(overtaken(&config.data_dir, &config.cluster_id, config.epoch, known.epoch)))
+    Ok(known.epoch)
 }
 
 fn remember(config: &Config, epoch: u64) {
@@ -182,26 +194,52 @@ pub async fn overtaken_by(peers: &PeerClients, config: &Config) -> String {
 }
 
 /// Runs until this master must not go on, and says why.
-pub async fn watch(shared: Arc<Shared>) -> String {
+pub async fn watch(shared: Arc<Shared>) -> Error {
+    tokio::select! {
+        why = overtaken_by(&shared.peers, &shared.config) => Error::Fenced(why),
+        why = watch_own_address(&shared) => Error::Invalid(why),
+        never = check_epochs(&shared) => match never {},
+    }
+}
+
+/// Returns when another process answers at this member's address.
+async fn watch_own_address(shared: &Shared) -> String {
     let config = &shared.config;
-    let mut look = tokio::time::interval(LOOK_EVERY);
-    look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        tokio::select! {
-            why = overtaken_by(&shared.peers, config) => return why,
-            _ = look.tick() => {}
-        }
         let answer = ask(shared.peers.client(config.member_id, &config.advertise_peer, Lane::General)).await;
         if answer.is_ok_and(|answer| answer.incarnation != shared.incarnation) {
             return copied(config, &config.advertise_peer);
         }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Finds a restored master at the address of a member. It has a new member id, so that Raft's own calls fail in the TLS
+/// handshake and never learn its epoch; the remaining members could go on as a second cluster.
+async fn check_epochs(shared: &Shared) -> std::convert::Infallible {
+    let peers = &shared.peers;
+    loop {
+        tokio::time::sleep(EPOCH_CHECK_INTERVAL).await;
+        let is_silent =
+            |id| id != shared.config.member_id && peers.heard(id).is_none_or(|ago| ago > EPOCH_CHECK_INTERVAL);
+        let silent =
+            shared.consensus.members().into_iter().map(|known| known.member).filter(|member| is_silent(member.id));
+        let checks = silent.map(|member| async move {
+            // Followers do not hear each other; an open connection answers without a handshake.
+            if ask(peers.client(member.id, &member.peer_address, Lane::General)).await.is_err()
+                && let Err(Some(status)) = ask(peers.whoever(&member.peer_address)).await
+            {
+                peers.refused(&status);
+            }
+        });
+        futures::future::join_all(checks).await;
     }
 }
 
 fn copied(config: &Config, address: &str) -> String {
     format!(
         "another process runs as member {} ({}) and answers at {address}: {} is a copy of its data dir. One member must never run \
-         twice. Remove the copy, and join this machine under an id of its own (`hactl cluster join`)",
+         twice. Join this machine under an id of its own, with an empty data dir (`hactl cluster join`)",
         config.member_id,
         config.name,
         config.data_dir.display()
@@ -211,7 +249,8 @@ fn copied(config: &Config, address: &str) -> String {
 fn removed(config: &Config) -> String {
     format!(
         "{} (member {}) was removed from cluster {} (`hactl cluster remove`, or another took its place); {} must not take part any \
-         more. Empty it (`hactl cluster leave --force --data-dir {3}`) and join this machine again (`hactl cluster join … --master`)",
+         more. `hactl cluster replace --data-dir {3}` makes this machine a master again; `hactl cluster leave --force --data-dir {3}` \
+         removes its keys and pods. Both keep volume data",
         config.name,
         config.member_id,
         config.cluster_id,
@@ -222,8 +261,8 @@ fn removed(config: &Config) -> String {
 fn overtaken(data_dir: &Path, cluster_id: &str, epoch: u64, now: u64) -> String {
     format!(
         "cluster {cluster_id} went on in epoch {now} without this member, by `hactl cluster recover` or `snapshot restore`; {} is of \
-         epoch {epoch} and must not take part any more. Empty it (`hactl cluster leave --force --data-dir {0}`) and join this \
-         machine again (`hactl cluster join … --master`)",
+         epoch {epoch} and must not take part any more. `hactl cluster replace --data-dir {0}` makes this machine a master \
+         again, and keeps its node, pods and volumes",
         data_dir.display()
     )
 }

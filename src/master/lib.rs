@@ -39,6 +39,7 @@ mod network;
 mod own;
 mod peers;
 mod ports;
+mod reachability;
 mod records;
 mod rotate;
 mod run;
@@ -61,10 +62,13 @@ pub use apiserver::Limits;
 pub use bounds::PortLimits;
 pub use config::{Config, MasterFile, Timing};
 pub use error::Error;
+pub use fence::known_epoch;
 pub use latency::sync_times;
 pub use metrics::text as recorded;
 pub use run::run;
-pub use setup::{Create, Created, Join, JoinMaster, Joined, create, join, noted_masters, write_kubeconfig};
+pub use setup::{
+    Create, Created, Join, JoinMaster, Joined, check_peer_ports, create, join, noted_masters, write_kubeconfig,
+};
 pub use store::StoreBounds;
 pub use trust::{Offline, renew_offline};
 

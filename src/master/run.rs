@@ -100,12 +100,12 @@ pub(crate) async fn run_with(
     // A state that must come from another member is waited for, with certificates that hold.
     let consensus = tokio::select! {
         started = consensus::start(consensus_config(&config), Arc::new(Wire::new(peers.clone()))) => started?,
-        why = fence::overtaken_by(&peers, &config) => return Err(Error::Invalid(why)),
+        why = fence::overtaken_by(&peers, &config) => return Err(Error::Fenced(why)),
         () = trust.clone().keep(now.clone(), shutdown.clone()) => return Ok(()),
     };
     if file.started && consensus.members().is_empty() {
         consensus.shutdown().await;
-        return Err(Error::Invalid(format!(
+        return Err(Error::Fenced(format!(
             "{0} holds no log, though this master took part in the cluster before: its data was lost, and its id must not come back with \
              an empty log. A new member takes its place: `hactl cluster replace --data-dir {0}`",
             config.data_dir.display()
@@ -113,7 +113,7 @@ pub(crate) async fn run_with(
     }
     if let Err(why) = fence::welcome(&consensus, &peers, &config).await {
         consensus.shutdown().await;
-        return Err(Error::Invalid(why));
+        return Err(Error::Fenced(why));
     }
 
     let replica = consensus.replica();
@@ -243,7 +243,7 @@ pub(crate) async fn run_with(
     let failed = tokio::select! {
         () = shutdown.cancelled() => None,
         why = shared.consensus.failed() => Some(Error::Consensus(consensus::Error::Corrupt(why))),
-        why = fence::watch(shared.clone()) => Some(Error::Invalid(why)),
+        error = fence::watch(shared.clone()) => Some(error),
     };
     // Leadership goes first, while everything still answers; a single master has nobody to give it to.
     let leads = shared.replica.leadership().borrow().leading.is_some();
@@ -299,9 +299,9 @@ fn check_owner(config: &Config, file: &MasterFile, dir: &Dir, bundles: &Bundles)
             Ok(())
         }
         Some(Identity::Peer { cluster_id, member, .. }) => Err(theirs("pki/peer.pem", &cluster_id, member)),
-        _ => Err(Error::Invalid(format!(
-            "{}/peer.pem was not issued by peer-issuer.pem beside it: restore both from one backup, or remove this master and join \
-             again",
+        _ => Err(Error::Fenced(format!(
+            "{}/peer.pem was not issued by peer-issuer.pem beside it: restore both from one backup, or make this machine a \
+             new member with `hactl cluster replace`",
             dir.path().display()
         ))),
     }
@@ -382,7 +382,9 @@ fn admitted(shared: &Arc<Shared>) -> Admitted {
             Some(_) => Err(format!("node {name} is another machine now; join again under another --node-name")),
             // A cluster without any object is being made; what it then serves is refused elsewhere, too.
             None if root.revision() == 0 => Ok(()),
-            None => Err(format!("node {name} was deleted; `hactl cluster leave` there, then join again")),
+            None => Err(format!(
+                "node {name} was deleted; run `hactl cluster leave` there, which keeps volume data, then join again"
+            )),
         }
     })
 }

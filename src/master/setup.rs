@@ -12,7 +12,7 @@ use rpc::pki::{
 use rpc::token::Token;
 
 use crate::config::{MasterFile, host, shared_ips};
-use crate::{Error, own};
+use crate::{Error, own, reachability};
 
 /// The epoch of a cluster that was never restored.
 const FIRST_EPOCH: u64 = 1;
@@ -164,7 +164,11 @@ pub async fn join(options: &Join) -> Result<Joined, Error> {
         replaces: options.replaces.clone().unwrap_or_default(),
         epoch: options.epoch,
     };
-    let answer = ask_to_join(options, &token, &request).await?;
+    let call = |mut client: JoinClient| {
+        let request = request.clone();
+        async move { client.join(request).await }
+    };
+    let answer = call_with_retries(options, &token, call).await?;
     if answer.epoch < options.epoch {
         return Err(Error::Refused(of_before(answer.epoch, options.epoch)));
     }
@@ -219,6 +223,66 @@ pub async fn join(options: &Join) -> Result<Joined, Error> {
     })
 }
 
+/// Checks, before a master joins, that it and the other masters can reach each other's peer port. Listens on `listen_peer`
+/// (`host:port`) meanwhile. Changes nothing, here or in the cluster.
+///
+/// # Errors
+/// [`Error::Refused`] names the closed port and the direction; other errors are those of [`join`].
+pub async fn check_peer_ports(options: &Join, listen_peer: &str) -> Result<(), Error> {
+    // Port 0 is chosen only when the master starts.
+    let Some(master) = options.master.as_ref().filter(|master| !master.advertise_peer.ends_with(":0")) else {
+        return Ok(());
+    };
+    let token = Token::parse(&options.token).map_err(|cause| Error::Invalid(cause.to_string()))?;
+    let _listener = tokio::net::TcpListener::bind(listen_peer).await.map_err(|source| Error::Port {
+        what: "peer",
+        setting: "listen-peer",
+        address: listen_peer.to_owned(),
+        source,
+    })?;
+    let call = |mut client: JoinClient| {
+        let request = pb::JoinRequest {
+            token_id: token.id.clone(),
+            token_secret: token.secret.clone(),
+            master: true,
+            member_name: master.name.clone(),
+            peer_address: master.advertise_peer.clone(),
+            ..Default::default()
+        };
+        async move {
+            match client.check_peer_port(request).await {
+                // A master of an earlier version cannot check.
+                Err(status) if status.code() == tonic::Code::Unimplemented => {
+                    Ok(tonic::Response::new(Default::default()))
+                }
+                response => response,
+            }
+        }
+    };
+    let response = call_with_retries(options, &token, call).await?;
+    let mut closed = Vec::new();
+    if !response.error.is_empty() {
+        closed.push(format!(
+            "the master at {} cannot connect to this machine's peer port {} ({}): allow incoming TCP port {} here, or correct \
+             --advertise",
+            options.address,
+            master.advertise_peer,
+            response.error,
+            reachability::port(&master.advertise_peer)
+        ));
+    }
+    let probes = response.reachable_members.iter().map(|pb::MemberInfo { name, peer_address, .. }| async move {
+        let why = reachability::connect(peer_address).await.err()?;
+        let port = reachability::port(peer_address);
+        Some(format!(
+            "this machine cannot connect to the peer port {peer_address} of master {name} ({why}): allow TCP port {port} from \
+             here to there"
+        ))
+    });
+    closed.extend(futures::future::join_all(probes).await.into_iter().flatten());
+    if closed.is_empty() { Ok(()) } else { Err(Error::Refused(format!("{}. Nothing was changed", closed.join("; ")))) }
+}
+
 /// What a joiner is told that knows of a later epoch than the master it asks.
 pub(crate) fn of_before(epoch: u64, known: u64) -> String {
     format!(
@@ -227,8 +291,13 @@ pub(crate) fn of_before(epoch: u64, known: u64) -> String {
     )
 }
 
+type JoinClient = pb::cluster_client::ClusterClient<tonic::transport::Channel>;
+
 /// Asks until there is an answer: the masters recognise a machine that asks again.
-async fn ask_to_join(options: &Join, token: &Token, request: &pb::JoinRequest) -> Result<pb::JoinResponse, Error> {
+async fn call_with_retries<T, F>(options: &Join, token: &Token, call: impl Fn(JoinClient) -> F) -> Result<T, Error>
+where
+    F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+{
     let mut lost = None;
     let since = Instant::now();
     while since.elapsed() < JOIN_WITHIN {
@@ -237,8 +306,7 @@ async fn ask_to_join(options: &Join, token: &Token, request: &pb::JoinRequest) -
             (Err(_), Some(lost)) => return Err(lost),
             (Err(error), None) => return Err(error.into()),
         };
-        let mut client = pb::cluster_client::ClusterClient::new(channel);
-        match client.join(request.clone()).await {
+        match call(JoinClient::new(channel)).await {
             Ok(answer) => return Ok(answer.into_inner()),
             Err(status) => match status.code() {
                 tonic::Code::Unavailable

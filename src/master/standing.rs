@@ -50,8 +50,8 @@ fn describe(own: &str, others: &[Other]) -> String {
         return format!("{heard}an election is under way, which takes a second as a rule: try again");
     }
     format!(
-        "{heard}{needed} of {all} masters are needed: start the missing ones (`hactl cluster status` names them); if they are \
-         lost for good, docs/disasters.md says what to type"
+        "{heard}{needed} of {all} masters are needed: start the missing ones, or open their peer port; `hactl cluster status` \
+         names them and says what to do"
     )
 }
 

@@ -238,7 +238,7 @@ pub fn check(metadata: &MetadataMap, identity: &Identity, cluster_id: &str, epoc
 /// To a member that was taken out of the cluster, which is for ever.
 pub fn removed(member: u64) -> Status {
     let mut status = Status::permission_denied(format!(
-        "member {member} was removed from this cluster; `hactl cluster leave` on its machine, then join again"
+        "member {member} was removed from this cluster; `hactl cluster replace` on its machine makes it a new member"
     ));
     status.metadata_mut().insert(REMOVED, member.into());
     status

@@ -280,6 +280,12 @@ impl pb::cluster_server::Cluster for Shows {
     async fn join(&self, _: Request<pb::JoinRequest>) -> Result<Response<pb::JoinResponse>, Status> {
         Err(Status::internal("the secret must not arrive"))
     }
+    async fn check_peer_port(
+        &self,
+        _: Request<pb::JoinRequest>,
+    ) -> Result<Response<pb::CheckPeerPortResponse>, Status> {
+        Err(Status::internal("the secret must not arrive"))
+    }
     async fn leave(&self, _: Request<pb::LeaveRequest>) -> Result<Response<pb::LeaveResponse>, Status> {
         Err(Status::internal(""))
     }

@@ -1,7 +1,12 @@
 //! Containers run on untouched while their cluster is lost and comes back: from a snapshot, and from one survivor.
 
+use serde_json::{Value, json};
+
 use crate::failures::{containers, node_is, web};
-use crate::support::{Local, eventually, kubectl_default, text};
+use crate::machine::{Lan, Machine};
+use crate::pods::{IDLE, Kubectl, pod};
+use crate::support::tools::{IMAGE, Tools};
+use crate::support::{Local, eventually, kubectl_default, run, text};
 
 fn answers(local: &Local) {
     eventually("the API answers", || {
@@ -57,4 +62,153 @@ fn containers_outlive_their_cluster() {
     let after = containers(&local);
     assert_eq!(after.len(), 5);
     assert!(before.iter().all(|(uid, container)| after.get(uid) == Some(container)));
+}
+
+/// Runs hactl on a machine, which must succeed; its stdout.
+fn succeeds(on: &Machine, arguments: &[&str]) -> String {
+    let output = on.hactl(arguments);
+    assert!(output.status.success(), "hactl {}: {}", arguments.join(" "), text(&output.stderr));
+    text(&output.stdout)
+}
+
+fn wait_for_voters(on: &Machine, wanted: usize) {
+    eventually(&format!("{wanted} masters vote"), || {
+        let output = on.hactl(&["cluster", "status", "-o", "json"]);
+        let status: Value = serde_json::from_slice(&output.stdout).map_err(|_| text(&output.stderr))?;
+        let members = status["members"].as_array().into_iter().flatten();
+        let voters = members.filter(|member| member["voter"] == true && member["reachable"] == true).count();
+        if output.status.success() && voters == wanted { Ok(()) } else { Err(status.to_string()) }
+    });
+}
+
+/// A pod on the node of this name that mounts the claim of the same name.
+fn claim_user(node: &str) -> Value {
+    let spec = json!({
+        "nodeSelector": {"kubernetes.io/hostname": node},
+        "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": node}}],
+    });
+    pod(node, IDLE, json!({"volumeMounts": [{"name": "data", "mountPath": "/data", "subPath": "part"}]}), spec)
+}
+
+/// Waits until this master reaches the pod on each node, which needs that node's session, and the pod has its data.
+fn wait_for_data(through: &Machine) {
+    for node in ["a", "b", "c"] {
+        eventually(&format!("the pod on {node} reads its data through {}", through.name), || {
+            let read = through.try_kubectl(&["exec", node, "--", "cat", "/data/file"]);
+            if text(&read.stdout).trim() == node { Ok(()) } else { Err(format!("{read:?}")) }
+        });
+    }
+}
+
+fn restart(machine: &mut Machine) {
+    machine.kill_hactl();
+    machine.run_again();
+}
+
+/// The procedures of docs/disasters.md on three machines that are masters and nodes.
+#[test]
+fn masters_that_run_pods_keep_them_and_their_volumes_through_restore_recovery_and_leave() {
+    let _tools = Tools::load();
+    let lan = Lan::new();
+    let [mut a, mut b, mut c] = [("a", 2), ("b", 3), ("c", 4)].map(|(name, last)| Machine::new(&lan, name, last));
+    [&a, &b, &c].iter().for_each(|machine| machine.load(IMAGE));
+    a.init(&lan);
+    b.join(&a, &["--master"]);
+    wait_for_voters(&a, 2);
+
+    // A closed peer port is named, in either direction, and the join leaves nothing behind.
+    for (chain, cure) in [("INPUT", "allow incoming TCP port 6444"), ("OUTPUT", "allow TCP port 6444 from here")] {
+        c.iptables(&format!("-A {chain} -p tcp --dport 6444 -j DROP"));
+        c.join(&a, &["--master"]);
+        assert!(!c.hactl_ends() && c.log("hactl").contains(cure), "{}", c.log("hactl"));
+        assert!(!c.data_dir().exists() && !a.try_kubectl(&["get", "node", "c"]).status.success());
+        c.iptables(&format!("-D {chain} -p tcp --dport 6444 -j DROP"));
+    }
+    std::fs::create_dir(c.data_dir()).expect("a directory");
+    let mount_point = c.data_dir().display().to_string();
+    run("mount", &["--bind", &mount_point, &mount_point]);
+    c.join(&a, &["--master"]);
+    wait_for_voters(&a, 3);
+
+    let kubectl = Kubectl(a.kubeconfig());
+    for node in ["a", "b", "c"] {
+        let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}});
+        let claim =
+            json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": node}, "spec": spec});
+        kubectl.create(&[claim, claim_user(node)]);
+    }
+    for node in ["a", "b", "c"] {
+        kubectl.sh(node, &format!("echo {node} > /data/file"));
+    }
+    let running = |machines: [&Machine; 3]| machines.map(|machine| machine.containers("status=running"));
+    let before = running([&a, &b, &c]);
+
+    // A master that is cut off on the peer port alone neither recommends a recovery nor accepts one.
+    let block = |c: &Machine, verb: &str| {
+        for rule in ["INPUT -p tcp --dport", "OUTPUT -p tcp --dport"] {
+            c.iptables(&format!("{verb} {rule} 6444 -j DROP"));
+        }
+    };
+    block(&c, "-A");
+    eventually("the status shows the healthy majority", || {
+        let output = c.hactl(&["cluster", "status"]);
+        let said = text(&output.stdout);
+        assert!(!said.contains("recover"), "{said}");
+        if output.status.success() && said.contains("master c does not answer") { Ok(()) } else { Err(said) }
+    });
+    c.kill_hactl();
+    let refused = c.hactl(&["cluster", "recover", "--from-this-member", "--yes"]);
+    assert!(!refused.status.success() && text(&refused.stdout).contains("open TCP port 6444"), "{refused:?}");
+    block(&c, "-D");
+    c.run_again();
+    wait_for_voters(&a, 3);
+
+    // A restore on one machine, while the other two are a healthy majority of the previous epoch.
+    let [file, key] =
+        ["all.snapshot", "recovery.key"].map(|name| a.data_dir().with_file_name(name).display().to_string());
+    let printed = std::fs::read_to_string(a.data_dir().with_file_name("hactl.out")).expect("what init printed");
+    let secret = printed.split_whitespace().find(|word| word.starts_with("AGE-SECRET-KEY-")).expect("the recovery key");
+    std::fs::write(&key, secret).expect("written");
+    succeeds(&a, &["cluster", "snapshot", "save", &file]);
+    kubectl.run("create configmap undone", &[]);
+    succeeds(&a, &["cluster", "snapshot", "restore", &file, "--recovery-key-file", &key, "--yes"]);
+    restart(&mut a);
+    wait_for_data(&a);
+    assert!(kubectl.attempt("get configmap undone", &[]).expect_err("undone").contains("not found"));
+    for (machine, voters) in [(&mut b, 2), (&mut c, 3)] {
+        succeeds(machine, &["cluster", "replace", "--no-start"]);
+        restart(machine);
+        wait_for_voters(&a, voters);
+    }
+    wait_for_data(&c);
+    assert_eq!(running([&a, &b, &c]), before, "no container was restarted by the restore");
+
+    // A recovery, after which the lost machines come back.
+    [&mut a, &mut b, &mut c].into_iter().for_each(Machine::kill_hactl);
+    succeeds(&b, &["cluster", "recover", "--from-this-member", "--yes"]);
+    b.run_again();
+    wait_for_voters(&b, 1);
+    [&mut a, &mut c].into_iter().for_each(Machine::run_again);
+    wait_for_data(&b);
+    succeeds(&a, &["cluster", "replace", "--no-start"]);
+    restart(&mut a);
+    wait_for_voters(&b, 2);
+    wait_for_data(&a);
+    assert_eq!(running([&a, &b, &c]), before, "no container was restarted by the recovery");
+
+    // Leaving removes everything from the mount point but the volumes, which the claim finds again after a join.
+    let left_over = || {
+        let entries = std::fs::read_dir(&mount_point).expect("the mount point");
+        entries.map(|entry| entry.expect("an entry").file_name()).collect::<Vec<_>>()
+    };
+    let printed = succeeds(&c, &["cluster", "leave", "--force"]);
+    assert!(printed.contains(&format!("{mount_point}/volumes")), "{printed}");
+    assert_eq!(left_over(), ["volumes"]);
+    c.kill_hactl();
+    eventually("the pod of the node that left is gone", || kubectl.attempt("get pod c", &[]).err().ok_or("it exists"));
+    c.join(&a, &[]);
+    kubectl.create(&[claim_user("c")]);
+    wait_for_data(&a);
+    succeeds(&c, &["cluster", "leave", "--delete-volumes"]);
+    assert!(left_over().is_empty(), "{:?}", left_over());
 }

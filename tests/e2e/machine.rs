@@ -238,6 +238,13 @@ impl Machine {
         self.command(HACTL).args(arguments).arg("--data-dir").arg(self.data_dir()).output().expect("run hactl")
     }
 
+    /// Runs iptables in this machine's network namespace.
+    pub fn iptables(&self, arguments: &str) {
+        assert!(self.namespace.is_some(), "not on this host");
+        let output = self.command("iptables").arg("-w").args(arguments.split(' ')).output().expect("run iptables");
+        assert!(output.status.success(), "iptables {arguments}: {}", text(&output.stderr));
+    }
+
     pub fn kill_hactl(&mut self) {
         if let Some(mut hactl) = self.hactl.take() {
             end(&mut hactl, "-KILL");
@@ -354,7 +361,7 @@ impl Drop for Machine {
         match self.namespace.take() {
             // The engine of the host stays; what is this cluster's on it goes.
             None => {
-                let gone = self.hactl(&["cluster", "leave", "--force"]);
+                let gone = self.hactl(&["cluster", "leave", "--force", "--delete-volumes"]);
                 if self.data_dir().exists() {
                     eprintln!("cleaning up failed: {}", text(&gone.stderr));
                 }

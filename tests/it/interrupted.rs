@@ -105,6 +105,76 @@ async fn a_recovery_killed_at_any_step_is_completed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restore_over_a_database_killed_at_any_step_keeps_that_database_and_the_volumes() {
+    let local = Local::up(1, 0);
+    write(&local).await;
+    let (file, key) = (path(&local.dir().join("all.snapshot")), path(&local.dir().join("recovery.key")));
+    local.ok(&["cluster", "snapshot", "save", &file]);
+    local.ok(&["local", "kill", "master-1"]);
+    let (before, data_dir) = (local.dir().join("before"), local.dir().join("master-1"));
+    std::fs::create_dir_all(data_dir.join("volumes/pvc-1")).expect("a volume");
+    copy(&data_dir, &before);
+    let keys = std::fs::read(before.join("pki/seal.key")).expect("a key");
+    let dir = path(&data_dir);
+    let command = ["cluster", "snapshot", "restore", &file, "--recovery-key-file", &key, "--yes", "--data-dir", &dir];
+    local.ok(&command);
+    let check_and_reset = || {
+        assert!(data_dir.join("volumes/pvc-1").exists() && data_dir.join("replaced-1/log/CURRENT").exists());
+        assert_eq!(std::fs::read(data_dir.join("replaced-1/pki/seal.key")).expect("the previous key"), keys);
+        copy(&before, &data_dir);
+    };
+    let steps = at_each_step(&with_shim(local.dir()), &data_dir, check_and_reset, &command);
+    assert!(steps > 10, "{steps}");
+    local.ok(&["local", "start", "master-1"]);
+    local.serves("master-1").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_command_is_not_completed_while_other_masters_serve() {
+    let local = Local::calm(3, 0);
+    let (file, key) = (path(&local.dir().join("all.snapshot")), path(&local.dir().join("recovery.key")));
+    local.ok(&["cluster", "snapshot", "save", &file]);
+    let follower = local.masters().into_iter().find(|name| *name != local.leader()).expect("a follower");
+    local.ok(&["local", "kill", &follower]);
+    let data_dir = local.dir().join(&follower);
+    let dir = path(&data_dir);
+    let recover = ["cluster", "recover", "--from-this-member", "--yes", "--data-dir", &dir];
+    let restore = ["cluster", "snapshot", "restore", &file, "--recovery-key-file", &key, "--yes", "--data-dir", &dir];
+
+    std::fs::write(data_dir.join("overtaken.json"), r#"{"epoch": 7}"#).expect("write");
+    let refused = local.fails(&recover);
+    assert!(refused.contains("went on in epoch 7") && refused.contains("hactl cluster replace"), "{refused}");
+    std::fs::remove_file(data_dir.join("overtaken.json")).expect("remove");
+
+    for (marker, command) in [("recovery.json", &recover[..]), ("restoring", &restore[..])] {
+        std::fs::write(data_dir.join(marker), "").expect("write");
+        let refused = local.fails(command);
+        assert!(refused.contains("leads") && refused.contains("hactl cluster replace"), "{refused}");
+    }
+    local.ok(&["cluster", "replace", "--data-dir", &dir]);
+    local.serves(&follower).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_in_place_rejects_other_issuers_while_masters_answer_and_symbolic_links() {
+    let local = Local::calm(3, 0);
+    let (file, key) = (path(&local.dir().join("all.snapshot")), path(&local.dir().join("recovery.key")));
+    local.ok(&["cluster", "snapshot", "save", &file]);
+    local.ok(&["cluster", "certs", "rotate-issuers"]);
+    let data_dir = local.dir().join("master-1");
+    let dir = path(&data_dir);
+    let restore = ["cluster", "snapshot", "restore", &file, "--recovery-key-file", &key, "--yes", "--data-dir", &dir];
+    let refused = local.fails(&restore);
+    assert!(refused.contains("stop hactl there first") && refused.contains("must rejoin"), "{refused}");
+
+    local.ok(&["local", "kill", "master-1"]);
+    std::fs::rename(data_dir.join("pki"), local.dir().join("keys")).expect("move");
+    std::os::unix::fs::symlink(local.dir().join("keys"), data_dir.join("pki")).expect("link");
+    let refused = local.fails(&restore);
+    assert!(refused.contains("symbolic link"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_restore_killed_at_any_step_can_be_typed_again() {
     let local = Local::up(1, 0);
     write(&local).await;

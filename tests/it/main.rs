@@ -8,6 +8,7 @@ mod identity;
 mod interrupted;
 mod members;
 mod newcomer;
+mod ports;
 mod recovery;
 mod secrets;
 mod snapshots;

@@ -136,6 +136,27 @@ fn up_replaces_a_master_whose_data_dir_is_gone() {
 }
 
 #[test]
+fn deleting_a_local_cluster_keeps_volumes_and_other_files_unless_they_are_named() {
+    let local = Local::up(1, 0);
+    let (orders, notes) = (local.dir().join("master-1/volumes/pvc-1/orders"), local.dir().join("notes.txt"));
+    std::fs::create_dir_all(orders.parent().expect("a parent")).expect("a volume");
+    [&orders, &notes].iter().for_each(|file| std::fs::write(file, "precious").expect("write"));
+    let names = |dir: &std::path::Path| {
+        let entries = std::fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").file_name());
+        entries.map(|name| name.to_string_lossy().into_owned()).collect::<std::collections::BTreeSet<_>>()
+    };
+    let printed = local.ok(&["local", "down", "--delete"]);
+    assert!(printed.contains("master-1/volumes") && printed.contains("notes.txt") && orders.exists(), "{printed}");
+    assert_eq!(Vec::from_iter(names(&local.dir().join("master-1"))), ["volumes"]);
+    local.ok(&["local", "up", "--masters", "1", "--nodes", "0"]);
+    local.ok(&["local", "down", "--delete", "--delete-volumes"]);
+    let (keys, others): (Vec<_>, Vec<_>) =
+        names(local.dir()).into_iter().partition(|name| name.starts_with("recovery-until-"));
+    assert_eq!(others, ["notes.txt"]);
+    assert!(!keys.is_empty() && printed.contains("kept the recovery key"), "{printed}");
+}
+
+#[test]
 fn the_last_master_leaves_only_by_force() {
     let local = Local::up(1, 0);
     let data = local.dir().join("master-1");

@@ -126,13 +126,15 @@ async fn one_survivor_goes_on_and_the_others_are_locked_out() {
     for old in [&leader, &third] {
         eventually(&format!("{old} is refused"), || {
             let log = local.log(old);
-            let said = log.contains("went on in epoch") && log.contains("join this machine again");
+            let said = log.contains("went on in epoch") && log.contains("hactl cluster replace --data-dir");
             let pid = &local.status()["masters"].as_array().expect("masters").clone();
             let dead = pid.iter().any(|one| one["name"] == **old && one["pid"].is_null());
             if said && dead { Ok(()) } else { Err(log) }
         });
-        std::fs::remove_dir_all(local.dir().join(old)).expect("remove");
     }
+    // One comes back with its data dir, the other without.
+    local.ok(&["cluster", "replace", "--data-dir", path(&local.dir().join(&leader))]);
+    std::fs::remove_dir_all(local.dir().join(&third)).expect("remove");
     local.ok(&["local", "up", "--masters", "3", "--nodes", "0"]);
     let expected = everything(&local.client(&survivor).await).await;
     for master in local.masters() {

@@ -205,7 +205,7 @@ impl Drop for Local {
                 }
             }
         }
-        let output = self.hactl(&["local", "down", "--delete"]);
+        let output = self.hactl(&["local", "down", "--delete", "--delete-volumes"]);
         if !output.status.success() {
             eprintln!("cleaning up failed: {}", text(&output.stderr));
         }

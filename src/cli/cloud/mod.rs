@@ -14,7 +14,7 @@ use anyhow::{Context, Result, bail, ensure};
 use cloud::{Calls, Provider, patiently};
 use control::cloud::Settings;
 use control::cloud::model::{Cause, Inventory, Network, Resource};
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume};
 
 use super::credentials::Access;
 use super::progress::{Progress, note};
@@ -141,6 +141,18 @@ impl Place {
         Ok(["ready", "machines", "problems"].map(|key| data.remove(key).unwrap_or_default()))
     }
 
+    /// The names of the PersistentVolumes whose data may be on the machines themselves, and so is lost with them.
+    async fn local_volumes(&self) -> Result<Vec<String>> {
+        let api: kube::Api<PersistentVolume> = kube::Api::all(Access::of(self.kubeconfig()?).kube().await?);
+        let all =
+            tokio::time::timeout(ANSWER_MAX, api.list(&Default::default())).await.context("no master answers")??;
+        let is_disk = |volume: &PersistentVolume| {
+            let csi = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref());
+            csi.is_some_and(|csi| csi.driver == objects::kinds::CLOUD_DRIVER)
+        };
+        Ok(all.into_iter().filter(|volume| !is_disk(volume)).filter_map(|volume| volume.metadata.name).collect())
+    }
+
     async fn status(self) -> Result<()> {
         let cloud = self.existing()?;
         let provider = connect(&cloud)?;
@@ -161,7 +173,7 @@ pub struct Down {
     /// Do not ask
     #[arg(long)]
     yes: bool,
-    /// Needed where there are disks of PersistentVolumes: their data goes for good
+    /// Needed where there are or may be PersistentVolumes, on disks or on the machines themselves: their data goes for good
     #[arg(long)]
     delete_disks: bool,
 }
@@ -176,6 +188,22 @@ impl Down {
             self.delete_disks || !before.contains_key("disk"),
             "its disks hold data: save that, and add --delete-disks. Nothing was changed"
         );
+        if !self.delete_disks && !before.is_empty() {
+            // With --id, the kubeconfig on this machine may be that of another cluster.
+            let volumes = if self.place.id.is_none() { self.place.local_volumes().await.ok() } else { None };
+            match volumes {
+                Some(names) => ensure!(
+                    names.is_empty(),
+                    "its machines hold the data of the PersistentVolumes {}: save that, and add --delete-disks. Nothing was changed",
+                    names.join(", ")
+                ),
+                None => ensure!(
+                    patiently(STEP_MAX, || provider.instances(&[])).await?.is_empty(),
+                    "the cluster cannot be asked whether its machines hold the data of local PersistentVolumes: add \
+                     --delete-disks to remove them with any such data. Nothing was changed"
+                ),
+            }
+        }
         self.confirm()?;
         let progress = Progress::start("removing it");
         let removed = patiently(STEP_MAX, || async {
@@ -223,7 +251,7 @@ impl Check {
         let cloud = self.place.given()?;
         let (provider, machine_type) = (connect(&cloud)?, up::machine_type(self.node_type.as_deref(), &cloud)?);
         note(format!(
-            "If this is broken off, `hactl cloud down --id {}` with the same flags removes what it made.",
+            "If this is broken off, `hactl cloud down --delete-disks --id {}` with the same flags removes what it made.",
             cloud.cluster
         ));
         let passed = &|what: &str| println!("ok  {what}");

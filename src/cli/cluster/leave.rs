@@ -1,7 +1,7 @@
 //! `hactl cluster leave`: undoes a join. The cluster is told first, while this machine's roles still run; then they are
-//! stopped, the pods removed, and at last the data.
+//! stopped, the pods removed, and at last the keys and the database. The data of claims stays unless it is named.
 
-use anyhow::{Context, Result};
+use anyhow::{Result, ensure};
 use rpc::pb;
 use rpc::pb::cluster_client::ClusterClient;
 use rpc::pki;
@@ -10,16 +10,19 @@ use tonic::transport::Channel;
 use super::super::credentials::{Access, FILE};
 use super::super::installation::Installation;
 use super::super::progress::{Progress, note};
-use super::super::run;
 use super::super::settings::Flags;
+use super::super::{cleanup, run};
 use super::{DataDir, unit};
 
-/// Undo a join: take this machine out of its cluster and remove its data
+/// Undo a join: take this machine out of its cluster and remove its pods and keys; volume data is kept
 #[derive(Debug, clap::Args)]
 pub struct Leave {
-    /// Remove this machine's data and pods although the cluster cannot be told, or volumes lie here
+    /// Leave even if the cluster cannot be told or Docker does not answer; volume data is still kept
     #[arg(long)]
     force: bool,
+    /// Also delete the data of local claims (`volumes` in the data dir), whatever their reclaim policy
+    #[arg(long)]
+    delete_volumes: bool,
     /// The kubeconfig of an administrator [default: this machine's own, or on a node its certificate]
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<std::path::PathBuf>,
@@ -31,17 +34,11 @@ impl Leave {
     pub async fn run(self) -> Result<()> {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
         let installation = Installation::load(&data_dir)?;
-        let volumes = kubelet::provisioned_volumes(&data_dir);
-        anyhow::ensure!(
-            self.force || !std::fs::read_dir(&volumes).is_ok_and(|mut all| all.next().is_some()),
-            "{} holds the data of claims, which would be lost: delete those or move the folder away, or give --force",
-            volumes.display()
-        );
         if let Err(error) = self.tell(&installation).await {
             if !self.force {
-                return Err(
-                    error.context("nothing was changed; --force removes this machine's pods and data nevertheless")
-                );
+                return Err(error.context(
+                    "nothing was changed; --force removes this machine's pods, keys and database nevertheless",
+                ));
             }
             note(format!("the cluster does not know of it: {error:#}"));
         }
@@ -62,7 +59,6 @@ impl Leave {
                          docker rm -f $(docker ps -aq --filter label=hactl.io/node-uid={})",
                         node.uid
                     ));
-                    kubelet::release_volumes(&data_dir)?;
                 }
                 Err(error) => {
                     return Err(anyhow::Error::new(error).context(
@@ -71,19 +67,32 @@ impl Leave {
                 }
             }
         }
-        match std::fs::remove_dir_all(&data_dir) {
-            // A mount point, such as a container's volume: what was in it is gone.
-            Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy && !Installation::exists(&data_dir) => {}
-            result => result.with_context(|| format!("cannot remove {}", data_dir.display()))?,
-        }
+        let kept = cleanup::empty_data_dir(&data_dir, self.delete_volumes)?;
         println!("{} left cluster {}", installation.name, installation.cluster_id);
+        kept.print();
+        if let Some(node) = installation.node.filter(|_| kept.volumes.is_some()) {
+            println!(
+                "Their claims find the data again if this machine joins as node {} with this data dir.",
+                node.name
+            );
+        }
         Ok(())
     }
 
     async fn tell(&self, installation: &Installation) -> Result<()> {
         let mut client = self.connect(installation).await?;
+        let mut member_id = 0;
+        if let Some(master) = &installation.master {
+            let status = client.status(super::timed(pb::ClusterStatusRequest {})).await.map_err(super::refused)?;
+            let epoch = status.into_inner().epoch;
+            ensure!(epoch >= installation.epoch, "the master that answered is of the earlier epoch {epoch}; stop it");
+            // A member of an earlier epoch has been removed already, and its id may be another member's now.
+            if epoch == installation.epoch {
+                member_id = master.member_id;
+            }
+        }
         let request = pb::LeaveRequest {
-            member_id: installation.master.as_ref().map_or(0, |master| master.member_id),
+            member_id,
             node: installation.node.as_ref().map(|node| node.name.clone()).unwrap_or_default(),
         };
         let progress = Progress::start("leaving the cluster");

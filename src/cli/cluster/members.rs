@@ -57,7 +57,10 @@ impl Remove {
         .await?;
         progress.done("removed");
         println!("{} (member {}) is no master any more; its certificate opens nothing", member.name, member.id);
-        note(format!("on its machine, `hactl cluster leave --force` removes what it left ({})", member.api_address));
+        note(format!(
+            "on its machine ({}), `hactl cluster leave --force` removes its keys and pods, and keeps volume data",
+            member.api_address
+        ));
         Ok(())
     }
 }

@@ -54,7 +54,7 @@ pub enum Verb {
     Recover(recover::Recover),
     /// Take a master out of the cluster, alive or dead
     Remove(members::Remove),
-    /// Put this machine in the place of a dead master: after a lost disk, or one whose data is damaged
+    /// Put this machine in the place of a dead master: after a lost disk, damaged data, a recovery or a restore
     Replace(Box<replace::Replace>),
     /// Let another master lead
     TransferLeadership(members::Transfer),
@@ -64,7 +64,7 @@ pub enum Verb {
     /// Certificates: show them, make new ones, make new issuers
     #[command(subcommand)]
     Certs(certs::Verb),
-    /// Undo a join: take this machine out of its cluster and remove its data
+    /// Undo a join: take this machine out of its cluster and remove its pods and keys; volume data is kept
     Leave(leave::Leave),
 }
 
@@ -143,6 +143,36 @@ pub fn timed<T>(message: T) -> tonic::Request<T> {
 pub async fn status_of(access: &Access) -> Result<pb::ClusterStatusResponse> {
     let mut client = connect(access).await?;
     Ok(client.status(timed(pb::ClusterStatusRequest {})).await.map_err(refused)?.into_inner())
+}
+
+/// The status according to each master that answers, with that master's `host:port`. The most authoritative one is first:
+/// that of the latest epoch, and then one that sees a leader. A single master may be cut off from a healthy majority.
+///
+/// # Errors
+/// When the credentials cannot be used.
+pub async fn all_statuses(access: &Access) -> Result<Vec<(String, pb::ClusterStatusResponse)>> {
+    let masters = &masters(access).await?;
+    let addresses = masters.addresses();
+    let calls = addresses.iter().map(|address| async move {
+        // A master that does not answer has no status to compare.
+        let mut client = ClusterClient::new(masters.connect_to(address).await.ok()?);
+        Some((address.clone(), client.status(timed(pb::ClusterStatusRequest {})).await.ok()?.into_inner()))
+    });
+    let mut statuses: Vec<_> = futures::future::join_all(calls).await.into_iter().flatten().collect();
+    statuses.sort_by_key(|(_, status)| std::cmp::Reverse((status.epoch, status.leader != 0)));
+    Ok(statuses)
+}
+
+/// As [`status_of`], but if that master sees no leader, the status of another one that does.
+pub async fn status_with_leader(access: &Access) -> Result<pb::ClusterStatusResponse> {
+    let status = status_of(access).await?;
+    if status.leader != 0 {
+        return Ok(status);
+    }
+    let mut access = access.clone();
+    access.also.extend(status.members.iter().filter_map(|member| Some(member.member.as_ref()?.api_address.clone())));
+    let best = all_statuses(&access).await?.into_iter().map(|(_, other)| other).next();
+    Ok(best.filter(|other| other.leader != 0 && other.epoch >= status.epoch).unwrap_or(status))
 }
 
 /// The name of the master that leads.

@@ -68,13 +68,15 @@ pub fn start(data_dir: &Path) {
 pub fn others(data_dir: &Path, api: &str) {
     match local(data_dir) {
         Some((dir, _)) => {
-            println!("Then empty the data dirs of the other masters (in {}) and let them join:", dir.display());
+            println!("Then, for each other master that still has its data dir:");
+            println!("  hactl cluster replace --data-dir {}", dir.join("NAME").display());
+            println!("and for those that have none:");
             println!("  hactl local up --dir {}", dir.display());
         }
         None => {
-            println!("Then, for every further master, here and there:");
-            println!("  hactl cluster token create --master");
-            println!("  hactl cluster leave --force     # empties the data dir of a master of before");
+            println!("Then, on each other master that still has its data dir (its volumes are kept):");
+            println!("  hactl cluster replace      # says what to do if the cluster does not know that node");
+            println!("and on each new machine, with a token from `hactl cluster token create --master` here:");
             println!("  hactl cluster join {api} --master --token …");
         }
     }

@@ -56,6 +56,7 @@ pub async fn init(options: Init) -> Result<Installation> {
         check_port(settings.text(name).unwrap_or_default(), name)?;
     }
     check_ranges(&settings)?;
+    run::check_snapshot_dir(&options.data_dir, &settings)?;
     let draft = Draft::begin(&options.data_dir)?;
     let created = master::create(&master::Create {
         data_dir: options.data_dir.clone(),
@@ -91,6 +92,7 @@ pub async fn init(options: Init) -> Result<Installation> {
 pub async fn join(options: Join) -> Result<Installation> {
     let settings = options.flags.resolve(&Default::default())?;
     if options.master.is_some() {
+        run::check_snapshot_dir(&options.data_dir, &settings)?;
         for name in ["listen-api", "listen-peer"] {
             check_port(settings.text(name).unwrap_or_default(), name)?;
         }
@@ -113,6 +115,7 @@ pub async fn join(options: Join) -> Result<Installation> {
         replaces: options.replaces,
         epoch: 0,
     };
+    master::check_peer_ports(&asked, settings.text("listen-peer").unwrap_or_default()).await?;
     let joined = match master::join(&asked).await {
         Ok(joined) => joined,
         Err(error @ master::Error::Lost(_)) => {

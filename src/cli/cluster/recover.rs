@@ -18,9 +18,9 @@ const NEEDS_YES: &str =
     "nothing was changed, and there is no terminal to ask on: --yes does it, if the other masters are lost for good";
 
 const WHAT_HAPPENS: &str = "What may be lost: writes that the others acknowledged and this member had not received when they were lost.\n\
-     What happens: a new epoch begins with this member alone. The others are locked out for good and must join anew with\n\
-     empty data dirs. The revision moves on by 1000000000, history is gone (watches list again), objects, kubeconfigs,\n\
-     certificates and nodes stay, and containers run on.\n";
+     What happens: a new epoch begins with this member alone. The other masters are locked out until `hactl cluster replace`\n\
+     is run on them. The revision moves on by 1000000000 and history is gone (watches list again). Objects, kubeconfigs,\n\
+     certificates, nodes and volumes stay, and containers keep running.\n";
 
 /// Go on with this one master when the majority is lost for good
 #[derive(Debug, clap::Args)]
@@ -41,6 +41,16 @@ impl Recover {
         let installation = Installation::load(&data_dir)?;
         let role = installation.master.clone().context("this machine is no master; run this on one that survived")?;
         let lifetimes = run::lifetimes(&Flags::default().resolve(&installation.settings)?)?;
+        run::reject_interrupted_restore(&data_dir)?;
+        let known_epoch = master::known_epoch(&data_dir)?;
+        if known_epoch > installation.epoch {
+            bail!(
+                "the cluster went on in epoch {known_epoch} without this member, and a recovery would undo all changes since. \
+                 Rejoin it with `hactl cluster replace --data-dir {}`; if its masters are all lost, restore a snapshot. Nothing \
+                 was changed",
+                data_dir.display()
+            );
+        }
         let ran = run::runs(&data_dir)?;
         if ran {
             self.stop(&data_dir, &installation, &role).await?;
@@ -87,17 +97,18 @@ impl Recover {
 
         print!("{}", describe(installation, role, &survey, &others));
         if interrupted {
-            println!("\nA recovery of this member was interrupted; it is now completed.");
+            println!("\nA recovery of this member was interrupted; this completes it.");
+            super::replace::reject_if_another_leads(data_dir, installation).await?;
         } else {
             refuse(&survey, &others)?;
-            self.confirm()?;
         }
+        self.confirm()?;
         Ok(survey)
     }
 
     /// Stops the master that runs here, once that is known to cost nothing: nobody leads.
     async fn stop(&self, data_dir: &Path, installation: &Installation, role: &MasterRole) -> Result<()> {
-        let Ok(status) = super::status_of(&Access::of(data_dir.join(FILE))).await else {
+        let Ok(status) = super::status_with_leader(&Access::of(data_dir.join(FILE))).await else {
             bail!("the master of {} runs and does not answer; stop it, then run this again", data_dir.display());
         };
         if let Some(leader) = super::leader_name(&status) {

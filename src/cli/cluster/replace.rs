@@ -1,25 +1,33 @@
 //! `hactl cluster replace`: this machine takes the place of a dead master, as a new member with a new id. Run on the machine
 //! whose database is damaged it needs nothing else; on an empty machine it needs a master's address and a token.
 //!
+//! It is also how a master of an earlier epoch rejoins after a recovery or a restore. The machine's node is not touched.
+//!
 //! The old database is put aside, not removed: it may be all that is left of something.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use k8s_openapi::api::core::v1::Node;
+use rpc::pb;
+use rpc::pb::cluster_client::ClusterClient;
+use rpc::pki;
 
-use super::super::credentials::{Access, FILE};
-use super::super::installation::{self, Installation, MasterRole};
+use super::super::credentials::{self, Access, FILE};
+use super::super::installation::{self, Installation, MasterRole, NodeRole};
 use super::super::progress::{Progress, note};
-use super::super::run;
 use super::super::settings::Flags;
+use super::super::{cleanup, run};
 use super::{DataDir, init, join, next, prepare, unit};
 
 const TOKEN_TTL: Duration = Duration::from_secs(600);
 const TOKEN_WITHIN: Duration = Duration::from_secs(20);
 const TOKEN_PAUSE: Duration = Duration::from_millis(500);
+/// How long the check that the cluster knows this machine's node may take.
+const NODE_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// What a member's database is made of, and the mark that it cannot be trusted.
-const DATABASE: [&str; 6] = ["log", "log.synced", "state", "members", "snapshots", "quarantine"];
+pub(super) const DATABASE: [&str; 6] = ["log", "log.synced", "state", "members", "snapshots", "quarantine"];
 
 /// Put this machine in the place of a dead master
 #[derive(Debug, clap::Args)]
@@ -101,7 +109,8 @@ impl Replace {
     async fn repair(&self, data_dir: &Path, present: Installation) -> Result<Installation> {
         let Some(role) = present.master.clone() else {
             bail!(
-                "{} is a node's; `hactl cluster leave` there first, then replace from an empty data dir",
+                "{} belongs to a machine that is only a node. To make it a master too, run `hactl cluster leave`, which removes its pods \
+                 and keeps volume data, then `hactl cluster join … --master --node`",
                 data_dir.display()
             );
         };
@@ -111,11 +120,35 @@ impl Replace {
             Some(_) => init::addresses(self.advertise.as_deref(), &settings)?,
             None => (role.advertise_api.clone(), role.advertise_peer.clone()),
         };
+        run::check_snapshot_dir(data_dir, &settings)?;
+        let mut access = known_masters(data_dir, &present).await?;
+        access.also.extend(self.from.clone());
         let ran = run::runs(data_dir)?;
         if ran {
-            refuse_healthy(data_dir, &role).await?;
+            refuse_healthy(data_dir, &access, &present).await?;
             run::separate(data_dir)?;
         }
+        // Before anything is stopped, so that the node is not down while the masters are searched for.
+        let known_epoch = present.epoch.max(master::known_epoch(data_dir)?);
+        let (address, token) = self.way_in(&access, &role, known_epoch).await?;
+        // A member of an earlier epoch has been removed already, and its id may be another member's now.
+        let own_id = (known_epoch == present.epoch).then(|| role.member_id.to_string());
+        let join = master::Join {
+            data_dir: data_dir.to_owned(),
+            address,
+            token,
+            master: Some(master::JoinMaster {
+                name: name.clone(),
+                advertise_api: advertise_api.clone(),
+                advertise_peer: advertise_peer.clone(),
+                kubeconfig: data_dir.join(FILE),
+            }),
+            node: None,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            nonce: installation::nonce(data_dir)?,
+            replaces: self.dead.clone().or(own_id),
+            epoch: known_epoch,
+        };
         let progress = Progress::start("stopping what runs here");
         unit::stop(data_dir)?;
         run::stop(data_dir).await?;
@@ -123,21 +156,26 @@ impl Replace {
 
         let progress =
             Progress::start(format!("taking the place of {}", self.dead.as_deref().unwrap_or(&present.name)));
-        let newcomer = master::JoinMaster {
-            name: name.clone(),
-            advertise_api: advertise_api.clone(),
-            advertise_peer: advertise_peer.clone(),
-            kubeconfig: data_dir.join(FILE),
+        let checked_join = async {
+            master::check_peer_ports(&join, settings.text("listen-peer").unwrap_or_default()).await?;
+            anyhow::Ok(master::join(&join).await?)
         };
-        let joined = match self.join_instead(data_dir, newcomer, &role, present.epoch).await {
+        let joined = match checked_join.await {
             // The database is as it was.
             Err(error) if ran => return Err(next::start_again(data_dir, error).await),
             joined => joined?,
         };
-        // What runs it from now on installs its own.
-        unit::remove(data_dir)?;
+        if self.foreground || self.no_start {
+            // Something else runs it from now on.
+            unit::remove(data_dir)?;
+        }
         let member_id = joined.member_id.context("the masters gave no member id")?;
-        let aside = put_aside(data_dir, role.member_id)?;
+        let previous_keys = pki::Dir::of(&data_dir.join(aside_name(&present)));
+        if present.node.is_some() && previous_keys.path().exists() {
+            // An interrupted restore has moved the node's certificate aside.
+            pki::Dir::of(data_dir).write_credential(pki::files::NODE, &previous_keys.credential(pki::files::NODE)?)?;
+        }
+        let aside = put_aside(data_dir, &aside_name(&present), &DATABASE)?;
         let mut given = present.settings.clone();
         given.extend(self.flags.given());
         let installation = Installation {
@@ -150,78 +188,137 @@ impl Replace {
         };
         // Last: whatever fails before, the same command goes on from there.
         installation.save(data_dir)?;
+        cleanup::remove(&data_dir.join(cleanup::RESTORE_MARKER))?;
+        if master::epoch::is_interrupted(data_dir) {
+            master::epoch::complete(data_dir)?;
+        }
         let _ = std::fs::remove_file(data_dir.join(installation::NONCE));
         progress.done(&format!("joined as member {member_id}"));
         if let Some(aside) = aside {
             note(format!("the old database is in {}; remove it when the new member votes", aside.display()));
         }
+        if let Some(node) = &installation.node {
+            let (name, address) = (&node.name, &join.address);
+            match is_registered(data_dir, address, node).await {
+                Ok(true) => {}
+                Ok(false) => note(format!(
+                    "warning: the cluster does not know this machine's node {name}, so it is rejected and gets no pods. When this \
+                     master votes, run `hactl cluster leave` here, which removes the pods and keeps volume data, and then `hactl \
+                     cluster join {address} --master --node --node-name {name} --token …` with the same data dir"
+                )),
+                Err(error) => note(format!("cannot check that the cluster knows node {name}: {error:#}")),
+            }
+        }
         Ok(installation)
     }
 
-    /// Joins as a new member; the dead one goes first.
-    async fn join_instead(
-        &self,
-        data_dir: &Path,
-        newcomer: master::JoinMaster,
-        role: &MasterRole,
-        epoch: u64,
-    ) -> Result<master::Joined> {
-        let (address, token) = self.way_in(data_dir).await?;
-        let join = master::Join {
-            data_dir: data_dir.to_owned(),
-            address,
-            token,
-            master: Some(newcomer),
-            node: None,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            nonce: installation::nonce(data_dir)?,
-            replaces: Some(self.dead.clone().unwrap_or_else(|| role.member_id.to_string())),
-            epoch,
-        };
-        Ok(master::join(&join).await?)
-    }
-
-    /// A living master and a token for it.
-    async fn way_in(&self, data_dir: &Path) -> Result<(String, String)> {
+    /// A living master, of `known_epoch` or a later one, and a token for it.
+    async fn way_in(&self, access: &Access, role: &MasterRole, known_epoch: u64) -> Result<(String, String)> {
         if let (Some(from), Some(token)) = (&self.from, &self.token) {
             return Ok((from.clone(), token.clone()));
         }
-        // The kubeconfig names the masters there were when it was made, which for the first one is itself alone.
-        let noted = data_dir.to_owned();
-        let also = tokio::task::spawn_blocking(move || master::noted_masters(&noted)).await?;
-        let access = Access { also, ..Access::of(data_dir.join(FILE)) };
-        let known = "give --from <host:port> and --token (`hactl cluster token create --master` on another master)";
-        let address = match &self.from {
-            Some(from) => from.clone(),
-            None => super::living(&access).await.with_context(|| format!("no other master answers; {known}"))?,
-        };
-        let token = match &self.token {
-            Some(token) => token.clone(),
-            None => {
-                // With a member dead the leader may be changing just now.
-                let since = Instant::now();
-                loop {
-                    match super::create_token(&access, true, false, TOKEN_TTL, "for `hactl cluster replace`").await {
-                        Ok(token) => break token,
-                        Err(error) if since.elapsed() > TOKEN_WITHIN => {
-                            return Err(error.context(format!("cannot make a token; {known}")));
-                        }
-                        Err(_) => tokio::time::sleep(TOKEN_PAUSE).await,
-                    }
+        // With a member dead the leader may be changing just now.
+        let since = Instant::now();
+        loop {
+            match self.find_master(access, role, known_epoch).await {
+                Ok(found) => return Ok(found),
+                Err(error) if since.elapsed() > TOKEN_WITHIN => {
+                    return Err(error.context(
+                        "nothing was changed; give --from <host:port> and --token (`hactl cluster token create --master` on \
+                         another master)",
+                    ));
                 }
+                Err(_) => tokio::time::sleep(TOKEN_PAUSE).await,
             }
+        }
+    }
+
+    /// One attempt of [`Self::way_in`].
+    async fn find_master(&self, access: &Access, role: &MasterRole, known_epoch: u64) -> Result<(String, String)> {
+        let mut statuses = super::all_statuses(access).await?.into_iter();
+        let found = statuses.find(|(address, status)| {
+            status.epoch >= known_epoch
+                && self.from.as_ref().map_or(*address != role.advertise_api, |from| from == address)
+        });
+        let (address, _) = found.context("no other master answers")?;
+        if let Some(token) = &self.token {
+            return Ok((address, token.clone()));
+        }
+        let mut client = ClusterClient::new(super::masters(access).await?.connect_to(&address).await?);
+        let request = pb::CreateTokenRequest {
+            master: true,
+            node: false,
+            ttl_seconds: TOKEN_TTL.as_secs(),
+            description: "for `hactl cluster replace`".to_owned(),
         };
-        Ok((address, token))
+        let created = client.create_token(super::timed(request)).await.map_err(super::refused);
+        Ok((address, created.context("cannot make a token")?.into_inner().token))
     }
 }
 
+/// This machine's credentials, for all masters that it has heard of, also before an interrupted restore or recovery.
+async fn known_masters(data_dir: &Path, present: &Installation) -> Result<Access> {
+    // The kubeconfig names the masters there were when it was made, which for the first one is itself alone.
+    let (dir, aside) = (data_dir.to_owned(), data_dir.join(aside_name(present)));
+    let noted = move || {
+        let mut all = if dir.join("kubelet").exists() { kubelet::known_masters_of(&dir) } else { Vec::new() };
+        for dir in [&dir, &aside].into_iter().filter(|dir| dir.exists()) {
+            all.extend(master::noted_masters(dir));
+            all.extend(master::epoch::masters_before_recovery(dir));
+        }
+        all
+    };
+    let also = tokio::task::spawn_blocking(noted).await?;
+    Ok(Access { also, ..Access::of(data_dir.join(FILE)) })
+}
+
+/// The status according to each other master that answers, with its `host:port`. Empty, with a note, if this machine has no
+/// usable credentials: a disaster must stay recoverable then.
+pub(super) async fn other_masters(
+    data_dir: &Path,
+    present: &Installation,
+) -> Result<Vec<(String, pb::ClusterStatusResponse)>> {
+    let access = known_masters(data_dir, present).await?;
+    let mut statuses = super::all_statuses(&access).await.unwrap_or_else(|error| {
+        note(format!("cannot ask the other masters: {error:#}"));
+        Vec::new()
+    });
+    statuses.retain(|(address, _)| present.master.as_ref().is_none_or(|role| role.advertise_api != *address));
+    Ok(statuses)
+}
+
+/// Rejects completing an interrupted restore or recovery while masters serve that this machine can rejoin.
+pub(super) async fn reject_if_another_leads(data_dir: &Path, present: &Installation) -> Result<()> {
+    let statuses = other_masters(data_dir, present).await?;
+    let mut current = statuses.iter().filter(|(_, status)| status.epoch >= present.epoch);
+    if let Some(leader) = current.find_map(|(_, status)| super::leader_name(status)) {
+        bail!(
+            "{leader} leads, so the cluster has kept serving since the interruption, and completing this would undo its \
+             changes. Rejoin it with `hactl cluster replace --data-dir {}`; a snapshot can be restored after that. Nothing was \
+             changed",
+            data_dir.display()
+        );
+    }
+    Ok(())
+}
+
+/// Whether the master at `address` has this machine's Node, under its uid. A restored snapshot may be older than the node.
+async fn is_registered(data_dir: &Path, address: &str, node: &NodeRole) -> Result<bool> {
+    let mut config = Access::of(data_dir.join(FILE)).config().await?;
+    config.cluster_url = format!("https://{address}").parse()?;
+    let nodes: kube::Api<Node> = kube::Api::all(credentials::client(config)?);
+    let found = tokio::time::timeout(NODE_CHECK_TIMEOUT, nodes.get_opt(&node.name)).await.context("no response")??;
+    Ok(found.is_some_and(|found| found.metadata.uid.as_ref() == Some(&node.uid)))
+}
+
 /// A member that runs, and of which nothing is wrong, is no dead one; what cannot be told is not held against the user.
-async fn refuse_healthy(data_dir: &Path, role: &MasterRole) -> Result<()> {
-    let Ok(status) = super::status_of(&Access::of(data_dir.join(FILE))).await else { return Ok(()) };
+async fn refuse_healthy(data_dir: &Path, access: &Access, present: &Installation) -> Result<()> {
+    let statuses = super::all_statuses(access).await.unwrap_or_default();
+    let (Some((_, status)), Some(role)) = (statuses.first(), &present.master) else { return Ok(()) };
     let own = status.members.iter().find(|one| one.member.as_ref().is_some_and(|info| info.id == role.member_id));
     let well =
         own.filter(|one| one.reachable).and_then(|one| one.status.as_ref()).is_some_and(|one| one.problems.is_empty());
-    if well && super::leader_name(&status).is_some() {
+    if well && status.epoch == present.epoch && super::leader_name(status).is_some() {
         bail!(
             "the master of {} runs and nothing is wrong with it; `hactl cluster leave` takes it out of the cluster. Nothing was changed",
             data_dir.display()
@@ -230,11 +327,20 @@ async fn refuse_healthy(data_dir: &Path, role: &MasterRole) -> Result<()> {
     Ok(())
 }
 
-/// Moves the database of the old member into a directory of its own.
-fn put_aside(data_dir: &Path, member: u64) -> Result<Option<PathBuf>> {
-    let aside = data_dir.join(format!("replaced-{member}"));
+/// The name of the directory for this machine's present database. Member ids repeat after a restore, but not in one epoch.
+pub(super) fn aside_name(present: &Installation) -> String {
+    let member = present.master.as_ref().map_or(0, |role| role.member_id);
+    match present.epoch {
+        1 => format!("replaced-{member}"),
+        epoch => format!("replaced-{member}-epoch-{epoch}"),
+    }
+}
+
+/// Moves `entries` of the data dir into the directory `aside_name` in it. Can be repeated after an interruption.
+pub(super) fn put_aside(data_dir: &Path, aside_name: &str, entries: &[&str]) -> Result<Option<PathBuf>> {
+    let aside = data_dir.join(aside_name);
     let mut moved = false;
-    for name in DATABASE {
+    for name in entries {
         let (from, to) = (data_dir.join(name), aside.join(name));
         if !from.exists() {
             continue;
@@ -260,15 +366,15 @@ mod tests {
     #[test]
     fn the_old_database_is_put_aside_once() {
         let dir = tempfile::tempdir().expect("dir");
-        assert_eq!(put_aside(dir.path(), 2).expect("nothing to do"), None);
+        assert_eq!(put_aside(dir.path(), "replaced-2", &DATABASE).expect("nothing to do"), None);
         std::fs::create_dir_all(dir.path().join("log")).expect("log");
         std::fs::write(dir.path().join("log/000001.log"), "old").expect("write");
         std::fs::write(dir.path().join("log.synced"), "7").expect("write");
         std::fs::create_dir(dir.path().join("pki")).expect("pki");
-        let aside = put_aside(dir.path(), 2).expect("moved").expect("somewhere");
+        let aside = put_aside(dir.path(), "replaced-2", &DATABASE).expect("moved").expect("somewhere");
         assert_eq!(std::fs::read_to_string(aside.join("log/000001.log")).expect("there"), "old");
         assert!(!dir.path().join("log").exists() && !dir.path().join("log.synced").exists());
         assert!(dir.path().join("pki").exists());
-        assert_eq!(put_aside(dir.path(), 2).expect("again"), Some(aside));
+        assert_eq!(put_aside(dir.path(), "replaced-2", &DATABASE).expect("again"), Some(aside));
     }
 }

@@ -40,7 +40,7 @@ impl Show {
     async fn settled(&self) -> Result<pb::ClusterStatusResponse> {
         let begun = Instant::now();
         loop {
-            let status = super::status_of(&self.access).await?;
+            let status = super::status_with_leader(&self.access).await?;
             if super::leader_name(&status).is_some() || !has_majority(&status) || begun.elapsed() > ELECTED_WITHIN {
                 return Ok(status);
             }

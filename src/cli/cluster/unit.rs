@@ -96,7 +96,13 @@ fn is_installed(data_dir: &Path) -> Result<bool> {
 
 /// Whether the unit's text is of this data dir, an absolute path.
 fn runs(unit: &str, data_dir: &Path) -> Result<bool> {
-    Ok(exec_start(unit) == exec_start(&rendered(data_dir)?))
+    if exec_start(unit) == exec_start(&rendered(data_dir)?) {
+        return Ok(true);
+    }
+    // One of the two paths may lead through a symbolic link.
+    let named = exec_start(unit).split_once("--data-dir ").map(|(_, word)| word.trim_matches('"'));
+    let resolved = named.and_then(|path| Path::new(path).canonicalize().ok());
+    Ok(resolved.is_some() && resolved == data_dir.canonicalize().ok())
 }
 
 /// Stops the unit of this data dir, where there is one; it stays installed.
@@ -155,6 +161,14 @@ mod tests {
             assert!(!runs(&unit, Path::new("/var/lib/hactl-2")).expect("another"));
         }
         assert!(rendered(Path::new("/a\nb")).is_err());
+    }
+
+    #[test]
+    fn a_data_dir_is_recognized_through_a_symbolic_link() {
+        let dir = tempfile::tempdir().expect("dir");
+        let link = dir.path().join("link");
+        std::os::unix::fs::symlink(dir.path(), &link).expect("link");
+        assert!(runs(&rendered(&link).expect("rendered"), dir.path()).expect("compared"));
     }
 
     /// systemd's own opinion, where its tools are installed.

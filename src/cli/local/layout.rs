@@ -11,6 +11,17 @@ use super::process::Process;
 
 const FILE: &str = "local.json";
 
+/// Whether hactl creates a file of this name in the directory of a local cluster, beside the machines' data dirs.
+pub fn is_cluster_file(name: &str) -> bool {
+    let name = name.strip_suffix(".new").unwrap_or(name);
+    [FILE, ".local.json", ".lock", "admin.kubeconfig"].contains(&name) || is_recovery_key(name)
+}
+
+/// Whether a file of this name in the directory of a local cluster holds its recovery key, or an earlier one.
+pub fn is_recovery_key(name: &str) -> bool {
+    name == "recovery.key" || (name.starts_with("recovery-until-") && name.ends_with(".key"))
+}
+
 /// A local cluster's directory and what is in it.
 #[derive(Clone, Debug)]
 pub struct Layout {
@@ -63,8 +74,13 @@ impl Layout {
             }
             Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
         };
-        let plan = serde_json::from_slice(&text)
-            .with_context(|| format!("{} is damaged; `hactl local down --delete` starts over", path.display()))?;
+        let plan = serde_json::from_slice(&text).with_context(|| {
+            format!(
+                "{} is damaged; restore it. To start over, end the processes that NAME/process.json beside it name, remove \
+                 their containers, and move the directory away: NAME/volumes holds the data of claims",
+                path.display()
+            )
+        })?;
         Ok(Self { dir: std::fs::canonicalize(dir)?, plan })
     }
 

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use rpc::pki;
 
-use super::super::cluster;
 use super::super::credentials::Access;
 use super::super::installation::Installation;
 use super::super::progress::{Progress, note};
 use super::super::settings::Flags;
-use super::layout::{Layout, Master};
+use super::super::{cleanup, cluster};
+use super::layout::{self, Layout, Master};
 use super::{Dir, up};
 
 /// How long a process may take until it serves; a master with a large state reads it first.
@@ -25,9 +25,12 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 pub struct Down {
     #[command(flatten)]
     dir: Dir,
-    /// Remove its data as well
+    /// Remove the cluster's state and keys as well; the data of its claims is kept
     #[arg(long)]
     delete: bool,
+    /// With --delete: also delete the data of its claims
+    #[arg(long, requires = "delete")]
+    delete_volumes: bool,
 }
 
 /// `kill -9` one process
@@ -83,9 +86,7 @@ impl Down {
         }
         progress.done("stopped");
         if self.delete {
-            std::fs::remove_dir_all(&layout.dir)
-                .with_context(|| format!("cannot remove {}; are you root?", layout.dir.display()))?;
-            note(format!("removed {}", layout.dir.display()));
+            delete(&layout, self.delete_volumes).context("not everything is removed; are you root?")?;
         } else {
             note(format!(
                 "its data stays in {}; `hactl local up` continues, `down --delete` removes it",
@@ -94,6 +95,52 @@ impl Down {
         }
         Ok(())
     }
+}
+
+/// Removes the files of a stopped cluster. `--dir` may name a directory that holds other files too; those stay.
+fn delete(layout: &Layout, delete_volumes: bool) -> Result<()> {
+    let mut names = layout.names();
+    names.push("forwarder".to_owned());
+    let mut has_unknown_files = false;
+    for name in &names {
+        let kept = cleanup::empty_data_dir(&layout.data_dir(name), delete_volumes)?;
+        has_unknown_files |= !kept.others.is_empty();
+        kept.print();
+    }
+    let (mut others, mut keys) = (cleanup::KeptPaths::default(), Vec::new());
+    for path in cleanup::children(&layout.dir)? {
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        if layout::is_recovery_key(&name) {
+            keys.push(path);
+        } else if layout::is_cluster_file(&name) {
+            cleanup::remove(&path)?;
+        } else if !names.contains(&name) {
+            others.others.push(path);
+        }
+    }
+    others.print();
+    for key in keys {
+        if has_unknown_files || !others.others.is_empty() {
+            keep_recovery_key(key)?;
+        } else {
+            cleanup::remove(&key)?;
+        }
+    }
+    cleanup::remove_if_empty(&layout.dir)?;
+    note(format!("removed the cluster in {}", layout.dir.display()));
+    Ok(())
+}
+
+/// Keeps a recovery key for snapshots that may be among the kept files, under a name that the next cluster does not write to.
+fn keep_recovery_key(mut key: std::path::PathBuf) -> Result<()> {
+    if key.ends_with("recovery.key") {
+        let now = master::snapshot::compact_time(pki::unix_now());
+        let renamed = key.with_file_name(format!("recovery-until-{now}-deleted.key"));
+        std::fs::rename(&key, &renamed).with_context(|| format!("cannot move {}", key.display()))?;
+        key = renamed;
+    }
+    println!("kept the recovery key {}: snapshots among the kept files need it", key.display());
+    Ok(())
 }
 
 /// Removes a node's containers, network and rules from the engine; nothing where the node never joined.

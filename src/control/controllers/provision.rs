@@ -93,7 +93,7 @@ pub fn expand((key, present): (&Key, &Record), volume: (&Key, &Record)) -> Optio
     Some(emit::told(emit::update(key, present, &claim)?, emit::update(volume.0, volume.1, &object)))
 }
 
-/// Tells a node to remove the data of a volume whose claim is gone. That of a node which has left went with it.
+/// Tells a node to remove the data of a volume whose claim is gone. If the node has left, its data stays on its disk.
 pub fn reclaim(root: &State, (key, present): (&Key, &Record), mut volume: Value, cx: &Context) -> Option<Command> {
     let home = Key::node(meta::annotation(&volume, SELECTED_NODE));
     let (node_key, node) = match (root.get(&home), volume["spec"]["nodeAffinity"].is_null()) {

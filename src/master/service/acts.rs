@@ -22,7 +22,7 @@ use crate::ports;
 
 const SERVICE: &str = "/hactl.v1.Cluster/";
 /// Asked again and again, by whoever shows how the cluster is.
-const LOOKS: &[&str] = &["Issuers", "Status"];
+const LOOKS: &[&str] = &["Issuers", "Status", "CheckPeerPort"];
 /// The annotation for what the path does not say.
 const ABOUT: &str = "hactl.io/about";
 const ABOUT_BYTES_MAX: usize = 256;

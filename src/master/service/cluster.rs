@@ -62,6 +62,13 @@ impl Cluster for ClusterService {
         Ok(Response::new(self.admit(joins).await?))
     }
 
+    async fn check_peer_port(
+        &self,
+        request: Request<pb::JoinRequest>,
+    ) -> Result<Response<pb::CheckPeerPortResponse>, Status> {
+        Ok(Response::new(self.probe_joiner(request.get_ref()).await?))
+    }
+
     async fn leave(&self, request: Request<pb::LeaveRequest>) -> Result<Response<pb::LeaveResponse>, Status> {
         let own = match caller(&request) {
             Identity::Node { name, uid, .. } => Some((name, uid)),

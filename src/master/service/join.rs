@@ -16,7 +16,7 @@ use tonic::Status;
 use super::cluster::{ClusterService, malformed};
 use super::{Shared, status};
 use crate::config::shared_ips;
-use crate::{records, sessions, setup};
+use crate::{reachability, records, sessions, setup};
 
 impl ClusterService {
     /// Carries out a join.
@@ -69,6 +69,28 @@ impl ClusterService {
         Ok(answer)
     }
 
+    /// Connects to the peer port of a master that is about to join, and to those of the members.
+    pub(super) async fn probe_joiner(&self, request: &pb::JoinRequest) -> Result<pb::CheckPeerPortResponse, Status> {
+        let root = self.read().await?;
+        self.check_token(&root, request)?;
+        if !request.master {
+            return Err(malformed("only a master has a peer port"));
+        }
+        // A member at the joiner's address is the one that it replaces.
+        let others = self.0.members().into_iter().filter(|member| member.peer_address != request.peer_address);
+        let probes = others.map(|member| async move {
+            let is_reachable =
+                member.id == self.0.config.member_id || reachability::connect(&member.peer_address).await.is_ok();
+            is_reachable.then_some(member)
+        });
+        let (joiner, members) =
+            tokio::join!(reachability::connect(&request.peer_address), futures::future::join_all(probes));
+        Ok(pb::CheckPeerPortResponse {
+            error: joiner.err().unwrap_or_default(),
+            reachable_members: members.into_iter().flatten().collect(),
+        })
+    }
+
     fn check_token(&self, root: &State, request: &pb::JoinRequest) -> Result<(), Status> {
         let denied = |why: &str| {
             let cure = "make a new one with `hactl cluster token create`";
@@ -97,7 +119,7 @@ impl ClusterService {
                 _ => "node",
             };
             return Err(Status::permission_denied(format!(
-                "this token admits as {may} only; make another for the rest"
+                "this token admits as {may} only; `hactl cluster token create --master --node` creates one for both roles"
             )));
         }
         Ok(())
@@ -109,11 +131,15 @@ impl ClusterService {
         if asked.is_empty() {
             return Ok(None);
         }
-        let is_it = |id: u64, name: &str| name == asked || id.to_string() == asked;
+        // All members of an earlier epoch are removed already. A restored snapshot may not know the joiner's former id, or
+        // may have given it to another member.
+        let is_from_earlier_epoch = (1..self.0.config.epoch).contains(&request.epoch);
+        let is_it = |id: u64, name: &str| name == asked || (!is_from_earlier_epoch && id.to_string() == asked);
         let members = self.0.members();
         let found: Vec<_> = members.iter().filter(|member| is_it(member.id, &member.name)).collect();
         let member = match found.as_slice() {
             [member] => *member,
+            [] if is_from_earlier_epoch => return Ok(None),
             [] if records::members(root).iter().any(|(id, record)| record.removed && is_it(*id, &record.name)) => {
                 return Ok(None);
             }

@@ -8,7 +8,7 @@ use state::State;
 use tonic::Request;
 
 use super::Shared;
-use crate::sessions;
+use crate::{reachability, sessions};
 
 /// A member that does not answer within this is shown as unreachable.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
@@ -137,7 +137,7 @@ pub async fn cluster(shared: &Shared) -> pb::ClusterStatusResponse {
     });
     let (mut members, refused): (Vec<pb::MemberStatus>, Vec<Option<String>>) =
         futures::future::join_all(asked).await.into_iter().unzip();
-    let refused: Vec<String> = refused.into_iter().flatten().collect();
+    let mut refused: Vec<String> = refused.into_iter().flatten().collect();
     if !majority_answers(&members) {
         // Within its lease a leader that was cut off just now still believes that it leads.
         tokio::time::sleep(shared.config.timing.election_max).await;
@@ -153,6 +153,9 @@ pub async fn cluster(shared: &Shared) -> pb::ClusterStatusResponse {
     // Who was heard to lead may have died since: who leads says so itself.
     let leads = |member: &&pb::MemberStatus| member.status.as_ref().is_some_and(|status| status.role == "leader");
     let leader = members.iter().find(leads).and_then(|member| member.member.as_ref()).map(|info| info.id);
+    if leader.is_none() && refused.is_empty() {
+        refused = closed_ports(shared, &members).await;
+    }
     let root = shared.replica.root();
     let nodes = nodes(&root);
     let mut problems = problems(&members, &nodes, leader, &refused, shared.unix());
@@ -168,6 +171,31 @@ pub async fn cluster(shared: &Shared) -> pb::ClusterStatusResponse {
         nodes,
         problems,
     }
+}
+
+/// Why this master sees no majority although one may be healthy. If there is a reason, recovery is not recommended.
+async fn closed_ports(shared: &Shared, members: &[pb::MemberStatus]) -> Vec<String> {
+    let voters = || members.iter().filter(|member| member.voter);
+    if voters().count() == 0 {
+        return vec![format!(
+            "master {} has not been admitted yet: if this lasts, open TCP port {} between it and the other masters, in both \
+             directions",
+            shared.config.name,
+            reachability::port(&shared.config.advertise_peer)
+        )];
+    }
+    if majority_answers(members) {
+        return Vec::new();
+    }
+    let issuer = &shared.trust.bundles().client;
+    let silent = || voters().filter(|member| !member.reachable).filter_map(|member| member.member.as_ref());
+    let probes = silent().map(|info| async move {
+        let runs = reachability::serves_api(issuer, &info.api_address).await;
+        runs.then(|| format!("master {} runs: {}", info.name, reachability::peer_port_closed(&info.peer_address)))
+    });
+    let closed: Vec<String> = futures::future::join_all(probes).await.into_iter().flatten().collect();
+    let running = voters().count() - silent().count() + closed.len();
+    if running > voters().count() / 2 { closed } else { Vec::new() }
 }
 
 fn majority_answers(members: &[pb::MemberStatus]) -> bool {
@@ -268,7 +296,7 @@ fn problems(
     }
     if voters > 1 && voters % 2 == 0 {
         problems.push(format!(
-            "{voters} voting masters bear no more failures than {}: add one, or take out one that is lost for good (`hactl cluster \
+            "{voters} voting masters tolerate only as many failures as {} would: add one, or take out one that is lost for good (`hactl cluster \
              remove NAME`)",
             voters - 1
         ));
@@ -333,7 +361,7 @@ fn leaderless(members: &[pb::MemberStatus], voters: usize) -> String {
     format!(
         "{answering} of {voters} masters {verb}: no majority, nothing can be changed, and containers run on. Start {missing} more \
          (`systemctl start hactl` there, `hactl local start NAME`); if those are lost for good, `hactl cluster recover --from-this-member` on \
-         one that answers, stopped before: see docs/disasters.md"
+         one that answers: see docs/disasters.md"
     )
 }
 

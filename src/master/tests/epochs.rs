@@ -59,7 +59,7 @@ impl Running {
         for why in [ended, crate::run(self.config.clone(), CancellationToken::new()).await] {
             let why = why.expect_err("overtaken").to_string();
             assert!(why.contains(&format!("went on in epoch {LATER} without this member")), "{why}");
-            assert!(why.contains("hactl cluster leave --force"), "the cure: {why}");
+            assert!(why.contains("hactl cluster replace"), "the cure: {why}");
         }
     }
 }
