@@ -9,6 +9,7 @@ mod cloud;
 mod cluster;
 mod completion;
 mod credentials;
+mod dataplane;
 mod installation;
 mod local;
 mod progress;
@@ -43,6 +44,8 @@ enum Verb {
     Guard {
         dir: std::path::PathBuf,
     },
+    #[command(hide = true)]
+    Dataplane(dataplane::Dataplane),
     /// A whole cluster as processes on this machine
     #[command(subcommand)]
     Local(local::Verb),
@@ -88,6 +91,7 @@ impl Cli {
             Verb::Cloud(verb) => verb.run().await,
             Verb::Run(verb) => verb.run().await,
             Verb::Guard { dir } => kubelet::guard::run(dir).context("the guard is started by its node, not by hand"),
+            Verb::Dataplane(verb) => verb.run().await,
             Verb::Local(verb) => verb.run().await,
             Verb::Get(verb) => verb.run().await,
             Verb::Apply(verb) => verb.run().await,

@@ -130,9 +130,8 @@ pub fn run(services: u32, each: Duration) -> Result<Figures> {
         let shared = Shared::new(Arc::default(), made_up(services), Problems::new().0, Default::default());
         let own = (gateway(place().subnet), 53).into();
         tokio::spawn(dns::run(shared.clone(), sockets::udp(own)?, sockets::tcp(own)?));
-        let (own, floating) =
-            (OwnPorts { dns_udp: 53, ..OwnPorts::default() }, tokio::sync::watch::channel(Default::default()).1);
-        let mut sync = Sync::new(shared.clone(), &place(), own, Nft::default(), floating);
+        let own = OwnPorts { dns_udp: 53, ..OwnPorts::default() };
+        let mut sync = Sync::new(shared.clone(), &place(), own, Nft::default());
         tokio::spawn(sync.verify(Monitor::open()?));
         let mut timed = async || {
             let started = Instant::now();

@@ -16,6 +16,9 @@ const CONNECTIONS_MAX: usize = 8192;
 const SUSPECT_FOR: Duration = Duration::from_secs(5);
 /// See [`sockets::Watched`]: then the pod's client connects again, to another master.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// How long a connection waits while no master accepts it, so that a restart of the masters is a delay and not an error.
+const MASTER_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Servers that took no connection lately.
 #[derive(Default)]
@@ -38,16 +41,21 @@ impl Suspects {
 pub(crate) async fn api(shared: Arc<Shared>, listener: TcpListener) {
     let suspects = Arc::new(Suspects::default());
     let forward = |client| {
-        let (mut masters, suspects) = (shared.view.borrow().masters(), suspects.clone());
-        suspects.order(&mut masters, |master| *master);
-        async move {
-            for master in masters {
-                match tokio::time::timeout(rpc::client::CONNECT_LIMIT, TcpStream::connect(master)).await {
-                    Ok(Ok(master)) => return join(client, master).await,
-                    _ => suspects.add(master),
+        let (views, suspects) = (shared.view.subscribe(), suspects.clone());
+        shared.draining.track_future(async move {
+            let deadline = Instant::now() + MASTER_TIMEOUT;
+            while Instant::now() < deadline {
+                let mut masters = views.borrow().masters();
+                suspects.order(&mut masters, |master| *master);
+                for master in masters {
+                    match tokio::time::timeout(rpc::client::CONNECT_LIMIT, TcpStream::connect(master)).await {
+                        Ok(Ok(master)) => return join(client, master).await,
+                        _ => suspects.add(master),
+                    }
                 }
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
-        }
+        })
     };
     sockets::serve(listener, CONNECTIONS_MAX, forward).await;
 }

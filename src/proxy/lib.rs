@@ -3,15 +3,17 @@
 //! ```text
 //!   masters ── feed ──▶ View ─┬─ tables (pure) ─▶ sync ─▶ nftables
 //!      ▲        │             ├─ mesh (pure) ─▶ routes, tunnels
-//!      │       disk           ├─ dns · ingress · forward · ports      what this process answers itself
-//!      │                      └─ floating ─▶ ARP
+//!      │       disk           └─ dataplane, a process of its own ─┬─ dns · ingress · forward · ports
+//!      │                                                          └─ floating ─▶ ARP
 //!      └────── traffic, problems
 //! ```
 //! Start reading at `run`. Not here: the bridge and the addresses of pods (the kubelet, met through `rpc::link`).
 //!
-//! **Invariant:** what is in the kernel stays when this process or the masters go; nothing is touched that is not this node's.
+//! **Invariant:** the kernel's rules and the dataplane process stay when this process or the masters go; nothing is touched that is
+//! not this node's.
 
 pub mod bench;
+pub mod dataplane;
 mod dns;
 mod feed;
 mod floating;
@@ -52,6 +54,6 @@ impl Error {
 }
 
 /// The same for the same text, on every machine.
-fn digest(text: &str) -> [u8; 8] {
-    *ring::digest::digest(&ring::digest::SHA256, text.as_bytes()).as_ref().first_chunk().expect("32 bytes")
+fn digest(text: &(impl AsRef<[u8]> + ?Sized)) -> [u8; 8] {
+    *ring::digest::digest(&ring::digest::SHA256, text.as_ref()).as_ref().first_chunk().expect("32 bytes")
 }

@@ -2,17 +2,21 @@
 //! that a program had first stays its own.
 //!
 //! The kernel forwards nothing from loopback, so connections to `127.0.0.1` are carried here. Health check ports are answered here.
+//!
+//! [`Ports`] runs in `hactl run` and decides which ports are free; [`PortServers`] runs in the dataplane and holds them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Weak};
 
 use http::{Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use imbl::ordmap::DiffItem;
 use rpc::pb::Protocol;
 use socket2::{Domain, Socket, Type};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::run::Shared;
@@ -22,27 +26,43 @@ use crate::{forward, sockets};
 
 const CONNECTIONS_MAX: usize = 1024;
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Port {
-    protocol: Protocol,
-    number: u16,
+/// A port of the machine that a Service has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Port {
+    pub protocol: Protocol,
+    pub number: u16,
     /// `None`: it is for health checks.
-    leads_to: Option<SocketAddr>,
+    pub leads_to: Option<SocketAddr>,
+}
+
+/// The ports that the dataplane holds, by Service. No entry is empty.
+pub type NodePorts = imbl::OrdMap<String, BTreeSet<Port>>;
+
+impl Port {
+    fn bind(self, shared: bool) -> io::Result<Socket> {
+        let kind = if self.protocol == Protocol::Udp { Type::DGRAM } else { Type::STREAM };
+        sockets::bound((Ipv4Addr::UNSPECIFIED, self.number).into(), kind, shared)
+    }
+
+    fn report_in_use(self, shared: &Shared, node: &str, service: &str, error: &io::Error) {
+        let why = format!("port {} of node {node} cannot be had, and is left as it is: {error}", self.number);
+        shared.problems.say(&format!("service/{service}"), "NodePortInUse", why);
+    }
 }
 
 pub struct Ports {
     shared: Arc<Shared>,
     node: String,
     view: View,
-    /// By Service.
-    held: BTreeMap<String, BTreeMap<Port, AbortOnDropHandle<()>>>,
     /// Services of which a port is taken.
     waiting: BTreeSet<String>,
 }
 
 impl Ports {
     pub fn new(shared: Arc<Shared>, node: String) -> Self {
-        Self { shared, node, view: View::default(), held: BTreeMap::new(), waiting: BTreeSet::new() }
+        // The dataplane may hold ports of Services that were deleted meanwhile.
+        let waiting = shared.node_ports.borrow().keys().cloned().collect();
+        Self { shared, node, view: View::default(), waiting }
     }
 
     pub fn waits(&self) -> bool {
@@ -59,24 +79,30 @@ impl Ports {
                 .chain(changes.any("ingress/").then_some("kube-system/hactl-ingress"))
                 .map(Into::into),
         );
-        let mut taken = BTreeSet::new();
+        let (mut taken, before) = (BTreeSet::new(), self.shared.node_ports.borrow().clone());
+        let mut all = before.clone();
         for service in services {
-            let mut before = self.held.remove(&service).unwrap_or_default();
+            let (held, mut free) = (before.get(&service), BTreeSet::new());
             for port in self.wanted(&service) {
-                let is_ours = before.keys().any(|old| (old.protocol, old.number) == (port.protocol, port.number));
-                match before.remove(&port).map_or_else(|| self.hold(&service, port, is_ours), Ok) {
-                    Ok(held) => drop(self.held.entry(service.clone()).or_default().insert(port, held)),
+                let is_ours =
+                    held.into_iter().flatten().any(|old| (old.protocol, old.number) == (port.protocol, port.number));
+                match self.probe(port, is_ours) {
+                    Ok(()) => drop(free.insert(port)),
                     Err(error) => {
-                        let why = format!(
-                            "port {} of node {} cannot be had, and is left as it is: {error}",
-                            port.number, self.node
-                        );
-                        self.shared.problems.say(&format!("service/{service}"), "NodePortInUse", why);
+                        port.report_in_use(&self.shared, &self.node, &service, &error);
                         taken.insert((port.protocol, port.number));
                         self.waiting.insert(service.clone());
                     }
                 }
             }
+            if free.is_empty() && held.is_some() {
+                all.remove(&service);
+            } else if !free.is_empty() && held != Some(&free) {
+                all.insert(service, free);
+            }
+        }
+        if !all.ptr_eq(&before) {
+            self.shared.node_ports.send_replace(all);
         }
         taken
     }
@@ -104,37 +130,118 @@ impl Ports {
         all
     }
 
-    /// `is_ours`: it is held yet, for another target.
-    fn hold(&self, service: &str, port: Port, is_ours: bool) -> io::Result<AbortOnDropHandle<()>> {
-        let [everywhere, loopback] =
-            [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST].map(|ip| SocketAddr::from((ip, port.number)));
+    /// Checks that no other program has the port. `is_ours`: the dataplane holds it already.
+    fn probe(&self, port: Port, is_ours: bool) -> io::Result<()> {
         // Fails for whoever has it on any address; also for one who would share it, unless that may be another node.
         let beside =
-            self.view.nodes("").any(|(name, _)| name != self.node && self.view.share_machine(name, &self.node));
-        let kind = if port.protocol == Protocol::Udp { Type::DGRAM } else { Type::STREAM };
-        sockets::bound(everywhere, kind, beside || is_ours)?;
-        let socket = sockets::bound(everywhere, kind, true)?;
+            || self.view.nodes("").any(|(name, _)| name != self.node && self.view.share_machine(name, &self.node));
+        port.bind(is_ours || beside()).map(drop)
+    }
+}
+
+/// Holds and serves the ports in `shared.node_ports`. Dropping it releases them; open connections go on.
+pub struct PortServers {
+    shared: Arc<Shared>,
+    node: String,
+    applied: NodePorts,
+    /// By Service.
+    servers: BTreeMap<String, BTreeMap<Port, AbortOnDropHandle<()>>>,
+    /// The sockets of the TCP servers, which own them, by address.
+    listeners: BTreeMap<SocketAddr, Weak<OwnedFd>>,
+    /// Services of which a port could not be bound; the next call of `reconcile` retries them.
+    failed: BTreeSet<String>,
+}
+
+impl PortServers {
+    /// Binds the current ports. `inherited` are the listening sockets of the previous dataplane; using them instead of new ones
+    /// keeps the connections in their queues.
+    pub fn start(shared: Arc<Shared>, node: String, inherited: Vec<Arc<OwnedFd>>) -> Self {
+        let address = |socket: &OwnedFd| socket2::SockRef::from(socket).local_addr().ok()?.as_socket();
+        let listeners =
+            inherited.iter().filter_map(|socket| Some((address(socket)?, Arc::downgrade(socket)))).collect();
+        let (applied, servers, failed) = Default::default();
+        let mut started = Self { shared, node, applied, servers, listeners, failed };
+        started.reconcile();
+        started
+    }
+
+    /// Returns the listening sockets, for a successor.
+    pub fn listeners(&self) -> Vec<Arc<OwnedFd>> {
+        self.listeners.values().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Binds and releases the ports that changed since the last call.
+    pub fn reconcile(&mut self) {
+        let (wanted, mut services) = (self.shared.node_ports.borrow().clone(), std::mem::take(&mut self.failed));
+        services.extend(self.applied.diff(&wanted).map(|change| match change {
+            DiffItem::Add(name, _) | DiffItem::Remove(name, _) | DiffItem::Update { new: (name, _), .. } => {
+                name.clone()
+            }
+        }));
+        for service in services {
+            let mut before = self.servers.remove(&service).unwrap_or_default();
+            for port in wanted.get(&service).into_iter().flatten() {
+                match before.remove(port).map_or_else(|| self.hold(&service, *port), Ok) {
+                    Ok(server) => drop(self.servers.entry(service.clone()).or_default().insert(*port, server)),
+                    Err(error) => {
+                        port.report_in_use(&self.shared, &self.node, &service, &error);
+                        self.failed.insert(service.clone());
+                    }
+                }
+            }
+        }
+        self.applied = wanted;
+    }
+
+    /// Serves connections to `address` on its existing socket, or else on a new one.
+    fn serve<F>(
+        &mut self,
+        address: SocketAddr,
+        serve: impl Fn(TcpStream) -> F + Send + 'static,
+    ) -> io::Result<tokio::task::JoinHandle<()>>
+    where
+        F: Future + Send + 'static,
+    {
+        let socket = match self.listeners.get(&address).and_then(Weak::upgrade) {
+            Some(socket) => socket,
+            None => Arc::new(sockets::listening(address)?.into()),
+        };
+        // An entry outlives its socket, but there are no more entries than port numbers.
+        self.listeners.insert(address, Arc::downgrade(&socket));
+        let listener = TcpListener::from_std(socket.try_clone()?.into())?;
+        Ok(tokio::spawn(async move {
+            let _owned = socket;
+            sockets::serve(listener, CONNECTIONS_MAX, serve).await;
+        }))
+    }
+
+    fn hold(&mut self, service: &str, port: Port) -> io::Result<AbortOnDropHandle<()>> {
+        let [everywhere, loopback] =
+            [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST].map(|ip| SocketAddr::from((ip, port.number)));
+        let (socket, draining) = (port.bind(true)?, self.shared.draining.clone());
         let task = match port.leads_to {
             _ if port.protocol == Protocol::Udp => tokio::spawn(async move {
                 let _held = socket;
                 std::future::pending().await
             }),
-            Some(target) => {
-                tokio::spawn(sockets::serve(sockets::tcp(loopback)?, CONNECTIONS_MAX, move |client| async move {
+            Some(target) => self.serve(loopback, move |client| {
+                draining.track_future(async move {
                     if let Ok(server) = TcpStream::connect(target).await {
                         forward::join(client, server).await;
                     }
-                }))
-            }
+                })
+            })?,
             None => {
                 let (shared, node, service) = (self.shared.clone(), self.node.clone(), service.to_owned());
                 let answer = hyper::service::service_fn(move |_| {
                     std::future::ready(health(&shared.view.borrow(), &node, &service))
                 });
                 let mut http = hyper::server::conn::http1::Builder::new();
-                http.timer(TokioTimer::new());
-                let serve = move |client| http.serve_connection(TokioIo::new(client), answer.clone());
-                tokio::spawn(sockets::serve(sockets::tcp(everywhere)?, CONNECTIONS_MAX, serve))
+                // Without keep-alive, so that a replaced dataplane does not go on responding from its last view.
+                http.timer(TokioTimer::new()).keep_alive(false);
+                let serve =
+                    move |client| draining.track_future(http.serve_connection(TokioIo::new(client), answer.clone()));
+                self.serve(everywhere, serve)?
             }
         };
         Ok(AbortOnDropHandle::new(task))

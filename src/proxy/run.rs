@@ -6,28 +6,31 @@ use std::time::Duration;
 
 use rpc::link::{Link, Offer, interface_prefix};
 use rpc::pb;
-use tokio::sync::watch::Sender;
+use tokio::sync::watch::{Receiver, Sender};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
+use crate::dataplane::supervisor::{ListenStatus, Supervisor};
 use crate::feed::{self, Store};
+use crate::floating::Standing;
 use crate::kernel::links::{Changes, Mesh, Netlink};
 use crate::kernel::netfilter::Monitor;
 use crate::kernel::{self, nft::Nft};
 use crate::mesh::Mode;
+use crate::ports::NodePorts;
 use crate::problems::Problems;
-use crate::tables::{OwnPorts, Place, gateway, table_name};
+use crate::tables::{Place, gateway, table_name};
 use crate::view::{View, parsed};
-use crate::{Config, Error, dns, floating, forward, ingress, sockets, sync, traffic};
+use crate::{Config, Error, dataplane, dns, sync, traffic};
 
 const RETRY: Duration = Duration::from_secs(2);
-/// For requests under way through the Ingress proxy, when the node stops.
-const DRAIN_MAX: Duration = Duration::from_secs(10);
+/// How long a start from the checkpoint waits for the feed before it replaces rules that still work, or answers lookups.
+const FEED_TIMEOUT: Duration = Duration::from_secs(2);
 /// A new pod changes links a dozen times.
 const MESH_PAUSE: Duration = Duration::from_millis(100);
 
-/// What all parts share.
+/// What all parts share. `hactl run` and the dataplane process each have one, and `dataplane` keeps the two in step.
 pub struct Shared {
     pub link: Arc<Link>,
     pub view: Sender<View>,
@@ -37,6 +40,11 @@ pub struct Shared {
     pub traffic: Sender<Option<pb::Traffic>>,
     pub wireguard_key: Sender<String>,
     pub requests: traffic::Requests,
+    pub dns: dns::DnsCounters,
+    /// The node ports that no other program has. `hactl run` decides them, the dataplane holds them.
+    pub node_ports: Sender<NodePorts>,
+    /// The state of the floating addresses. The dataplane decides it, the rules follow it.
+    pub floating: Sender<Standing>,
     pub shutdown: CancellationToken,
     /// Connections that may finish their requests after that.
     pub draining: TaskTracker,
@@ -53,6 +61,9 @@ impl Shared {
             traffic,
             wireguard_key,
             requests,
+            dns: Default::default(),
+            node_ports: Default::default(),
+            floating: Default::default(),
             shutdown,
             draining,
         })
@@ -82,42 +93,79 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 ///
 /// # Errors
 /// When the data dir cannot be used.
-pub async fn run(config: Config, link: Arc<Link>, shutdown: CancellationToken) -> Result<(), Error> {
-    let (store, (problems, said)) = (Store::open(&config.data_dir)?, Problems::new());
-    let loading = store.clone();
-    let shared = Shared::new(link, blocking(move || loading.load()).await, problems, shutdown.clone());
-    let work = async {
-        let site = shared.link.site.subscribe().wait_for(Option::is_some).await.ok()?.clone()?;
-        let _feed = AbortOnDropHandle::new(tokio::spawn(feed::follow(shared.clone(), site.masters, said)));
-        let _store = AbortOnDropHandle::new(tokio::spawn(store.clone().keep(shared.clone())));
-        let mut views = shared.view.subscribe();
-        loop {
-            let now = place(&config, &*views.wait_for(|view| place(&config, view).is_some()).await.ok()?)?;
-            let moved =
-                async { views.wait_for(|view| place(&config, view).is_some_and(|new| new != now)).await.is_ok() };
-            let failed = tokio::select! {
-                _ = moved => continue,
-                served = serve(&shared, &config, &now, site.address) => served.err()?,
-            };
-            shared.offer(Err(failed.0));
-            tokio::time::sleep(RETRY).await;
+pub fn run(config: Config, link: Arc<Link>, shutdown: CancellationToken) -> impl Future<Output = Result<(), Error>> {
+    // Before the caller starts roles that run other programs.
+    let stored = dataplane::systemd::take_stored_listeners();
+    async move {
+        dataplane::systemd::warn_if_store_is_missing();
+        let (store, (problems, said)) = (Store::open(&config.data_dir)?, Problems::new());
+        let (loading, has_stored_sockets) = (store.clone(), stored.is_some());
+        let (attached, checkpoint) =
+            tokio::join!(Supervisor::attach(&config, stored), blocking(move || loading.load()));
+        let (supervisor, running) = attached.map_err(Error::of("failed to look for the dataplane"))?;
+        // Both processes were killed: the kernel's rules still work, and may be newer than the checkpoint.
+        let wait_for_feed = has_stored_sockets && running.is_none();
+        let running = running.unwrap_or_default();
+        let shared = Shared::new(link, checkpoint.or_newer(running.view), problems, shutdown.clone());
+        shared.node_ports.send_replace(running.node_ports);
+        shared.floating.send_replace(running.floating);
+
+        let (status, listening) = tokio::sync::watch::channel(None);
+        let work = async {
+            let site = shared.link.site.subscribe().wait_for(Option::is_some).await.ok()?.clone()?;
+            let _feed = AbortOnDropHandle::new(tokio::spawn(feed::follow(shared.clone(), site.masters, said)));
+            let _store = AbortOnDropHandle::new(tokio::spawn(store.clone().keep(shared.clone())));
+            if wait_for_feed {
+                await_feed(&shared).await;
+            }
+            keep_serving(&shared, &config, site.address, listening).await
+        };
+        let supervise = async {
+            // Lookups wait in the sockets meanwhile. The checkpoint would deny that the newest Services exist.
+            if wait_for_feed {
+                await_feed(&shared).await;
+            }
+            supervisor.run(shared.clone(), status).await;
+        };
+        tokio::select! {
+            () = shutdown.cancelled() => {}
+            () = supervise => {}
+            None::<()> = work => {}
         }
-    };
-    let drained = async {
-        shutdown.cancelled().await;
-        shared.draining.close();
-        tokio::time::timeout(DRAIN_MAX, shared.draining.wait()).await
-    };
-    tokio::select! {
-        _ = drained => {}
-        None::<()> = work => {}
+        let view = shared.view.borrow().clone();
+        store.save(view).await;
+        Ok(())
     }
-    let view = shared.view.borrow().clone();
-    store.save(view).await;
-    Ok(())
 }
 
-fn place(config: &Config, view: &View) -> Option<Place> {
+/// Waits until a master keeps the view current, for at most [`FEED_TIMEOUT`].
+async fn await_feed(shared: &Shared) {
+    let mut informed = shared.informed.subscribe();
+    // Without a master the checkpoint is the best there is.
+    let _ = tokio::time::timeout(FEED_TIMEOUT, informed.wait_for(|is| *is)).await;
+}
+
+/// Runs [`serve`], and restarts it when it fails or the node's place changes.
+async fn keep_serving(
+    shared: &Arc<Shared>,
+    config: &Config,
+    address: IpAddr,
+    listening: Receiver<ListenStatus>,
+) -> Option<()> {
+    let mut views = shared.view.subscribe();
+    loop {
+        let now = place(config, &*views.wait_for(|view| place(config, view).is_some()).await.ok()?)?;
+        let moved = async { views.wait_for(|view| place(config, view).is_some_and(|new| new != now)).await.is_ok() };
+        let failed = tokio::select! {
+            _ = moved => continue,
+            served = serve(shared, config, &now, address, listening.clone()) => served.err()?,
+        };
+        shared.offer(Err(failed.0));
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+pub fn place(config: &Config, view: &View) -> Option<Place> {
     let cluster = view.cluster()?;
     Some(Place {
         node: config.node_name.clone(),
@@ -132,7 +180,13 @@ fn place(config: &Config, view: &View) -> Option<Place> {
 
 /// # Errors
 /// When it cannot begin. What fails later is a problem of one part, and the others go on.
-async fn serve(shared: &Arc<Shared>, config: &Config, place: &Place, address: IpAddr) -> Result<(), Error> {
+async fn serve(
+    shared: &Arc<Shared>,
+    config: &Config,
+    place: &Place,
+    address: IpAddr,
+    mut listening: Receiver<ListenStatus>,
+) -> Result<(), Error> {
     check_services(place.services)?;
     let nft = Nft::default();
     nft.run(&format!("add table ip {}", table_name(&place.bridge))).await?;
@@ -143,15 +197,18 @@ async fn serve(shared: &Arc<Shared>, config: &Config, place: &Place, address: Ip
     let (mtu, _) = mesh.reconcile(&view).await?;
 
     let mut parts = JoinSet::new();
-    let own = listen(shared, gateway(place.subnet), &mut parts).map_err(Error::of("listening for pods"))?;
-    let (held, conflicts) = tokio::sync::watch::channel(Default::default());
-    let mut sync = sync::Sync::new(shared.clone(), place, own, nft, conflicts);
+    let is_current = |status: &ListenStatus| match status {
+        Some(Ok((address, _))) => *address == gateway(place.subnet),
+        other => other.is_some(),
+    };
+    let status = listening.wait_for(is_current).await.ok().and_then(|status| status.clone());
+    let (_, own) = status.ok_or_else(|| Error("the dataplane's supervisor has stopped".into()))??;
+    let mut sync = sync::Sync::new(shared.clone(), place, own, nft);
     parts.spawn(sync.verify(monitor));
     sync.step().await?;
     parts.spawn(sync.run());
     parts.spawn(keep_mesh(shared.clone(), mesh, changes));
     parts.spawn(keep_offer(shared.clone(), mtu));
-    parts.spawn(floating::services::run(shared.clone(), place.clone(), held));
     parts.spawn(traffic::run(shared.clone(), place.clone()));
     tracing::info!(subnet = %place.subnet, mode = ?place.mode, mtu, "proxy runs");
     while let Some(ended) = parts.join_next().await {
@@ -172,23 +229,6 @@ fn check_services(range: ipnet::IpNet) -> Result<(), Error> {
         }
     }
     Ok(())
-}
-
-/// On whatever ports are free, so that a name server or a web server of the machine is in nobody's way.
-fn listen(shared: &Arc<Shared>, gateway: IpAddr, parts: &mut JoinSet<()>) -> std::io::Result<OwnPorts> {
-    let tcp = || sockets::tcp((gateway, 0).into());
-    let (api, dns_tcp, http, https, dns_udp) = (tcp()?, tcp()?, tcp()?, tcp()?, sockets::udp((gateway, 0).into())?);
-    let own = OwnPorts {
-        api: api.local_addr()?.port(),
-        dns_udp: dns_udp.local_addr()?.port(),
-        dns_tcp: dns_tcp.local_addr()?.port(),
-        http: http.local_addr()?.port(),
-        https: https.local_addr()?.port(),
-    };
-    parts.spawn(forward::api(shared.clone(), api));
-    parts.spawn(dns::run(shared.clone(), dns_udp, dns_tcp));
-    parts.spawn(ingress::run(shared.clone(), gateway, http, https));
-    Ok(own)
 }
 
 async fn keep_offer(shared: Arc<Shared>, mtu: u32) {
@@ -224,11 +264,12 @@ async fn keep_mesh(shared: Arc<Shared>, mut mesh: Mesh, mut changes: Changes) {
     }
 }
 
-/// Removes the node's table, rules, routes and tunnel from the machine. Its proxy must not run.
+/// Stops the node's dataplane and removes its table, rules, routes and tunnel from the machine. Its proxy must not run.
 ///
 /// # Errors
 /// When the kernel refuses.
 pub async fn teardown(config: &Config, pods: ipnet::IpNet) -> Result<(), Error> {
+    dataplane::stop(&config.data_dir).await?;
     let (table, nft) = (table_name(&config.bridge), Nft::default());
     // Where nft does not work, it has made none.
     if nft.run(&format!("add table ip {table}")).await.is_ok() {

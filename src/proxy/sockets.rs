@@ -28,10 +28,15 @@ pub fn bound(address: SocketAddr, kind: Type, shared: bool) -> io::Result<Socket
     Ok(socket)
 }
 
-pub fn tcp(address: SocketAddr) -> io::Result<TcpListener> {
+/// Returns a listening TCP socket. A fixed port is shared with the other nodes of the machine, and with a successor.
+pub fn listening(address: SocketAddr) -> io::Result<Socket> {
     let socket = bound(address, Type::STREAM, address.port() != 0)?;
     socket.listen(BACKLOG)?;
-    TcpListener::from_std(socket.into())
+    Ok(socket)
+}
+
+pub fn tcp(address: SocketAddr) -> io::Result<TcpListener> {
+    TcpListener::from_std(listening(address)?.into())
 }
 
 pub fn udp(address: SocketAddr) -> io::Result<UdpSocket> {

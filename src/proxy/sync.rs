@@ -18,7 +18,7 @@ use crate::kernel::{self, docker, nft::Nft};
 use crate::ports::Ports;
 use crate::run::{Shared, blocking, publish};
 use crate::tables::services::{Frontend, Taken};
-use crate::tables::{Given, OwnPorts, Place, Rules, table_name};
+use crate::tables::{Given, OwnPorts, Place, Rules, dns_fallback, table_name};
 
 /// After a failure, for ports that are taken, and between two repairs: whoever undoes them gets no race.
 const RETRY: Duration = Duration::from_secs(1);
@@ -38,14 +38,8 @@ pub struct Sync {
 }
 
 impl Sync {
-    pub fn new(
-        shared: Arc<Shared>,
-        place: &Place,
-        own: OwnPorts,
-        nft: Nft,
-        floating: watch::Receiver<Standing>,
-    ) -> Self {
-        let ports = Ports::new(shared.clone(), place.node.clone());
+    pub fn new(shared: Arc<Shared>, place: &Place, own: OwnPorts, nft: Nft) -> Self {
+        let (ports, floating) = (Ports::new(shared.clone(), place.node.clone()), shared.floating.subscribe());
         Self { shared, place: place.clone(), own, nft, rules: None, ports, floating, touched: Arc::default() }
     }
 
@@ -79,8 +73,21 @@ impl Sync {
         let enforced = Enforced { revision: view.position.revision, pods: pods.clone() };
         let addresses = self.floating.borrow().refused.keys().map(|address| IpAddr::V4(*address)).collect();
         let given = Given { taken: Taken { ports: self.ports.follow(&view), addresses }, view, pods };
-        let mut rules = self.rules.take().unwrap_or_else(|| Rules::new(self.place.clone(), self.own));
-        let (udp, transaction, rules) = blocking(move || (rules.follow(&given), rules.transaction(), rules)).await;
+        let table = table_name(&self.place.bridge);
+        let mut rules = match self.rules.take() {
+            Some(rules) => rules,
+            None => {
+                let mut rules = Rules::new(self.place.clone(), self.own);
+                let probe = self.nft.run(&dns_fallback::zone_probe(&table)).await;
+                rules.conntrack_zones = probe.inspect_err(|error| tracing::info!(%error, "no conntrack zones")).is_ok();
+                rules
+            }
+        };
+        let (udp, transaction, rules) = blocking(move || {
+            let udp = rules.follow(&given);
+            (udp, transaction_keeping_affinity(&mut rules, &table), rules)
+        })
+        .await;
         self.nft.run(&transaction).await?;
         for why in std::mem::take(&mut self.rules.insert(rules).complaints) {
             self.shared.problems.say("policy/", "PolicyTooLarge", why);
@@ -138,6 +145,24 @@ impl Sync {
             tokio::join!(listen, open);
         }
     }
+}
+
+/// Returns the next transaction. One that replaces the whole table, as the first after a restart does, carries over which
+/// client sticks to which endpoint (`sessionAffinity: ClientIP`). Blocks.
+pub fn transaction_keeping_affinity(rules: &mut Rules, table: &str) -> String {
+    let mut restore = String::new();
+    for set in rules.replaced_affinity_sets() {
+        match netfilter::addresses(table, &set) {
+            Ok(clients) if clients.is_empty() => {}
+            Ok(clients) => {
+                let clients = Vec::from_iter(clients.iter().map(ToString::to_string)).join(", ");
+                restore += &format!("add element ip {table} {set} {{ {clients} }}\n");
+            }
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(error) => tracing::warn!(%error, set, "failed to read the session affinity of an endpoint"),
+        }
+    }
+    rules.transaction() + &restore
 }
 
 /// UDP has no end: a client that keeps sending would keep its way to a pod that is gone, or past a Service that has come.

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use rpc::pb::{self, feed_item::Item};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::kernel::netfilter;
@@ -15,6 +16,8 @@ use crate::tables::{COUNTERS, Place, table_name};
 use crate::view::{Handle, View};
 
 const EVERY: Duration = Duration::from_secs(3);
+/// How long a measurement waits for the dataplane's counts. Later ones go into the next.
+const COLLECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The first three in the order of [`COUNTERS`].
 #[derive(Clone, Copy)]
@@ -44,17 +47,48 @@ impl Tally {
 
 /// The Ingress proxy's.
 #[derive(Default)]
-pub struct Requests(Mutex<Flows<Arc<Tally>>>);
+pub struct Requests {
+    tallies: Mutex<Flows<Arc<Tally>>>,
+    /// Asks the supervisor to fetch the dataplane's counts.
+    pub collection_requested: Notify,
+    collected: Notify,
+}
 
 impl Requests {
     pub fn tally(&self, service: &str, pod: &str) -> Arc<Tally> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).entry((service.into(), pod.into())).or_default().clone()
+        self.tallies
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entry((service.into(), pod.into()))
+            .or_default()
+            .clone()
+    }
+
+    /// Adds the counts that the dataplane reported.
+    pub fn add_collected(&self, flows: Vec<pb::Flow>) {
+        for flow in flows {
+            let tally = self.tally(&format!("{}/{}", flow.namespace, flow.service), &flow.pod);
+            tally.add(Count::Connections, flow.connections);
+            tally.add(Count::ReceivedBytes, flow.received_bytes);
+            tally.add(Count::SentBytes, flow.sent_bytes);
+            tally.add(Count::Requests, flow.requests);
+            tally.add(Count::LatencyMicros, flow.latency_us);
+        }
+        self.collected.notify_waiters();
+    }
+
+    /// Fetches the dataplane's counts now, so that they cover the same period as the kernel's.
+    async fn collect(&self) {
+        let collected = self.collected.notified();
+        self.collection_requested.notify_one();
+        // The supervisor reports a dataplane that does not respond.
+        let _ = tokio::time::timeout(COLLECT_TIMEOUT, collected).await;
     }
 
     /// Since the last time.
     pub fn take(&self) -> Flows<[u64; 5]> {
         let mut taken = Flows::new();
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|flow, tally| {
+        self.tallies.lock().unwrap_or_else(PoisonError::into_inner).retain(|flow, tally| {
             let in_use = Arc::strong_count(tally) > 1;
             taken.insert(flow.clone(), tally.0.each_ref().map(|count| count.swap(0, Ordering::Relaxed)));
             in_use
@@ -74,6 +108,7 @@ pub async fn run(shared: Arc<Shared>, place: Place) {
     let (mut meter, mut since) = (Meter::default(), Instant::now());
     loop {
         tokio::time::sleep(EVERY).await;
+        shared.requests.collect().await;
         let window_ms =
             std::mem::replace(&mut since, Instant::now()).elapsed().as_millis().try_into().unwrap_or(u32::MAX);
         let (shared, place) = (shared.clone(), place.clone());
@@ -94,7 +129,8 @@ pub async fn run(shared: Arc<Shared>, place: Place) {
     }
 }
 
-fn to_wire(((service, pod), counts): ((String, String), [u64; 5])) -> pb::Flow {
+/// Converts the counts of one Service and pod to their wire form.
+pub fn to_wire(((service, pod), counts): ((String, String), [u64; 5])) -> pb::Flow {
     let [connections, received_bytes, sent_bytes, requests, latency_us] = counts;
     let (namespace, service) = service.split_once('/').unwrap_or_default();
     pb::Flow {

@@ -46,6 +46,12 @@ fn handles(item: &Item) -> Vec<Handle> {
     }
 }
 
+fn item_digest(key: &str, item: &Item) -> u64 {
+    let mut bytes = key.as_bytes().to_vec();
+    item.encode(&mut bytes);
+    u64::from_be_bytes(crate::digest(&bytes))
+}
+
 /// The Service that the item of this key is, or is a slice of.
 pub fn service_of(key: &str) -> Option<&str> {
     key.strip_prefix("service/").or_else(|| Some(key.strip_prefix("slice/")?.rsplit_once('/')?.0))
@@ -85,6 +91,16 @@ impl View {
         use std::ops::Bound::{Included, Unbounded};
         let from = self.items.range::<_, str>((Included(begin.as_str()), Unbounded));
         from.map(|(key, item)| (&**key, &**item)).take_while(move |(key, _)| key.starts_with(&begin))
+    }
+
+    /// Returns the nodes whose names sort after `name`, in order.
+    pub fn nodes_after<'a>(&'a self, name: &str) -> impl Iterator<Item = (&'a str, &'a pb::NodeNetwork)> + use<'a> {
+        use std::ops::Bound::{Excluded, Unbounded};
+        let key = Arc::<str>::from(format!("node/{name}"));
+        self.items.range::<_, Arc<str>>((Excluded(key), Unbounded)).map_while(|(key, item)| match &**item {
+            Item::Node(node) => Some((key.strip_prefix("node/")?, node)),
+            _ => None,
+        })
     }
 
     pub fn cluster(&self) -> Option<&pb::ClusterNetwork> {
@@ -174,6 +190,34 @@ impl View {
             full: true,
             entries: entries.collect(),
         }
+    }
+
+    /// Returns the incremental update that turns `old` into this view; `None` when they are equal.
+    pub fn update_since(&self, old: &View) -> Option<pb::FeedUpdate> {
+        let entries = Vec::from_iter(self.since(old).0.into_iter().map(|key| pb::FeedEntry {
+            item: pb::FeedItem { item: self.items.get(&key).map(|item| Item::clone(item)) }.encode_to_vec().into(),
+            key: key.to_string(),
+        }));
+        let changed = !entries.is_empty() || self.position != old.position;
+        changed.then_some(pb::FeedUpdate { position: Some(self.position), full: false, entries })
+    }
+
+    /// Returns the view with the later position; `other` when both have the same.
+    pub fn or_newer(self, other: View) -> View {
+        let order = |view: &View| (view.position.epoch, view.position.revision);
+        if order(&self) > order(&other) { self } else { other }
+    }
+
+    /// Returns a digest of the items whose keys begin with `prefix`. It is equal on all nodes for equal items.
+    pub fn digest_below(&self, prefix: &str) -> u64 {
+        self.below(prefix.to_owned()).fold(0, |sum, (key, item)| sum ^ item_digest(key, item))
+    }
+
+    /// Returns a digest of one Service and its EndpointSlices.
+    pub fn service_digest(&self, service: &str) -> u64 {
+        let key = format!("service/{service}");
+        let own = self.items.get(key.as_str()).map_or(0, |item| item_digest(&key, item));
+        own ^ self.digest_below(&format!("slice/{service}/"))
     }
 
     /// Costs what changed.

@@ -239,6 +239,16 @@ impl Lab {
     async fn pid(&self, machine: &str) -> Option<u32> {
         self.running.lock().await.get(machine).and_then(Child::id)
     }
+
+    /// Kills the process that would keep serving a node's DNS and Ingress after its `hactl run` has died.
+    async fn kill_dataplane(&self, machine: &str) -> Result<()> {
+        let data_dir = self.data_dir(machine);
+        // Masters and builds without a dataplane process have no such socket.
+        if Path::new(&data_dir).join("proxy/dataplane.sock").exists() {
+            run(Command::new(self.program(machine)).args(["dataplane", "--kill", "--data-dir", &data_dir])).await?;
+        }
+        Ok(())
+    }
 }
 
 async fn ip(arguments: &[&str]) -> Result<String> {
@@ -304,6 +314,7 @@ impl Target for Lab {
         let machines: Vec<Machine> = self.nodes().into_iter().chain(self.masters()).collect();
         for machine in &machines {
             self.signal(&machine.name, Signal::Kill).await?;
+            self.kill_dataplane(&machine.name).await?;
         }
         for engine in self.engines.lock().await.values_mut() {
             // One that a nemesis had killed is needed to remove its containers.
@@ -428,6 +439,7 @@ impl Target for Lab {
 
     async fn lose_node(&self, machine: &str) -> Result<()> {
         self.signal(machine, Signal::Kill).await?;
+        self.kill_dataplane(machine).await?;
         let engines = self.engines.lock().await;
         let engine = engines.get(machine).with_context(|| format!("{machine} has no engine"))?;
         let ids = engine.docker(&["ps", "-q"]).await?;

@@ -38,7 +38,7 @@ pub struct Down {
 pub struct Kill {
     /// `master-1`, `node-2`
     name: String,
-    /// Of a node: its containers too, as if the machine had died
+    /// Of a node: its containers and its dataplane process too, as if the machine had died
     #[arg(long)]
     with_pods: bool,
     #[command(flatten)]
@@ -175,6 +175,7 @@ impl Kill {
         let killed = kill(&layout, &self.name)?;
         note(format!("{} {}", self.name, if killed { "killed" } else { "was dead already" }));
         if self.with_pods {
+            proxy::dataplane::kill(&layout.data_dir(&self.name)).await?;
             let installation = Installation::load(&layout.data_dir(&self.name))?;
             let Some(node) = &installation.node else { return Ok(()) };
             let docker = docker_host(&installation)?;

@@ -8,6 +8,7 @@ mod upstream;
 mod zone;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::{SinkExt as _, StreamExt as _};
@@ -30,6 +31,13 @@ const CONNECTIONS_MAX: usize = 512;
 const IDLE_MAX: Duration = Duration::from_secs(10);
 /// ExternalNames may name each other in a circle.
 const ALIASES_MAX: usize = 8;
+
+/// The name server's counts since they were last reported to `hactl run`, which exports them as metrics.
+#[derive(Default)]
+pub struct DnsCounters {
+    pub queries: AtomicU64,
+    pub upstream_failures: AtomicU64,
+}
 
 /// An answer, as far as the view has it.
 struct Draft {
@@ -110,26 +118,33 @@ impl Draft {
     }
 }
 
+/// Serves until `shared.shutdown`. Queries that were already received are still answered.
 pub async fn run(shared: Arc<Shared>, udp: UdpSocket, tcp: TcpListener) {
     let upstream = Arc::new(Upstream::new(shared.clone()));
-    let streams =
-        crate::sockets::serve(tcp, CONNECTIONS_MAX, |stream| over_tcp(shared.clone(), upstream.clone(), stream));
-    tokio::join!(streams, over_udp(&shared, &upstream, Arc::new(udp)));
+    let streams = crate::sockets::serve(tcp, CONNECTIONS_MAX, |stream| {
+        shared.draining.track_future(over_tcp(shared.clone(), upstream.clone(), stream))
+    });
+    tokio::join!(shared.shutdown.run_until_cancelled(streams), over_udp(&shared, &upstream, Arc::new(udp)));
 }
 
 /// A client whose answer is lost asks again.
 async fn over_udp(shared: &Shared, upstream: &Arc<Upstream>, socket: Arc<UdpSocket>) {
-    let (seats, questions) = (crate::sockets::Seats::new(FORWARDED_MAX), metrics::counter!("hactl_dns_queries_total"));
+    let (seats, mut stopped) = (crate::sockets::Seats::new(FORWARDED_MAX), std::pin::pin!(shared.shutdown.cancelled()));
     let mut bytes = [0; DATAGRAM_MAX as usize];
     loop {
-        let Ok((length, client)) = socket.recv_from(&mut bytes).await else { continue };
+        let received = tokio::select! {
+            biased;
+            () = &mut stopped => return,
+            received = socket.recv_from(&mut bytes) => received,
+        };
+        let Ok((length, client)) = received else { continue };
         let Some(mut draft) = Draft::of(&shared.view.borrow(), &bytes[..length]) else { continue };
-        questions.increment(1);
+        shared.dns.queries.fetch_add(1, Ordering::Relaxed);
         if draft.open.is_some()
             && let Some(seat) = seats.take(client.ip())
         {
             let (upstream, socket) = (upstream.clone(), socket.clone());
-            tokio::spawn(async move {
+            shared.draining.spawn(async move {
                 draft.complete(&upstream).await;
                 let _ = socket.send_to(&draft.datagram(), client).await;
                 drop(seat);
@@ -145,11 +160,15 @@ async fn over_tcp(shared: Arc<Shared>, upstream: Arc<Upstream>, stream: TcpStrea
     loop {
         let question = tokio::time::timeout(IDLE_MAX, frames.next()).await.ok()??.ok()?;
         let mut draft = Draft::of(&shared.view.borrow(), &question)?;
-        metrics::counter!("hactl_dns_queries_total").increment(1);
+        shared.dns.queries.fetch_add(1, Ordering::Relaxed);
         draft.complete(&upstream).await;
         tokio::time::timeout(IDLE_MAX, frames.send(bytes::Bytes::from(draft.message.to_vec().ok()?)))
             .await
             .ok()?
             .ok()?;
+        // The view of a replaced server no longer changes, so the client must reconnect to its successor.
+        if shared.shutdown.is_cancelled() {
+            return Some(());
+        }
     }
 }

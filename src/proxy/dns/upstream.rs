@@ -121,7 +121,7 @@ impl Upstream {
             }
             Err(error) => {
                 tracing::debug!(%error, ?servers, "no answer of a name server");
-                metrics::counter!("hactl_dns_upstream_failures_total").increment(1);
+                self.shared.dns.upstream_failures.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
                 forwarding.look_for_loop();
                 ResponseCode::ServFail
             }

@@ -8,7 +8,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{Standing, Wanted};
+use super::{Candidacy, Standing, Wanted};
 use crate::Error;
 use crate::kernel::nft::Nft;
 use crate::run::publish;
@@ -33,7 +33,8 @@ pub async fn hold(
     let follow = async move {
         let mut owner = None;
         while !shutdown.is_cancelled() {
-            publish(&wanted, [(ip, 1 + u8::from(*ready.borrow_and_update()))].into());
+            let priority = 1 + u8::from(*ready.borrow_and_update());
+            publish(&wanted, [(ip, Candidacy { priority, backends_digest: 0 })].into());
             tokio::select! {
                 () = shutdown.cancelled() => {}
                 Ok(()) = ready.changed() => {}

@@ -33,6 +33,8 @@ pub struct Election {
     own: Hardware,
     /// A machine of a higher one takes the address away; among equals it stays where it is. Never 0, which says farewell.
     pub priority: u8,
+    /// Identifies where this machine would send the address's traffic; 0 when that must not be compared.
+    pub backends_digest: u64,
     /// So that not all try at once, and addresses spread over machines.
     skew: Duration,
     pub phase: Phase,
@@ -48,6 +50,7 @@ impl Election {
         Self {
             own,
             priority,
+            backends_digest: 0,
             skew,
             phase: Phase::Listening,
             due: now + SILENCE_MAX + skew,
@@ -58,6 +61,17 @@ impl Election {
 
     pub fn listen(&mut self, now: Instant) {
         (self.phase, self.due) = (Phase::Listening, now + SILENCE_MAX + self.skew);
+    }
+
+    /// Returns the priority with which a holder's announcement counts. Moving an address breaks its connections, so a holder that
+    /// sends the traffic where this machine would keeps it, even when it has lost its `hactl run` or the masters.
+    pub fn effective_priority(&self, announced: u8, backends_digest: u64) -> u8 {
+        let is_equivalent = backends_digest != 0 && backends_digest == self.backends_digest;
+        if is_equivalent && announced != 0 && self.phase != Phase::Holding {
+            announced.max(self.priority)
+        } else {
+            announced
+        }
     }
 
     /// Somebody speaks as the address; with a priority, in an announcement of ours.
@@ -124,6 +138,17 @@ mod tests {
         assert_eq!(holders(&mut all, now, false), [1]);
         all[1].priority = 2;
         assert_eq!(holders(&mut all, now, false), [1]);
+    }
+
+    #[test]
+    fn a_holder_with_a_lower_priority_keeps_the_address_until_its_backends_are_outdated() {
+        let now = Instant::now();
+        for (announced, digest, takes_over) in [(3, 7, false), (3, 8, true), (3, 0, true), (0, 7, true), (6, 8, false)]
+        {
+            let mut other = Election { backends_digest: 7, ..Election::new([1; 6], 6, 10, now) };
+            other.heard([2; 6], Some(other.effective_priority(announced, digest)), now);
+            assert_eq!(other.due == now + other.skew, takes_over, "priority {announced}, digest {digest}");
+        }
     }
 
     #[test]

@@ -33,10 +33,17 @@ const ARP: [u8; 9] = [8, 6, 0, 1, 8, 0, 6, 4, 0];
 const REQUEST: u8 = 1;
 const REPLY: u8 = 2;
 
-/// With this machine's priority for each.
-pub type Wanted = BTreeMap<Ipv4Addr, u8>;
+/// This machine's bid for one address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Candidacy {
+    pub priority: u8,
+    /// See [`Election::effective_priority`].
+    pub backends_digest: u64,
+}
 
-#[derive(Debug, Default, PartialEq, Eq)]
+pub type Wanted = BTreeMap<Ipv4Addr, Candidacy>;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
     pub held: BTreeSet<Ipv4Addr>,
     /// With why.
@@ -49,6 +56,8 @@ struct Packet {
     operation: u8,
     sender: (Hardware, Ipv4Addr),
     target: (Hardware, Ipv4Addr),
+    /// Follows the ARP packet of an announcement, in what would be the frame's padding.
+    backends_digest: u64,
 }
 
 struct Wire {
@@ -64,11 +73,20 @@ impl Wire {
         Ok(Self { socket: unsafe { AsyncFd::register(socket) }?, own: link.addr().unwrap_or_default() })
     }
 
-    fn send(&self, operation: u8, sender: Ipv4Addr, target: (Hardware, Ipv4Addr)) -> io::Result<usize> {
+    fn send(&self, operation: u8, sender: Ipv4Addr, target: (Hardware, Ipv4Addr), trailer: &[u8]) -> io::Result<usize> {
         let to = if operation == REPLY { target.0 } else { [0xff; 6] };
-        let frame =
-            [&to[..], &self.own, &ARP, &[operation], &self.own, &sender.octets(), &target.0, &target.1.octets()]
-                .concat();
+        let frame = [
+            &to[..],
+            &self.own,
+            &ARP,
+            &[operation],
+            &self.own,
+            &sender.octets(),
+            &target.0,
+            &target.1.octets(),
+            trailer,
+        ]
+        .concat();
         self.socket.get_ref().send(&frame)
     }
 
@@ -79,7 +97,9 @@ impl Wire {
         let party = |at: usize| {
             Some((*rest.get(at..)?.first_chunk()?, Ipv4Addr::from(*rest.get(at + 6..)?.first_chunk::<4>()?)))
         };
-        Some(Packet { operation, sender: party(0)?, target: party(10)? })
+        let backends_digest =
+            rest.get(20..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_be_bytes(*bytes));
+        Some(Packet { operation, sender: party(0)?, target: party(10)?, backends_digest })
     }
 }
 
@@ -91,12 +111,16 @@ struct Holder {
     wires: BTreeMap<usize, Wire>,
     elections: BTreeMap<Ipv4Addr, (usize, Election)>,
     refused: BTreeMap<Ipv4Addr, String>,
+    /// What the previous process on this machine knew, until this one has found out by itself.
+    inherited: Standing,
 }
 
-/// `prefix` tells this cluster's machines from others. Ends with the sender of `wanted`.
+/// `prefix` tells this cluster's machines from others. Continues from the current value of `standing`. Ends with the sender of
+/// `wanted`.
 pub async fn run(prefix: &str, mut wanted: watch::Receiver<Wanted>, standing: &watch::Sender<Standing>) {
     let [a, b, c, d, ..] = crate::digest(prefix);
-    let (mut holder, mut look_at) = (Holder { tag: [2, a, b, c, d], ..Holder::default() }, Instant::now());
+    let inherited = standing.borrow().clone();
+    let (mut holder, mut look_at) = (Holder { tag: [2, a, b, c, d], inherited, ..Holder::default() }, Instant::now());
     loop {
         let due = holder.elections.values().map(|(_, election)| election.due).fold(look_at, Instant::min);
         let wants_any = !wanted.borrow().is_empty();
@@ -138,15 +162,21 @@ fn networks() -> Vec<(Ipv4Net, LinkAddr)> {
     networks.collect()
 }
 
-fn announce(wire: &Wire, [a, b, c, d, e]: [u8; 5], address: Ipv4Addr, priority: u8) -> io::Result<usize> {
-    wire.send(REQUEST, address, ([a, b, c, d, e, priority], address))
+fn announce(
+    wire: &Wire,
+    [a, b, c, d, e]: [u8; 5],
+    address: Ipv4Addr,
+    priority: u8,
+    backends_digest: u64,
+) -> io::Result<usize> {
+    wire.send(REQUEST, address, ([a, b, c, d, e, priority], address), &backends_digest.to_be_bytes())
 }
 
 impl Holder {
     fn want(&mut self, wanted: &Wanted) {
         let (networks, mut before) = (networks(), std::mem::take(&mut self.elections));
         self.refused.clear();
-        for (address, priority) in wanted {
+        for (address, Candidacy { priority, backends_digest }) in wanted {
             let Some((_, link)) = networks.iter().find(|(network, _)| network.contains(address)) else { continue };
             let (index, own) = (link.ifindex(), link.addr().unwrap_or_default());
             let opened = match self.wires.contains_key(&index) {
@@ -164,24 +194,32 @@ impl Holder {
             }
             let known = before.remove(address).filter(|(known, _)| *known == index).map(|(_, election)| election);
             let mut election = known.unwrap_or_else(|| Election::new(own, *priority, rand::random(), Instant::now()));
-            election.priority = *priority;
+            (election.priority, election.backends_digest) = (*priority, *backends_digest);
+            if self.inherited.held.contains(address) {
+                (election.phase, election.due) = (Phase::Holding, Instant::now());
+            }
             self.elections.insert(*address, (index, election));
         }
+        self.inherited.held.clear();
+        self.inherited.refused.retain(|address, _| self.elections.contains_key(address));
         for (address, (link, _)) in before.iter().filter(|(_, (_, election))| election.phase == Phase::Holding) {
             // Silence says the same, later.
-            let _ = announce(&self.wires[link], self.tag, *address, 0);
+            let _ = announce(&self.wires[link], self.tag, *address, 0, 0);
         }
         self.wires.retain(|index, _| self.elections.values().any(|(link, _)| link == index));
     }
 
-    fn hear(&mut self, link: usize, Packet { operation, sender, target }: &Packet) {
+    fn hear(&mut self, link: usize, Packet { operation, sender, target, backends_digest }: &Packet) {
         if let Some((_, election)) = self.elections.get_mut(&sender.1).filter(|(own, _)| *own == link) {
-            election.heard(sender.0, target.0.starts_with(&self.tag).then_some(target.0[5]), Instant::now());
+            let announced = target.0.starts_with(&self.tag).then_some(target.0[5]);
+            let priority = announced.map(|announced| election.effective_priority(announced, *backends_digest));
+            election.heard(sender.0, priority, Instant::now());
+            self.inherited.refused.remove(&sender.1);
         } else if *operation == REQUEST
             && self.elections.get(&target.1).is_some_and(|(own, one)| *own == link && one.phase == Phase::Holding)
         {
             // It asks again.
-            let _ = self.wires[&link].send(REPLY, target.1, *sender);
+            let _ = self.wires[&link].send(REPLY, target.1, *sender, &[]);
         }
     }
 
@@ -190,8 +228,11 @@ impl Holder {
         for (address, (link, election)) in self.elections.iter_mut().filter(|(_, (_, election))| election.due <= now) {
             election.advance(now);
             let sent = match election.phase {
-                Phase::Holding => announce(&self.wires[link], self.tag, *address, election.priority),
-                _ => self.wires[link].send(REQUEST, Ipv4Addr::UNSPECIFIED, ([0; 6], *address)),
+                Phase::Holding => {
+                    self.inherited.refused.remove(address);
+                    announce(&self.wires[link], self.tag, *address, election.priority, election.backends_digest)
+                }
+                _ => self.wires[link].send(REQUEST, Ipv4Addr::UNSPECIFIED, ([0; 6], *address), &[]),
             };
             if sent.is_err() {
                 election.listen(now);
@@ -201,6 +242,7 @@ impl Holder {
 
     fn standing(&self, wanted: &Wanted) -> Standing {
         let mut standing = Standing { refused: self.refused.clone(), ..Standing::default() };
+        standing.refused.extend(self.inherited.refused.clone());
         for address in wanted.keys().filter(|address| !self.refused.contains_key(address)) {
             let election = self.elections.get(address).map(|(_, election)| election);
             let stranger =

@@ -5,40 +5,84 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::{Standing, Wanted};
+use super::{Candidacy, Wanted};
 use crate::run::{Shared, publish};
-use crate::tables::Place;
-use crate::view::{View, parsed};
+use crate::view::{Changes, View, parsed};
 
-/// `None`: traffic that came here would be lost.
-fn priority(view: &View, node: &str, service: &str, informed: bool) -> Option<u8> {
-    let own = view.node(node).filter(|own| !own.excluded)?;
-    let local =
-        view.endpoints(service).filter(|one| (one.ready || one.draining) && view.share_machine(&one.node, node));
-    let service = view.service(service)?;
-    let lasts =
-        !service.external_local || service.builtin() != rpc::pb::Builtin::None || local.map(|one| one.ready).max()?;
-    Some(1 + u8::from(lasts) + u8::from(own.ready) + 3 * u8::from(informed))
+/// Caches digests of what decides where the traffic of each Service goes.
+#[derive(Default)]
+struct BackendDigests {
+    services: BTreeMap<String, u64>,
+    /// The digest of all Ingresses and their Secrets, and the Services that they name.
+    ingresses: Option<(u64, BTreeSet<String>)>,
 }
 
-pub async fn run(shared: Arc<Shared>, place: Place, standing: watch::Sender<Standing>) {
-    let wanted = watch::Sender::new(Wanted::new());
+impl BackendDigests {
+    fn invalidate(&mut self, changes: &Changes) {
+        for service in changes.services() {
+            self.services.remove(service);
+        }
+        if changes.any("ingress/") || changes.any("secret/") {
+            self.ingresses = None;
+        }
+    }
+
+    fn get(&mut self, view: &View, service: &str) -> u64 {
+        let mut digest_of = |name: &str| *self.services.entry(name.into()).or_insert_with(|| view.service_digest(name));
+        let own = digest_of(service);
+        if view.service(service).is_none_or(|service| service.builtin() != rpc::pb::Builtin::Ingress) {
+            return own;
+        }
+        let (routes, backends) = self.ingresses.get_or_insert_with(|| {
+            let backends = view.ingresses("").flat_map(|(name, ingress)| {
+                let namespace = name.split('/').next().unwrap_or_default();
+                let named = ingress.paths.iter().filter_map(|path| path.backend.as_ref()).chain(&ingress.default);
+                named.map(move |backend| format!("{namespace}/{}", backend.service))
+            });
+            (view.digest_below("ingress/") ^ view.digest_below("secret/"), backends.collect())
+        });
+        backends.iter().fold(own ^ *routes, |sum, backend| sum ^ digest_of(backend))
+    }
+}
+
+/// `None`: traffic that came here would be lost.
+fn candidacy(view: &View, node: &str, name: &str, informed: bool, digests: &mut BackendDigests) -> Option<Candidacy> {
+    let own = view.node(node).filter(|own| !own.excluded)?;
+    let local = view.endpoints(name).filter(|one| (one.ready || one.draining) && view.share_machine(&one.node, node));
+    let service = view.service(name)?;
+    let lasts =
+        !service.external_local || service.builtin() != rpc::pb::Builtin::None || local.map(|one| one.ready).max()?;
+    Some(Candidacy {
+        priority: 1 + u8::from(lasts) + u8::from(own.ready) + 3 * u8::from(informed),
+        // A node whose last local endpoint terminates must lose the address although its view is current.
+        backends_digest: if lasts { digests.get(view, name) } else { 0 },
+    })
+}
+
+/// Takes part in the elections until `shared.shutdown`, then releases the addresses. `prefix` is the cluster's interface prefix.
+pub async fn run(shared: Arc<Shared>, node: String, prefix: String) {
+    let (wanted, standing) = (watch::Sender::new(Wanted::new()), &shared.floating);
     let (mut views, mut informed, mut stands) =
         (shared.view.subscribe(), shared.informed.subscribe(), standing.subscribe());
     let follow = async {
         let (mut view, mut services, mut held) = (View::default(), BTreeMap::new(), BTreeSet::new());
+        let mut digests = BackendDigests::default();
+        // Also when nothing is wanted, so that what a previous process held is forgotten.
+        wanted.send_modify(|_| {});
         while !shared.shutdown.is_cancelled() {
             let old = std::mem::replace(&mut view, views.borrow_and_update().clone());
-            for name in view.since(&old).of("service/") {
+            let changes = view.since(&old);
+            digests.invalidate(&changes);
+            for name in changes.of("service/") {
                 services.remove(name);
                 services.extend(
                     view.service(name).and_then(|one| Some((name.to_owned(), parsed(&one.floating_ips).next()?))),
                 );
             }
             let is_informed = *informed.borrow_and_update();
-            let all = services
-                .iter()
-                .filter_map(|(name, address)| Some((*address, priority(&view, &place.node, name, is_informed)?)));
+            let all = services.iter().filter_map(|(name, address)| {
+                Some((*address, candidacy(&view, &node, name, is_informed, &mut digests)?))
+            });
             publish(&wanted, all.collect());
             for (name, address) in &services {
                 if let Some(why) = stands.borrow().refused.get(address) {
@@ -50,7 +94,6 @@ pub async fn run(shared: Arc<Shared>, place: Place, standing: watch::Sender<Stan
             }
             if std::mem::replace(&mut held, stands.borrow().held.clone()) != held {
                 tracing::info!(addresses = ?held, "this node holds");
-                metrics::gauge!("hactl_proxy_floating_addresses").set(held.len() as f64);
             }
             tokio::select! {
                 () = shared.shutdown.cancelled() => {}
@@ -65,5 +108,37 @@ pub async fn run(shared: Arc<Shared>, place: Place, standing: watch::Sender<Stan
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         }
     };
-    tokio::join!(super::run(&place.prefix, wanted.subscribe(), &standing), shared.draining.track_future(follow));
+    tokio::join!(super::run(&prefix, wanted.subscribe(), standing), shared.draining.track_future(follow));
+}
+
+#[cfg(test)]
+mod tests {
+    use rpc::pb::{self, feed_item::Item};
+
+    use super::*;
+    use crate::bench::{service, slice};
+
+    #[test]
+    fn a_digest_changes_only_with_the_backends_of_its_service() {
+        let (mut view, mut digests) = (View::default(), BackendDigests::default());
+        let ingress = pb::Service { builtin: pb::Builtin::Ingress.into(), ..service("10.96.0.2") };
+        view.set("service/system/ingress", Some(Item::Service(ingress)));
+        view.set("service/a/web", Some(Item::Service(service("10.96.0.5"))));
+        let pods = |address: &str| Item::Slice(slice([address.to_owned()].into_iter()));
+        let default = Some(pb::IngressBackend { service: "web".into(), ..Default::default() });
+        // The item, and whether it changes the digests of `a/web` and of the Ingress proxy.
+        for (key, item, expected) in [
+            ("slice/a/web/1", pods("10.244.0.2"), [true, false]),
+            ("ingress/a/site", Item::Ingress(pb::Ingress { default, ..Default::default() }), [false, true]),
+            ("slice/a/web/1", pods("10.244.0.3"), [true, true]),
+            ("slice/a/web2/1", pods("10.244.0.4"), [false, false]),
+            ("node/silent", Item::Node(pb::NodeNetwork::default()), [false, false]),
+        ] {
+            let names = ["a/web", "system/ingress"];
+            let (old, before) = (view.clone(), names.map(|name| digests.get(&view, name)));
+            view.set(key, Some(item));
+            digests.invalidate(&view.since(&old));
+            assert_eq!([0, 1].map(|at| digests.get(&view, names[at]) != before[at]), expected, "{key}");
+        }
+    }
 }

@@ -37,6 +37,8 @@ const CONNECTIONS_MAX: usize = 20_000;
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 /// A connection without a new request for so long ends, once those under way have.
 const IDLE_MAX: Duration = Duration::from_secs(75);
+/// How long an idle connection stays open after the server began to drain. A request in that time is told to close it.
+const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 const HOP_BY_HOP: [&str; 7] =
     ["connection", "keep-alive", "proxy-connection", "proxy-authorization", "te", "transfer-encoding", "upgrade"];
 
@@ -130,10 +132,9 @@ impl Proxy {
         builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_MAX);
         builder.http2().timer(TokioTimer::new()).keep_alive_interval(IDLE_MAX);
         let mut connection = std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
-        // One that comes while the node stops gets its first request through.
         let stops = async {
             self.shared.shutdown.cancelled().await;
-            tokio::time::sleep(Duration::from_millis(500)).await;
+            tokio::time::sleep(DRAIN_IDLE_TIMEOUT).await;
         };
         let idles = async {
             tokio::time::sleep(IDLE_MAX).await;
@@ -152,6 +153,7 @@ impl Proxy {
 
     async fn pass(&self, request: Request<Incoming>, client: &Client) -> Result<Response<Counted>, Refusal> {
         let (mut head, body) = request.into_parts();
+        let from_http1 = head.version < Version::HTTP_2;
         let authority = head.uri.authority().cloned().or_else(|| head.headers.get(HOST)?.as_bytes().try_into().ok());
         let host = authority.as_ref().map_or("", Authority::host).trim_end_matches('.').to_ascii_lowercase();
         if head.method == Method::CONNECT || !head.uri.path().starts_with('/') || climbs(head.uri.path()) {
@@ -182,13 +184,16 @@ impl Proxy {
         *answer.version_mut() = Version::HTTP_11;
         if let Some(upgrade) = upgrade {
             self.tunnel(client.address, upgrade, hyper::upgrade::on(&mut answer), answer.body().tally.clone())?;
+        } else if from_http1 && self.shared.shutdown.is_cancelled() {
+            // Closing a busy connection without notice would race with the client's next request.
+            answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         Ok(answer)
     }
 
     fn tunnel(&self, from: IpAddr, client: OnUpgrade, pod: OnUpgrade, tally: Arc<Tally>) -> Result<(), Refusal> {
         let seat = self.websockets.take(from).ok_or((StatusCode::SERVICE_UNAVAILABLE, "too many WebSockets"))?;
-        tokio::spawn(async move {
+        self.shared.draining.spawn(async move {
             if let Ok((client, pod)) = tokio::try_join!(client, pod)
                 && let Ok((received, sent)) =
                     tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(pod)).await

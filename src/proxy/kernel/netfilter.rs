@@ -98,6 +98,15 @@ pub fn counters(table: &str, set: &str) -> io::Result<Vec<Counter>> {
         let frontend = (frontend, u16::from_be_bytes([high, low])).into();
         Some(Counter { frontend, backend: backend.into(), packets: number(&PACKETS)?, bytes: number(&BYTES)? })
     };
+    elements(table, set, counter)
+}
+
+/// Returns the elements of a set of IPv4 addresses. Blocks.
+pub fn addresses(table: &str, set: &str) -> io::Result<Vec<IpAddr>> {
+    elements(table, set, |(_, element)| Some(<[u8; 4]>::try_from(nested(element, &KEY)?).ok()?.into()))
+}
+
+fn elements<T>(table: &str, set: &str, parse: impl Fn((u16, &[u8])) -> Option<T>) -> io::Result<Vec<T>> {
     let names =
         [(TABLE, table), (SET, set)].map(|(kind, name)| DefaultNla::new(kind, format!("{name}\0").into_bytes()));
     let request = NetfilterMessageInner::Other {
@@ -107,7 +116,7 @@ pub fn counters(table: &str, set: &str) -> io::Result<Vec<Counter>> {
     };
     let mut all = Vec::new();
     dump(request, |message| {
-        all.extend(attributes(attribute(&message, ELEMENTS).unwrap_or_default()).filter_map(counter))
+        all.extend(attributes(attribute(&message, ELEMENTS).unwrap_or_default()).filter_map(&parse))
     })?;
     Ok(all)
 }

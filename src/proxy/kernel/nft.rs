@@ -1,11 +1,13 @@
 //! Runs `nft`. A script is one transaction: the kernel takes all of it or nothing.
 
 use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{Seek as _, Write as _};
 use std::process::Stdio;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use tokio::io::AsyncWriteExt as _;
+use nix::sys::memfd::{MFdFlags, memfd_create};
 use tokio::process::{Child, Command};
 
 use crate::Error;
@@ -19,9 +21,18 @@ const COMPLAINT_CHARS_MAX: usize = 600;
 #[derive(Clone, Default)]
 pub struct Nft(Arc<Mutex<VecDeque<u32>>>);
 
-fn spawn() -> Result<Child, Error> {
+/// Returns a file in memory that holds the script. From a pipe, `nft` would commit whatever part of a script it had read when this
+/// process was killed. Blocks.
+fn script_file(script: &str) -> std::io::Result<File> {
+    let mut file = File::from(memfd_create(c"nft-script", MFdFlags::MFD_CLOEXEC)?);
+    writeln!(file, "{script}")?;
+    file.rewind()?;
+    Ok(file)
+}
+
+fn spawn(script: File) -> Result<Child, Error> {
     let mut command = Command::new("nft");
-    command.args(["-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    command.args(["-f", "-"]).stdin(script).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     command.spawn().map_err(Error::of("nft cannot be started; install the package nftables"))
 }
 
@@ -35,17 +46,15 @@ impl Nft {
         if script.is_empty() {
             return Ok(String::new());
         }
-        let mut child = spawn()?;
+        let script = script.to_owned();
+        let child = spawn(crate::run::blocking(move || script_file(&script)).await.map_err(Error::of("nft"))?)?;
         {
             let mut processes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             processes.push_front(child.id().unwrap_or(0));
             processes.truncate(REMEMBERED_MAX);
         }
-        let input = child.stdin.take();
-        // Where it stops reading, it says why.
-        let feed = async { input?.write_all(format!("{script}\n").as_bytes()).await.ok() };
-        let ran = tokio::time::timeout(RUN_MAX, futures::future::join(feed, child.wait_with_output())).await;
-        let output = ran.map_err(Error::of("nft"))?.1.map_err(Error::of("nft"))?;
+        let ran = tokio::time::timeout(RUN_MAX, child.wait_with_output()).await;
+        let output = ran.map_err(Error::of("nft"))?.map_err(Error::of("nft"))?;
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }

@@ -28,7 +28,7 @@ const PODS_MAX: usize = 256;
 
 pub fn fragment(place: &Place, dead_beside: usize) -> Fragment {
     let (mut out, (_, address)) = (Fragment::default(), place.words());
-    for name in ["machines", "gateways", "floating"] {
+    for name in ["machines", "gateways", "node-addresses", "floating"] {
         out.set(name, &format!("type {address}"));
     }
     out.set("hairpin", &format!("type {address} . {address}"));
@@ -84,10 +84,13 @@ fn filter(place: &Place, out: &mut Fragment) {
     for name in ["egress-policies", "ingress-policies"] {
         out.set(name, &format!("type {address} : verdict"));
     }
-    // Every packet of both directions is judged as its connection's first was: so a new policy cuts what it forbids.
+    // Every packet of both directions is judged as its connection's first was: so a new policy cuts what it forbids. Nodes may
+    // ping every pod, because that is how they tell a silent kubelet from a dead machine.
+    let icmp = if ip == "ip" { "icmp" } else { "icmpv6" };
     let police = format!(
         "ct state invalid drop
          ct state related return
+         {icmp} type {{ echo-request, echo-reply }} ct original {ip} saddr @node-addresses return
          ct original {ip} saddr . ct reply {ip} saddr @hairpin return
          ct original {ip} saddr vmap @egress-policies
          ct reply {ip} saddr vmap @ingress-policies"
@@ -200,6 +203,11 @@ pub fn node(place: &Place, node: Option<&pb::NodeNetwork>) -> Fragment {
         if let Some(address) = address.filter(|address| place.speaks(*address)) {
             out.element(set, address);
         }
+    }
+    // What a machine sends through the tunnel comes from the first address of its range.
+    let tunnel = node.subnet.parse::<IpNet>().ok().map(|subnet| subnet.network());
+    for address in addresses.into_iter().chain([tunnel]).flatten().filter(|address| place.speaks(*address)) {
+        out.element("node-addresses", address);
     }
     out
 }

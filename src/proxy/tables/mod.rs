@@ -6,6 +6,7 @@
 //! **Invariant:** the transactions one after the other leave what one for the last view alone would.
 
 mod base;
+pub mod dns_fallback;
 mod policies;
 pub mod services;
 mod table;
@@ -38,8 +39,8 @@ pub struct Place {
     pub mode: Mode,
 }
 
-/// The ports of the gateway's address at which this process answers.
-#[derive(Clone, Copy, Debug, Default)]
+/// The ports of the gateway's address at which the dataplane listens.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OwnPorts {
     pub api: u16,
     pub dns_udp: u16,
@@ -102,12 +103,23 @@ pub struct Rules {
     dead_beside: Option<usize>,
     /// Of what was left out, until they are taken.
     pub complaints: BTreeSet<String>,
+    /// Whether the kernel has conntrack zones; see [`dns_fallback::zone_probe`]. Set it before the first `follow`.
+    pub conntrack_zones: bool,
 }
 
 impl Rules {
     pub fn new(place: Place, own: OwnPorts) -> Self {
         let (table, given, groups) = Default::default();
-        Self { place, own, table, given, groups, dead_beside: None, complaints: BTreeSet::new() }
+        Self {
+            place,
+            own,
+            table,
+            given,
+            groups,
+            dead_beside: None,
+            complaints: BTreeSet::new(),
+            conntrack_zones: false,
+        }
     }
 
     /// Computes anew what the change concerns. Returns the frontends of UDP that changed; one that is gone has no backends.
@@ -129,6 +141,9 @@ impl Rules {
                 let emptied = before.into_iter().map(|one| Frontend { backends: BTreeSet::new(), ..one });
                 udp.extend(emptied.chain(now).filter(|one| one.protocol == Protocol::Udp));
             }
+        }
+        if changes.any("node/") || changed.contains(dns_fallback::DNS_SERVICE) {
+            self.table.want("dns-fallback", dns_fallback::fragment(&self.place, self.own, view, self.conntrack_zones));
         }
         if given.pods != old.pods {
             self.table.want("host-ports", base::host_ports(&self.place, &given.pods));
@@ -159,6 +174,15 @@ impl Rules {
             self.table.want("base", base::fragment(&self.place, dead));
             self.table.distrust();
         }
+    }
+
+    /// Returns the sets of sticky clients whose elements the next transaction would lose.
+    pub fn replaced_affinity_sets(&self) -> BTreeSet<String> {
+        self.table
+            .replaced_sets()
+            .filter(|name| name.starts_with(services::AFFINITY_SET_PREFIX))
+            .map(Into::into)
+            .collect()
     }
 
     /// For `nft -f`; empty when there is nothing to do. The first replaces the kernel's table whole: where one fails, begin anew.

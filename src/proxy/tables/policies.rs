@@ -11,6 +11,7 @@ use ipnet::IpNet;
 use objects::selector::LabelSelector;
 use rpc::pb::{self, Protocol};
 
+use super::dns_fallback::FALLBACK_MARK;
 use super::table::Fragment;
 use super::{Given, OwnPorts, Place, gateway, protocol_word};
 use crate::view::parsed;
@@ -165,8 +166,10 @@ fn allow_own(place: &Place, own: OwnPorts, api: &[SocketAddr], rule: &pb::Policy
     ];
     let server = format!("ct reply {} saddr {}", place.words().0, gateway(place.subnet));
     let rules = allowed.into_iter().filter(|(.., allowed)| *allowed);
+    let dns = [Protocol::Udp, Protocol::Tcp].into_iter().filter(|protocol| has_port(*protocol, 53)).map(protocol_word);
     rules
         .map(|(protocol, port, _)| format!("meta l4proto {protocol} {server} ct reply proto-src {port} return\n"))
+        .chain(dns.map(|protocol| format!("meta l4proto {protocol} ct mark & {FALLBACK_MARK} != 0 return\n")))
         .collect()
 }
 

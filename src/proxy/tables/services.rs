@@ -10,6 +10,9 @@ use super::table::Fragment;
 use super::{Given, OwnPorts, Place, gateway, protocol_word};
 use crate::view::{View, parsed, usable};
 
+/// Begins the name of each set that holds the clients which stick to one endpoint.
+pub const AFFINITY_SET_PREFIX: &str = "clients-";
+
 /// What is somebody else's, and gets no rule.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Taken {
@@ -211,8 +214,10 @@ impl Frontend {
         let ((ip, address), protocol) = (place.words(), protocol_word(self.protocol));
         let (mut known, mut new) = (self.marks(place), String::new());
         for (index, backend) in self.backends.iter().enumerate() {
-            let set =
-                format!("clients-{}", hex::encode(crate::digest(&format!("{service} {} {seconds}", backend.ip()))));
+            let set = format!(
+                "{AFFINITY_SET_PREFIX}{}",
+                hex::encode(crate::digest(&format!("{service} {} {seconds}", backend.ip())))
+            );
             out.set(&set, &format!("type {address}; flags dynamic, timeout; timeout {seconds}s"));
             let go = format!("meta l4proto {protocol} update @{set} {{ {ip} saddr }} dnat to {backend}");
             known += &format!("{ip} saddr @{set} {go}\n");

@@ -87,6 +87,15 @@ impl Table {
         }
     }
 
+    /// Returns the names of the sets that the next transaction creates anew, because it replaces the whole table.
+    pub fn replaced_sets(&self) -> impl Iterator<Item = &str> {
+        // Sets sort first.
+        self.wanted.keys().take_while(|_| self.before.is_none()).map_while(|(id, _)| match &**id {
+            Id::Set(_, name) => Some(name.as_str()),
+            _ => None,
+        })
+    }
+
     /// The next transaction replaces the kernel's table whole.
     pub fn distrust(&mut self) {
         self.before = None;

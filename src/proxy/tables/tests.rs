@@ -148,3 +148,83 @@ fn small_transactions_leave_the_kernel_with_what_a_whole_one_does_in_both_famili
         ran.unwrap_or_else(|error| panic!("{error}"));
     }
 }
+
+#[test]
+fn replacing_the_table_keeps_session_affinity() {
+    let ran = isolated(async || {
+        let (mut given, nft, table) = (Given::default(), nft::Nft::default(), table_name(&place().bridge));
+        given.view.set("service/a/web", Some(Item::Service(pb::Service { affinity_s: 600, ..service("10.96.0.5") })));
+        given.view.set("slice/a/web/1", Some(Item::Slice(slice(["10.244.1.2".to_owned()].into_iter()))));
+        let restart = async || {
+            let mut rules = Rules::new(place(), OwnPorts::default());
+            rules.follow(&given);
+            let sets = rules.replaced_affinity_sets();
+            nft.run(&crate::sync::transaction_keeping_affinity(&mut rules, &table)).await.map(|_| sets)
+        };
+        let set = restart().await?.pop_first().ok_or("no affinity set")?;
+        nft.run(&format!("add element ip {table} {set} {{ 192.0.2.7 }}")).await?;
+        restart().await?;
+        Ok(nft.run(&format!("list set ip {table} {set}")).await?)
+    });
+    let listed = ran.unwrap_or_else(|error| panic!("{error}"));
+    assert!(listed.contains("192.0.2.7"), "{listed}");
+}
+
+#[test]
+fn dns_queries_go_to_another_node_once_the_local_server_is_dead() {
+    use std::net::UdpSocket;
+    // The other node's machine, where its server listens, and whether it has a table in this kernel.
+    for (machine, server, same_machine) in
+        [("192.0.2.2", "10.244.1.1:53", false), ("192.0.2.1", "10.244.1.1:5302", true)]
+    {
+        let ran = isolated(async move || {
+            let setup = "ip link set lo up; ip address add 10.244.0.1/32 dev lo; ip address add 10.244.1.1/32 dev lo
+                         ip route add 10.96.0.0/12 dev lo src 10.244.0.1";
+            assert!(std::process::Command::new("sh").args(["-ec", setup]).status()?.success());
+            let (mut given, nft) = (Given::default(), nft::Nft::default());
+            for (name, address, subnet) in [("here", "192.0.2.1", "10.244.0.0/24"), ("a", machine, "10.244.1.0/24")] {
+                let (address, subnet) = (address.into(), subnet.into());
+                let node = pb::NodeNetwork { address, subnet, ready: true, ..Default::default() };
+                given.view.set(&format!("node/{name}"), Some(Item::Node(node)));
+            }
+            let ports = vec![pb::Port { protocol: Protocol::Udp.into(), port: 53, ..Default::default() }];
+            let dns = pb::Service { ports, builtin: pb::Builtin::Dns.into(), ..service("10.96.0.10") };
+            let key = format!("service/{}", dns_fallback::DNS_SERVICE);
+            given.view.set(&key, Some(Item::Service(dns.clone())));
+            let new_rules = |place: Place, dns_udp: u16| {
+                let mut rules = Rules::new(place, OwnPorts { dns_udp, dns_tcp: dns_udp, ..Default::default() });
+                rules.conntrack_zones = true;
+                rules.follow(&given);
+                rules
+            };
+            nft.run(&dns_fallback::zone_probe(&table_name(&place().bridge))).await?;
+            if same_machine {
+                let other =
+                    Place { node: "a".into(), bridge: "hbenchn1".into(), subnet: "10.244.1.0/24".parse()?, ..place() };
+                nft.run(&new_rules(other, 5302).transaction()).await?;
+            }
+            // Among chains of one priority, the last one added comes first.
+            let mut rules = new_rules(place(), 5301);
+            nft.run(&rules.transaction()).await?;
+
+            // One port for all attempts, as musl has.
+            let client = UdpSocket::bind("0.0.0.0:0")?;
+            let (local, remote) = (UdpSocket::bind("10.244.0.1:5301")?, UdpSocket::bind(server)?);
+            let arrives = |server: &UdpSocket| -> std::io::Result<bool> {
+                server.set_read_timeout(Some(std::time::Duration::from_secs(1)))?;
+                client.send_to(b"query", "10.96.0.10:53")?;
+                Ok(server.recv(&mut [0; 8]).is_ok())
+            };
+            assert!(arrives(&local)?, "a live server gets the queries");
+            drop(local);
+            assert!(arrives(&remote)? || arrives(&remote)?, "the retry reaches {server}");
+
+            given.view.set(&key, Some(Item::Service(pb::Service { builtin: pb::Builtin::None.into(), ..dns })));
+            rules.follow(&given);
+            nft.run(&rules.transaction()).await?;
+            Ok(nft.run(&format!("list table ip {}", table_name(&place().bridge))).await?)
+        });
+        let listed = ran.unwrap_or_else(|error| panic!("{error}"));
+        assert!(!listed.contains("dns-"), "with a selector there is no fallback: {listed}");
+    }
+}

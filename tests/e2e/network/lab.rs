@@ -36,6 +36,19 @@ impl Spot {
         eventually(&format!("{} reaches {to}", self.1), || self.connect(to))
     }
 
+    /// Sends one ICMP echo request and waits for the reply.
+    pub fn ping(&self, address: &str) -> std::io::Result<()> {
+        use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
+        let raw =
+            self.within(|| socket(AddressFamily::Inet, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Icmp));
+        let socket = std::net::UdpSocket::from(raw?);
+        socket.connect((address, 0))?;
+        socket.set_read_timeout(Some(SILENCE))?;
+        // Type 8, the checksum, and 0 as identifier and sequence number.
+        socket.send(&[8, 0, 0xf7, 0xff, 0, 0, 0, 0])?;
+        socket.recv(&mut [0; 64]).map(drop)
+    }
+
     /// Waits until it gets no answer at all there.
     pub fn is_kept_from(&self, to: &str) {
         eventually(&format!("{} is kept from {to}", self.1), || match self.connect(to) {
@@ -83,7 +96,12 @@ impl Lab {
     }
 
     pub fn act(&self, verb: &str, machine: &str) {
-        run("env", &[&format!("HACTL={HACTL}"), SCRIPT, verb, &self.dir, machine]);
+        self.act_with(HACTL, verb, machine);
+    }
+
+    /// Like [`Self::act`], with another binary of hactl.
+    pub fn act_with(&self, program: &str, verb: &str, machine: &str) {
+        run("env", &[&format!("HACTL={program}"), SCRIPT, verb, &self.dir, machine]);
     }
 
     pub fn sh(&self, machine: &str, script: &str) -> String {

@@ -4,6 +4,7 @@ mod failures;
 mod ingress;
 mod lab;
 mod policies;
+mod restarts;
 mod services;
 
 use std::io::{Read as _, Write as _};

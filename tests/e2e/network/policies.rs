@@ -33,6 +33,10 @@ pub fn keep_out(Scene { lab, a, b, c, shell, router }: &Scene) {
     }
     b.reach(http);
     lab.machine("w1").reach(http);
+    for node in ["w2", "w3"] {
+        eventually("nodes may ping an isolated pod, by a route and by the tunnel", || lab.machine(node).ping(&a.1));
+    }
+    assert!(c.ping(&a.1).is_err(), "pods may not");
     a.reach(through_service);
     let [from, to] = [shell, a].map(|pod| pod.within(|| std::net::UdpSocket::bind("0.0.0.0:92")).expect("bound"));
     from.send_to(b"?", "224.0.0.1:92").and(to.set_read_timeout(Some(SILENCE))).expect("sent");

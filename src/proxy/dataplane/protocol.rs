@@ -1,0 +1,300 @@
+//! The messages between supervisor and server, on a unix stream socket.
+//!
+//! The handshake is one version byte that carries the listening sockets (`SCM_RIGHTS`), then a [`Snapshot`], then one byte
+//! for each listening socket of a node port. It is the only part that different builds exchange, so its fields are append-only.
+//! [`Update`] and [`Report`] pass only between processes of one binary. Every message is protobuf behind a 32-bit length.
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
+use std::sync::Arc;
+
+use imbl::ordmap::DiffItem;
+use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
+use prost::Message;
+use rpc::pb;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
+use tokio::net::UnixStream;
+
+use super::listeners::Listeners;
+use crate::floating::Standing;
+use crate::ports::{NodePorts, Port};
+use crate::run::blocking;
+use crate::view::View;
+
+const HANDSHAKE_VERSION: u8 = 1;
+/// Twice the limit of a message of the feed.
+const MAX_MESSAGE_BYTES: usize = 512 << 20;
+/// Leaves space for sockets that a later version may add.
+const MAX_DESCRIPTORS: usize = 32;
+
+/// Identifies the node that a server works for. The sockets and the state of another node's server are never reused.
+#[derive(Clone, PartialEq, Message)]
+pub struct NodeIdentity {
+    #[prost(string, tag = "1")]
+    pub cluster_id: String,
+    #[prost(string, tag = "2")]
+    pub node_name: String,
+    /// The inode number of the network namespace.
+    #[prost(uint64, tag = "3")]
+    pub network_namespace: u64,
+}
+
+/// The wire form of [`ServerState`].
+#[derive(Message)]
+struct Snapshot {
+    #[prost(message, required, tag = "1")]
+    node: NodeIdentity,
+    #[prost(string, tag = "2")]
+    binary: String,
+    #[prost(message, required, tag = "3")]
+    view: pb::FeedUpdate,
+    #[prost(message, repeated, tag = "4")]
+    node_ports: Vec<ServicePorts>,
+    #[prost(message, required, tag = "5")]
+    floating: FloatingStatus,
+    /// How many sockets follow this message.
+    #[prost(uint64, tag = "6")]
+    node_port_sockets: u64,
+}
+
+/// All node ports of one Service; none when it has lost them.
+#[derive(Message)]
+pub struct ServicePorts {
+    #[prost(string, tag = "1")]
+    service: String,
+    #[prost(message, repeated, tag = "2")]
+    ports: Vec<NodePort>,
+}
+
+#[derive(Message)]
+struct NodePort {
+    #[prost(enumeration = "pb::Protocol", tag = "1")]
+    protocol: i32,
+    #[prost(uint32, tag = "2")]
+    number: u32,
+    /// Empty for a health check port.
+    #[prost(string, tag = "3")]
+    target: String,
+}
+
+/// The wire form of [`Standing`]. Addresses are IPv4 as numbers.
+#[derive(Message)]
+pub struct FloatingStatus {
+    #[prost(fixed32, repeated, tag = "1")]
+    held: Vec<u32>,
+    #[prost(btree_map = "fixed32, string", tag = "2")]
+    refused: std::collections::BTreeMap<u32, String>,
+}
+
+/// The changes since the previous update. The server responds with one [`Report`].
+#[derive(Message)]
+pub struct Update {
+    #[prost(message, optional, tag = "1")]
+    pub view: Option<pb::FeedUpdate>,
+    #[prost(message, repeated, tag = "2")]
+    pub node_ports: Vec<ServicePorts>,
+    /// A master keeps the view current.
+    #[prost(bool, tag = "3")]
+    pub informed: bool,
+    /// The report must contain the Ingress request counts.
+    #[prost(bool, tag = "4")]
+    pub collect_requests: bool,
+    #[prost(bool, tag = "5")]
+    pub debug_log: bool,
+}
+
+/// What happened in the server since the previous report.
+#[derive(Message)]
+pub struct Report {
+    #[prost(message, repeated, tag = "1")]
+    pub problems: Vec<pb::Problem>,
+    #[prost(message, repeated, tag = "2")]
+    pub log: Vec<LogLine>,
+    #[prost(message, repeated, tag = "3")]
+    pub requests: Vec<pb::Flow>,
+    #[prost(uint64, tag = "4")]
+    pub dns_queries: u64,
+    #[prost(uint64, tag = "5")]
+    pub dns_upstream_failures: u64,
+    /// Absent when nothing changed.
+    #[prost(message, optional, tag = "6")]
+    pub floating: Option<FloatingStatus>,
+}
+
+/// One line for the supervisor's log.
+#[derive(Message)]
+pub struct LogLine {
+    /// As [`tracing::Level`] prints it.
+    #[prost(string, tag = "1")]
+    pub level: String,
+    #[prost(string, tag = "2")]
+    pub text: String,
+}
+
+/// Everything that a server needs to continue where another one is.
+#[derive(Clone, Default)]
+pub struct ServerState {
+    pub node: NodeIdentity,
+    /// Identifies the executable file that the server runs.
+    pub binary: String,
+    pub view: View,
+    pub node_ports: NodePorts,
+    pub floating: Standing,
+    /// The listening sockets of node ports. Whoever does not serve them must drop them, or their clients would wait forever.
+    pub node_port_sockets: Vec<Arc<OwnedFd>>,
+}
+
+impl From<&Standing> for FloatingStatus {
+    fn from(standing: &Standing) -> Self {
+        Self {
+            held: standing.held.iter().map(|address| address.to_bits()).collect(),
+            refused: standing.refused.iter().map(|(address, why)| (address.to_bits(), why.clone())).collect(),
+        }
+    }
+}
+
+impl From<FloatingStatus> for Standing {
+    fn from(status: FloatingStatus) -> Self {
+        Self {
+            held: status.held.into_iter().map(Into::into).collect(),
+            refused: status.refused.into_iter().map(|(address, why)| (address.into(), why)).collect(),
+            ..Self::default()
+        }
+    }
+}
+
+/// Returns the changes that turn `old` into `new`, at a cost proportional to their number.
+pub fn diff_node_ports(old: &NodePorts, new: &NodePorts) -> Vec<ServicePorts> {
+    let encode = |port: &Port| NodePort {
+        protocol: port.protocol.into(),
+        number: port.number.into(),
+        target: port.leads_to.map(|target| target.to_string()).unwrap_or_default(),
+    };
+    let changes = old.diff(new).map(|change| match change {
+        DiffItem::Add(service, ports) | DiffItem::Update { new: (service, ports), .. } => {
+            ServicePorts { service: service.clone(), ports: ports.iter().map(encode).collect() }
+        }
+        DiffItem::Remove(service, _) => ServicePorts { service: service.clone(), ports: Vec::new() },
+    });
+    changes.collect()
+}
+
+/// Applies the result of [`diff_node_ports`].
+pub fn patch_node_ports(all: &mut NodePorts, changes: Vec<ServicePorts>) {
+    let decode = |port: &NodePort| {
+        Some(Port {
+            protocol: port.protocol(),
+            number: port.number.try_into().ok()?,
+            leads_to: port.target.parse().ok(),
+        })
+    };
+    for ServicePorts { service, ports } in changes {
+        if ports.is_empty() {
+            all.remove(&service);
+        } else {
+            all.insert(service, ports.iter().filter_map(decode).collect());
+        }
+    }
+}
+
+/// Writes one message. Not cancellation safe.
+pub async fn send(stream: &mut UnixStream, message: &impl Message) -> io::Result<()> {
+    send_bytes(stream, &message.encode_to_vec()).await
+}
+
+async fn send_bytes(stream: &mut UnixStream, bytes: &[u8]) -> io::Result<()> {
+    stream.write_u32(bytes.len().try_into().map_err(io::Error::other)?).await?;
+    stream.write_all(bytes).await
+}
+
+/// Reads one message. Not cancellation safe.
+pub async fn receive<M: Message + Default>(stream: &mut UnixStream) -> io::Result<M> {
+    Ok(M::decode(&*receive_bytes(stream).await?)?)
+}
+
+async fn receive_bytes(stream: &mut UnixStream) -> io::Result<Vec<u8>> {
+    let length = stream.read_u32().await? as usize;
+    if length > MAX_MESSAGE_BYTES {
+        return Err(io::Error::other(format!("a message of {length} bytes exceeds the limit")));
+    }
+    let mut bytes = vec![0; length];
+    stream.read_exact(&mut bytes).await?;
+    Ok(bytes)
+}
+
+/// Passes duplicates of the sockets, and the state, to the other process.
+pub async fn send_handshake(stream: &mut UnixStream, listeners: &Listeners, state: ServerState) -> io::Result<()> {
+    send_descriptors(stream, &listeners.descriptors()).await?;
+    let node_port_sockets = state.node_port_sockets;
+    let count = node_port_sockets.len() as u64;
+    let encoded = blocking(move || {
+        let snapshot = Snapshot {
+            node: state.node,
+            binary: state.binary,
+            view: state.view.to_update(),
+            node_ports: diff_node_ports(&NodePorts::new(), &state.node_ports),
+            floating: (&state.floating).into(),
+            node_port_sockets: count,
+        };
+        snapshot.encode_to_vec()
+    });
+    send_bytes(stream, &encoded.await).await?;
+    for socket in node_port_sockets {
+        send_descriptors(stream, &[socket.as_raw_fd()]).await?;
+    }
+    Ok(())
+}
+
+/// Writes the version byte, which carries the descriptors.
+async fn send_descriptors(stream: &UnixStream, descriptors: &[RawFd]) -> io::Result<()> {
+    let send = || {
+        let (byte, rights) = ([IoSlice::new(&[HANDSHAKE_VERSION])], [ControlMessage::ScmRights(descriptors)]);
+        Ok(sendmsg::<()>(stream.as_raw_fd(), &byte, &rights, MsgFlags::MSG_NOSIGNAL, None)?)
+    };
+    stream.async_io(Interest::WRITABLE, send).await.map(drop)
+}
+
+/// Receives what [`send_handshake`] sent.
+///
+/// # Errors
+/// When the other process has closed the connection, or speaks another version of the handshake.
+pub async fn receive_handshake(stream: &mut UnixStream) -> io::Result<(Listeners, ServerState)> {
+    let socket = stream.as_raw_fd();
+    let (version, descriptors) = stream.async_io(Interest::READABLE, || receive_descriptors(socket)).await?;
+    if version != HANDSHAKE_VERSION {
+        return Err(io::Error::other(format!("handshake version {version} is not supported")));
+    }
+    let (listeners, bytes) = (Listeners::from_descriptors(descriptors)?, receive_bytes(stream).await?);
+    let decoded = blocking(move || {
+        let Snapshot { node, binary, view, node_ports: ports, floating, node_port_sockets } =
+            Snapshot::decode(&*bytes)?;
+        let view = View::default().updated(view)?;
+        let mut state = ServerState { node, binary, view, floating: floating.into(), ..Default::default() };
+        patch_node_ports(&mut state.node_ports, ports);
+        io::Result::Ok((state, node_port_sockets))
+    });
+    let (mut state, node_port_sockets) = decoded.await?;
+    for _ in 0..node_port_sockets {
+        let (_, descriptors) = stream.async_io(Interest::READABLE, || receive_descriptors(socket)).await?;
+        state.node_port_sockets.extend(descriptors.into_iter().map(Arc::new));
+    }
+    Ok((listeners, state))
+}
+
+/// Reads one byte and the descriptors that it carries.
+fn receive_descriptors(socket: RawFd) -> io::Result<(u8, Vec<OwnedFd>)> {
+    let (mut byte, mut control) = ([0], nix::cmsg_space!([RawFd; MAX_DESCRIPTORS]));
+    let mut buffers = [IoSliceMut::new(&mut byte)];
+    let message = recvmsg::<()>(socket, &mut buffers, Some(&mut control), MsgFlags::MSG_CMSG_CLOEXEC)?;
+    if message.bytes == 0 {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    let mut descriptors = Vec::new();
+    for control in message.cmsgs()? {
+        if let ControlMessageOwned::ScmRights(received) = control {
+            // SAFETY: the kernel has just created these descriptors for this process, so nothing else owns them.
+            descriptors.extend(received.into_iter().map(|descriptor| unsafe { OwnedFd::from_raw_fd(descriptor) }));
+        }
+    }
+    Ok((byte[0], descriptors))
+}

@@ -1,0 +1,345 @@
+//! The dataplane process itself: it serves from the last state that a supervisor sent, whether or not one is connected.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd as _, RawFd};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use rpc::pb;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use super::listeners::{AsyncListeners, Listeners};
+use super::log::LogBuffer;
+use super::protocol::{self, NodeIdentity, Report, ServerState, Update};
+use super::{SOCKET_NAME, socket_path, with_short_path};
+use crate::ports::PortServers;
+use crate::problems::Problems;
+use crate::run::{Shared, blocking, publish};
+use crate::{Error, dns, floating, forward, ingress, traffic};
+
+/// How long a replaced server keeps its open connections. Watches and WebSockets never end by themselves.
+const REPLACED_DRAIN_TIMEOUT: Duration = Duration::from_secs(3600);
+/// How long a server that was told to stop keeps its open connections.
+const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often the server checks that the control socket's path is still its own.
+const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the view counts as current after a supervisor last said so. It covers a restart of the supervisor.
+const INFORMED_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// Why the server stops accepting connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StopReason {
+    /// Another server has taken over the sockets and the floating addresses.
+    Replaced,
+    /// SIGTERM, or the control socket was removed, with or without the data dir.
+    Terminated,
+}
+
+/// Runs the dataplane process. Its standard input is a connection to the supervisor that started it.
+///
+/// # Errors
+/// When no supervisor started it, or one of its tasks panicked.
+pub async fn run(data_dir: PathBuf) -> Result<(), Error> {
+    let log = Arc::new(LogBuffer::default());
+    tracing::subscriber::set_global_default(log.clone()).map_err(Error::of("failed to set up logging"))?;
+    let supervisor = detach().map_err(Error::of("the dataplane is started by `hactl run`, not by hand"))?;
+    let listen = |kind| signal(kind).map_err(Error::of("failed to listen for signals"));
+    let (mut terminate, mut replace) = (listen(SignalKind::terminate())?, listen(SignalKind::user_defined1())?);
+    let next_signal = async move || {
+        tokio::select! {
+            _ = terminate.recv() => StopReason::Terminated,
+            _ = replace.recv() => StopReason::Replaced,
+        }
+    };
+    serve(&data_dir, supervisor, log, next_signal).await
+}
+
+/// Releases everything that this process inherited, and returns the connection on its standard input.
+fn detach() -> io::Result<UnixStream> {
+    // Otherwise `ps` and `top` show "exe".
+    nix::sys::prctl::set_name(c"hactl-dataplane")?;
+    let open = fs::read_dir("/proc/self/fd")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    for descriptor in Vec::<RawFd>::from_iter(open).into_iter().filter(|descriptor| *descriptor > 2) {
+        // SAFETY: everything that this process opened has FD_CLOEXEC set, so a descriptor without it has no owner here.
+        unsafe {
+            if libc::fcntl(descriptor, libc::F_GETFD) == 0 {
+                libc::close(descriptor);
+            }
+        }
+    }
+    let stream = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    nix::unistd::dup2_stdin(File::open("/dev/null")?)?;
+    stream.peer_addr()?;
+    stream.set_nonblocking(true)?;
+    UnixStream::from_std(stream)
+}
+
+/// Serves until a signal or a change of the control socket's path, then drains.
+pub async fn serve(
+    data_dir: &Path,
+    mut supervisor: UnixStream,
+    log: Arc<LogBuffer>,
+    mut next_signal: impl AsyncFnMut() -> StopReason,
+) -> Result<(), Error> {
+    let handshake = protocol::receive_handshake(&mut supervisor).await;
+    let (listeners, state) = handshake.map_err(Error::of("the handshake with `hactl run` failed"))?;
+    let (problems, queued_problems) = Problems::new();
+    let shared = Shared::new(Arc::default(), state.view, problems, CancellationToken::new());
+    shared.node_ports.send_replace(state.node_ports);
+    shared.floating.send_replace(state.floating);
+
+    let mut tasks = spawn_servers(&shared, &listeners).map_err(Error::of("failed to use the listening sockets"))?;
+    let prefix = rpc::link::interface_prefix(&state.node.cluster_id);
+    let floating = tasks.spawn(floating::services::run(shared.clone(), state.node.node_name.clone(), prefix));
+    let informed = watch::Sender::new(());
+    tasks.spawn(expire_informed(shared.clone(), informed.subscribe()));
+    let control = ControlServer {
+        port_servers: PortServers::start(shared.clone(), state.node.node_name.clone(), state.node_port_sockets),
+        shared: shared.clone(),
+        node: state.node,
+        binary: state.binary,
+        listeners,
+        log,
+        queued_problems,
+        informed,
+    };
+    let reason = tokio::select! {
+        reason = control.run(data_dir, supervisor) => reason,
+        reason = next_signal() => reason,
+        Some(Err(error)) = tasks.join_next() => return Err(Error::of("a task of the dataplane failed")(error)),
+    };
+
+    if reason == StopReason::Replaced {
+        // The addresses stay on this machine, so other nodes must not be told that they are free.
+        floating.abort();
+        while !floating.is_finished() {
+            tokio::task::yield_now().await;
+        }
+    }
+    shared.shutdown.cancel();
+    shared.draining.close();
+    let deadline = async {
+        if reason == StopReason::Replaced {
+            tokio::select! {
+                () = tokio::time::sleep(REPLACED_DRAIN_TIMEOUT) => return,
+                () = async { while next_signal().await != StopReason::Terminated {} } => {}
+                () = async { while next_path_check(data_dir).await != PathState::Removed {} } => {}
+            }
+        }
+        tokio::time::sleep(STOP_DRAIN_TIMEOUT).await;
+    };
+    tokio::select! {
+        () = shared.draining.wait() => {}
+        () = deadline => {}
+    }
+    Ok(())
+}
+
+/// Starts the servers. They stop accepting on `shared.shutdown`, and register their connections with `shared.draining`.
+fn spawn_servers(shared: &Arc<Shared>, listeners: &Listeners) -> io::Result<JoinSet<()>> {
+    let AsyncListeners { api, dns_udp, dns_tcp, http, https } = listeners.to_async()?;
+    let (api, ingress) =
+        (forward::api(shared.clone(), api), ingress::run(shared.clone(), listeners.gateway, http, https));
+    let (mut tasks, [stop_api, stop_ingress]) = (JoinSet::new(), [(); 2].map(|()| shared.shutdown.clone()));
+    // Tracked themselves, so that a connection accepted at the last moment is waited for.
+    let draining = &shared.draining;
+    tasks.spawn(draining.track_future(async move { stop_api.run_until_cancelled(api).await.unwrap_or_default() }));
+    tasks.spawn(
+        draining.track_future(async move { stop_ingress.run_until_cancelled(ingress).await.unwrap_or_default() }),
+    );
+    tasks.spawn(draining.track_future(dns::run(shared.clone(), dns_udp, dns_tcp)));
+    Ok(tasks)
+}
+
+/// Keeps `shared.informed` true for a grace period after each confirmation.
+async fn expire_informed(shared: Arc<Shared>, mut confirmations: watch::Receiver<()>) {
+    loop {
+        match tokio::time::timeout(INFORMED_GRACE_PERIOD, confirmations.changed()).await {
+            Ok(Ok(())) => publish(&shared.informed, true),
+            Ok(Err(_)) => return,
+            Err(_) => publish(&shared.informed, false),
+        }
+    }
+}
+
+/// Responds to supervisors, one at a time. Dropping it closes the control socket and the node ports.
+struct ControlServer {
+    shared: Arc<Shared>,
+    node: NodeIdentity,
+    binary: String,
+    listeners: Listeners,
+    port_servers: PortServers,
+    log: Arc<LogBuffer>,
+    queued_problems: mpsc::Receiver<pb::Problem>,
+    informed: watch::Sender<()>,
+}
+
+impl ControlServer {
+    async fn run(mut self, data_dir: &Path, mut first: UnixStream) -> StopReason {
+        let (problems, orphaned) = (self.shared.problems.clone(), AtomicBool::new(false));
+        let (accepted, mut supervisors) = mpsc::channel(1);
+        let sessions = async {
+            let mut next = tokio::select! {
+                Err(error) = self.respond(&mut first) => {
+                    tracing::info!(%error, "the dataplane lost its connection to `hactl run` and keeps serving");
+                    None
+                }
+                next = supervisors.recv() => next,
+            };
+            drop(first);
+            orphaned.store(true, Ordering::Relaxed);
+            loop {
+                let current = next.take();
+                let session = async {
+                    if let Some(stream) = current
+                        && let Err(error) = self.resume(stream).await
+                    {
+                        tracing::info!(%error, "the dataplane lost its connection to `hactl run` and keeps serving");
+                    }
+                    std::future::pending().await
+                };
+                // Only one `hactl run` holds the data dir, so a new connection supersedes the current one.
+                next = tokio::select! {
+                    next = supervisors.recv() => next,
+                    never = session => never,
+                };
+            }
+        };
+        tokio::select! {
+            reason = accept_supervisors(data_dir, &accepted, &orphaned, &problems) => reason,
+            never = sessions => never,
+        }
+    }
+
+    /// Hands the sockets and the state to a restarted supervisor, then follows its updates.
+    async fn resume(&mut self, mut stream: UnixStream) -> io::Result<()> {
+        let state = ServerState {
+            node: self.node.clone(),
+            binary: self.binary.clone(),
+            view: self.shared.view.borrow().clone(),
+            node_ports: self.shared.node_ports.borrow().clone(),
+            floating: self.shared.floating.borrow().clone(),
+            node_port_sockets: self.port_servers.listeners(),
+        };
+        protocol::send_handshake(&mut stream, &self.listeners, state).await?;
+        // The requests of minutes would be reported as those of the last seconds, and autoscalers would react.
+        self.shared.requests.take();
+        self.respond(&mut stream).await
+    }
+
+    /// Applies updates until the connection fails.
+    async fn respond(&mut self, stream: &mut UnixStream) -> io::Result<()> {
+        let mut floating = self.shared.floating.subscribe();
+        floating.mark_changed();
+        loop {
+            let update: Update = protocol::receive(stream).await?;
+            if let Some(changes) = update.view {
+                let view = self.shared.view.borrow().clone();
+                self.shared.view.send_replace(blocking(move || view.updated(changes)).await?);
+            }
+            self.shared.node_ports.send_modify(|ports| protocol::patch_node_ports(ports, update.node_ports));
+            self.port_servers.reconcile();
+            if update.informed {
+                self.informed.send_replace(());
+            }
+            let requests = if update.collect_requests { self.shared.requests.take() } else { Default::default() };
+            let report = Report {
+                problems: std::iter::from_fn(|| self.queued_problems.try_recv().ok()).collect(),
+                log: self.log.take(update.debug_log),
+                requests: requests.into_iter().map(traffic::to_wire).collect(),
+                dns_queries: self.shared.dns.queries.swap(0, Ordering::Relaxed),
+                dns_upstream_failures: self.shared.dns.upstream_failures.swap(0, Ordering::Relaxed),
+                floating: Some(floating.borrow_and_update()).filter(|now| now.has_changed()).map(|now| (&*now).into()),
+            };
+            protocol::send(stream, &report).await?;
+        }
+    }
+}
+
+/// Creates the control socket and accepts supervisors on it for as long as its path belongs to this server.
+async fn accept_supervisors(
+    data_dir: &Path,
+    accepted: &mpsc::Sender<UnixStream>,
+    orphaned: &AtomicBool,
+    problems: &Problems,
+) -> StopReason {
+    let (listener, inode) = loop {
+        let directory = data_dir.to_owned();
+        let bound = blocking(move || bind_control_socket(&directory)).await;
+        match bound.and_then(|(listener, inode)| Ok((UnixListener::from_std(listener)?, inode))) {
+            Ok(bound) => break bound,
+            // No later supervisor could find this process.
+            Err(_) if orphaned.load(Ordering::Relaxed) => return StopReason::Terminated,
+            Err(error) => {
+                let message = format!(
+                    "failed to create {}; DNS and Ingress will not survive a restart of hactl: {error}",
+                    socket_path(data_dir).display()
+                );
+                problems.say("", "DataplaneFailed", message);
+                tokio::time::sleep(PATH_CHECK_INTERVAL).await;
+            }
+        }
+    };
+    loop {
+        tokio::select! {
+            connection = listener.accept() => match connection {
+                Ok((stream, _)) => {
+                    if accepted.send(stream).await.is_err() {
+                        return StopReason::Terminated;
+                    }
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "failed to accept a connection on the control socket");
+                    tokio::time::sleep(PATH_CHECK_INTERVAL).await;
+                }
+            },
+            state = next_path_check(data_dir) => match state {
+                PathState::Removed => return StopReason::Terminated,
+                PathState::Inode(found) if found != inode => return StopReason::Replaced,
+                PathState::Inode(_) | PathState::Unknown => {}
+            },
+        }
+    }
+}
+
+/// Binds the control socket, atomically replacing that of another server, and returns its inode number. Blocks.
+fn bind_control_socket(data_dir: &Path) -> io::Result<(std::os::unix::net::UnixListener, u64)> {
+    with_short_path(data_dir, &format!("{SOCKET_NAME}.new"), |draft| {
+        match fs::remove_file(draft) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let listener = std::os::unix::net::UnixListener::bind(draft)?;
+        listener.set_nonblocking(true)?;
+        fs::set_permissions(draft, fs::Permissions::from_mode(0o600))?;
+        let inode = fs::metadata(draft)?.ino();
+        fs::rename(draft, draft.with_file_name(SOCKET_NAME))?;
+        Ok((listener, inode))
+    })
+}
+
+/// What is at the control socket's path.
+#[derive(PartialEq, Eq)]
+enum PathState {
+    Inode(u64),
+    Removed,
+    /// The disk fails, which is no reason to stop serving.
+    Unknown,
+}
+
+async fn next_path_check(data_dir: &Path) -> PathState {
+    tokio::time::sleep(PATH_CHECK_INTERVAL).await;
+    match tokio::fs::metadata(socket_path(data_dir)).await {
+        Ok(metadata) => PathState::Inode(metadata.ino()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => PathState::Removed,
+        Err(_) => PathState::Unknown,
+    }
+}

@@ -1,0 +1,376 @@
+//! The side of `hactl run`: adopts, starts and replaces the dataplane process, and keeps its state current.
+
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use nix::unistd::Pid;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
+use tokio::net::UnixStream;
+use tokio::process::{Child, Command};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::listeners::Listeners;
+use super::protocol::{self, NodeIdentity, Report, ServerState, Update};
+use super::{connect, log, send_signal, signal_until_exit, systemd};
+use crate::floating::Standing;
+use crate::ports::NodePorts;
+use crate::run::{Shared, blocking, place, publish};
+use crate::tables::{OwnPorts, gateway};
+use crate::view::View;
+use crate::{Config, Error};
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// A server that does not respond for so many seconds is replaced. If it was only slow, it drains and no connection is lost.
+const RESPONSE_TIMEOUT_S: u32 = 3;
+/// The limit for steps that transfer the whole view, and for a replaced server to react before it is killed.
+const HANDOVER_TIMEOUT_S: u32 = 10;
+/// The delay before a restart doubles while servers fail sooner than this after their start.
+const STABLE_AFTER: Duration = Duration::from_secs(10);
+const MIN_RESTART_DELAY: Duration = Duration::from_millis(50);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(2);
+/// How many replaced servers may drain at once. Each holds a whole view in memory.
+const MAX_DRAINING_SERVERS: usize = 2;
+/// Longer lines of the server's standard error are split.
+const MAX_STDERR_LINE_BYTES: u64 = 2048;
+
+/// The gateway address and the ports at which the dataplane listens, or why it cannot. `None` until that is known.
+pub type ListenStatus = Option<Result<(IpAddr, OwnPorts), Error>>;
+
+/// Keeps one dataplane process running. Dropping it leaves that process alone.
+pub struct Supervisor {
+    config: Config,
+    data_dir: PathBuf,
+    node: NodeIdentity,
+    binary: String,
+    /// Duplicates of the server's sockets, for its successor.
+    listeners: Option<Arc<Listeners>>,
+    server: Option<ServerConnection>,
+    /// The node ports' sockets of a server that runs another binary, until its successor starts.
+    node_port_sockets: Vec<Arc<OwnedFd>>,
+    /// The servers that this supervisor replaced, oldest first, each with its [`start_time`].
+    draining: Vec<(Pid, u64)>,
+}
+
+/// A connection to a server, with the state that the server has.
+struct ServerConnection {
+    stream: UnixStream,
+    pid: Option<Pid>,
+    /// False when the server must be replaced: it runs another binary, has other sockets, or does not respond.
+    usable: bool,
+    view: View,
+    node_ports: NodePorts,
+}
+
+impl Supervisor {
+    /// Connects to the server that an earlier `hactl run` left, and returns its state. `stored` are the sockets from systemd.
+    ///
+    /// # Errors
+    /// When `/proc` or the working directory cannot be read.
+    pub async fn attach(config: &Config, stored: Option<Listeners>) -> io::Result<(Self, Option<ServerState>)> {
+        let executable = tokio::fs::metadata("/proc/self/exe").await?;
+        let mut supervisor = Self {
+            config: config.clone(),
+            data_dir: std::path::absolute(&config.data_dir)?,
+            node: NodeIdentity {
+                cluster_id: config.cluster_id.clone(),
+                node_name: config.node_name.clone(),
+                network_namespace: tokio::fs::metadata("/proc/self/ns/net").await?.ino(),
+            },
+            // The inode of a running executable can be neither written to nor reused.
+            binary: format!("{}:{}", executable.dev(), executable.ino()),
+            listeners: stored.map(Arc::new),
+            server: None,
+            node_port_sockets: Vec::new(),
+            draining: Vec::new(),
+        };
+        let state = supervisor.adopt().await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to take over from the running dataplane; starting a new one");
+            None
+        });
+        Ok((supervisor, state))
+    }
+
+    async fn adopt(&mut self) -> io::Result<Option<ServerState>> {
+        let Some((mut stream, pid)) = connect(&self.data_dir).await? else { return Ok(None) };
+        let handshake = within(HANDOVER_TIMEOUT_S, protocol::receive_handshake(&mut stream)).await;
+        let handshake = handshake.and_then(|(listeners, state)| match state.node == self.node {
+            true => Ok((listeners, state)),
+            false => Err(io::Error::other("it belongs to another cluster, node or network namespace")),
+        });
+        // It would keep the node ports, which would then count as another program's.
+        if let (Err(_), Some(pid)) = (&handshake, pid) {
+            signal_until_exit(pid, &[Signal::SIGKILL]).await?;
+        }
+        let (listeners, mut state) = handshake?;
+        let (usable, node_port_sockets) = (state.binary == self.binary, std::mem::take(&mut state.node_port_sockets));
+        if !usable {
+            self.node_port_sockets = node_port_sockets;
+        }
+        tracing::info!(pid = pid.map(Pid::as_raw), same_binary = usable, "found a running dataplane");
+        self.listeners = Some(Arc::new(listeners));
+        self.server = Some(ServerConnection {
+            stream,
+            pid,
+            usable,
+            view: state.view.clone(),
+            node_ports: state.node_ports.clone(),
+        });
+        Ok(Some(state))
+    }
+
+    /// Runs for as long as the node does. Failures are reported as problems and retried.
+    pub async fn run(mut self, shared: Arc<Shared>, status: watch::Sender<ListenStatus>) {
+        let (mut views, mut delay) = (shared.view.subscribe(), Duration::ZERO);
+        loop {
+            let Some(address) = gateway_of(&self.config, &views.borrow_and_update()) else {
+                // The sender is in `shared`, so this cannot fail.
+                let _ = views.changed().await;
+                continue;
+            };
+            let started = Instant::now();
+            if let Err(error) = self.supervise(&shared, address, &status).await {
+                shared.problems.say("", "DataplaneFailed", format!("restarting the dataplane process: {error}"));
+            }
+            if started.elapsed() > STABLE_AFTER {
+                delay = Duration::ZERO;
+            }
+            tokio::time::sleep(delay).await;
+            delay = (delay * 2).clamp(MIN_RESTART_DELAY, MAX_RESTART_DELAY);
+        }
+    }
+
+    /// Keeps one server current until it fails or the node's gateway address changes.
+    async fn supervise(
+        &mut self,
+        shared: &Shared,
+        address: IpAddr,
+        status: &watch::Sender<ListenStatus>,
+    ) -> Result<(), Error> {
+        let listeners = self.listen(address).await.map_err(Error::of("listening for pods"));
+        let ports = listeners.as_ref().map(|listeners| (address, listeners.ports)).map_err(Error::clone);
+        publish(status, Some(ports));
+        let listeners = listeners?;
+        let mut server = match self.server.take_if(|server| server.usable) {
+            Some(server) => server,
+            None => self.start(shared, &listeners).await.map_err(Error::of("it failed to start"))?,
+        };
+        if let Some(old) = self.server.take() {
+            self.retire(old).await;
+        }
+        let moved = |view: &View| gateway_of(&self.config, view).is_some_and(|new| new != address);
+        let result = server.follow(shared, moved).await;
+        let exited = result.as_ref().is_err_and(|error| {
+            use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+            matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
+        });
+        if exited {
+            return Err(Error("it exited".into()));
+        }
+        self.server = Some(ServerConnection { usable: false, ..server });
+        result.map_err(Error::of("it does not respond"))
+    }
+
+    /// Returns the existing sockets if they are bound to `address`, or else new ones.
+    async fn listen(&mut self, address: IpAddr) -> io::Result<Arc<Listeners>> {
+        let listeners = match self.listeners.clone().filter(|listeners| listeners.gateway == address) {
+            Some(listeners) => listeners,
+            None => {
+                self.server.iter_mut().for_each(|server| server.usable = false);
+                self.listeners.insert(Arc::new(Listeners::bind(address)?)).clone()
+            }
+        };
+        let stored = listeners.clone();
+        if let Err(error) = blocking(move || systemd::store_listeners(&stored)).await {
+            tracing::warn!(%error, "failed to put the dataplane's sockets into systemd's file descriptor store");
+        }
+        Ok(listeners)
+    }
+
+    /// Starts a server and returns when it serves.
+    async fn start(&mut self, shared: &Shared, listeners: &Listeners) -> io::Result<ServerConnection> {
+        let (stream, child) = self.spawn()?;
+        let pid = child.id().and_then(|pid| pid.try_into().ok()).map(Pid::from_raw);
+        tokio::spawn(reap(child));
+        let state = ServerState {
+            node: self.node.clone(),
+            binary: self.binary.clone(),
+            view: shared.view.borrow().clone(),
+            node_ports: shared.node_ports.borrow().clone(),
+            floating: shared.floating.borrow().clone(),
+            node_port_sockets: std::mem::take(&mut self.node_port_sockets),
+        };
+        let mut server = ServerConnection {
+            stream,
+            pid,
+            usable: true,
+            view: state.view.clone(),
+            node_ports: state.node_ports.clone(),
+        };
+        let update = server.next_update(shared, false).await;
+        let handshake = async {
+            protocol::send_handshake(&mut server.stream, listeners, state).await?;
+            server.exchange(shared, &update).await
+        };
+        if let Err(error) = within(HANDOVER_TIMEOUT_S, handshake).await {
+            self.retire(server).await;
+            return Err(error);
+        }
+        tracing::info!(pid = pid.map(Pid::as_raw), "started the dataplane");
+        Ok(server)
+    }
+
+    /// Lets a replaced server drain, and terminates the oldest ones beyond [`MAX_DRAINING_SERVERS`].
+    async fn retire(&mut self, server: ServerConnection) {
+        let (mut draining, pid) = (std::mem::take(&mut self.draining), server.pid);
+        self.draining = blocking(move || {
+            draining.retain(|(pid, started)| start_time(*pid) == Some(*started));
+            draining.extend(pid.and_then(|pid| Some((pid, start_time(pid)?))));
+            draining
+        })
+        .await;
+        tokio::spawn(server.retire());
+        let excess = self.draining.len().saturating_sub(MAX_DRAINING_SERVERS);
+        for (pid, _) in self.draining.drain(..excess) {
+            tracing::warn!(pid = pid.as_raw(), "too many replaced dataplanes are draining; terminating the oldest");
+            if let Err(error) = send_signal(pid, Signal::SIGTERM) {
+                tracing::warn!(pid = pid.as_raw(), %error, "failed to signal a replaced dataplane");
+            }
+        }
+    }
+
+    fn spawn(&self) -> io::Result<(UnixStream, Child)> {
+        let (ours, theirs) = UnixStream::pair()?;
+        // This very binary, also when an upgrade has put another file in its place.
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("hactl-dataplane").args(["dataplane", "--data-dir"]).arg(&self.data_dir).current_dir("/");
+        command.stdin(OwnedFd::from(theirs.into_std()?)).stdout(Stdio::null()).stderr(Stdio::piped());
+        // SAFETY: setsid is async-signal-safe and touches no memory. It keeps a terminal's signals away from the server.
+        unsafe { command.pre_exec(|| Ok(nix::unistd::setsid().map(drop)?)) };
+        Ok((ours, command.spawn()?))
+    }
+}
+
+/// Returns when a process started, in clock ticks since boot, which tells it from a later one with its pid. `None`: it has
+/// exited. Blocks.
+fn start_time(pid: Pid) -> Option<u64> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    // Fields 3 (the state) and 22 of proc_pid_stat(5).
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
+    fields.next().filter(|state| *state != "Z")?;
+    fields.nth(18)?.parse().ok()
+}
+
+fn gateway_of(config: &Config, view: &View) -> Option<IpAddr> {
+    place(config, view).map(|place| gateway(place.subnet))
+}
+
+impl ServerConnection {
+    /// Sends every change, and heartbeats in between, until `is_done` or an error.
+    async fn follow(&mut self, shared: &Shared, is_done: impl Fn(&View) -> bool) -> io::Result<()> {
+        let (mut views, mut node_ports) = (shared.view.subscribe(), shared.node_ports.subscribe());
+        let mut collect_requests = false;
+        while !is_done(&self.view) {
+            let update = self.next_update(shared, collect_requests).await;
+            within(RESPONSE_TIMEOUT_S, self.exchange(shared, &update)).await?;
+            collect_requests = tokio::select! {
+                () = shared.requests.collection_requested.notified() => true,
+                _ = views.changed() => false,
+                _ = node_ports.changed() => false,
+                () = tokio::time::sleep(HEARTBEAT_INTERVAL) => false,
+                // The server sends nothing unasked, so this is the end of the connection.
+                read = self.stream.read_u8() => return Err(read.err().unwrap_or(io::ErrorKind::InvalidData.into())),
+            };
+        }
+        Ok(())
+    }
+
+    /// Computes what the server lacks, and records it as sent. The time that this takes must not count against the server.
+    async fn next_update(&mut self, shared: &Shared, collect_requests: bool) -> Update {
+        let (view, node_ports) = (shared.view.borrow().clone(), shared.node_ports.borrow().clone());
+        let old = std::mem::replace(&mut self.view, view.clone());
+        let update = Update {
+            view: blocking(move || view.update_since(&old)).await,
+            node_ports: protocol::diff_node_ports(&self.node_ports, &node_ports),
+            informed: *shared.informed.borrow(),
+            collect_requests,
+            debug_log: tracing::enabled!(tracing::Level::DEBUG),
+        };
+        self.node_ports = node_ports;
+        update
+    }
+
+    /// Sends one update and processes the report.
+    async fn exchange(&mut self, shared: &Shared, update: &Update) -> io::Result<()> {
+        protocol::send(&mut self.stream, update).await?;
+        let report: Report = protocol::receive(&mut self.stream).await?;
+        report.log.iter().for_each(log::emit);
+        for problem in report.problems {
+            shared.problems.say(&problem.about, &problem.reason, problem.message);
+        }
+        metrics::counter!("hactl_dns_queries_total").increment(report.dns_queries);
+        metrics::counter!("hactl_dns_upstream_failures_total").increment(report.dns_upstream_failures);
+        if let Some(floating) = report.floating.map(Standing::from) {
+            metrics::gauge!("hactl_proxy_floating_addresses").set(floating.held.len() as f64);
+            publish(&shared.floating, floating);
+        }
+        if update.collect_requests {
+            shared.requests.add_collected(report.requests);
+        }
+        Ok(())
+    }
+
+    /// Tells a replaced server to drain, and kills it if it does not react by closing this connection.
+    async fn retire(mut self) {
+        // A server in another pid namespace notices by itself that its control socket was replaced.
+        let Some(pid) = self.pid else { return };
+        let mut sink = tokio::io::sink();
+        // The pid of a server that has closed the connection may belong to another process by now.
+        if tokio::time::timeout(Duration::from_millis(1), tokio::io::copy(&mut self.stream, &mut sink)).await.is_ok() {
+            return;
+        }
+        let mut result = send_signal(pid, Signal::SIGUSR1);
+        let closed = within(HANDOVER_TIMEOUT_S, tokio::io::copy(&mut self.stream, &mut sink)).await;
+        if closed.is_err_and(|error| error.kind() == io::ErrorKind::TimedOut) {
+            tracing::warn!(pid = pid.as_raw(), "killing a replaced dataplane that does not respond");
+            result = send_signal(pid, Signal::SIGKILL);
+        }
+        if let Err(error) = result {
+            tracing::warn!(pid = pid.as_raw(), %error, "failed to signal a replaced dataplane");
+        }
+    }
+}
+
+/// Logs what a server writes to its standard error, which is a panic or its last error, and how it exits.
+async fn reap(mut child: Child) {
+    let pid = child.id();
+    if let Some(mut stderr) = child.stderr.take().map(BufReader::new) {
+        let mut line = Vec::new();
+        while let Ok(1..) = (&mut stderr).take(MAX_STDERR_LINE_BYTES).read_until(b'\n', &mut line).await {
+            tracing::error!(target: "proxy::dataplane", pid, "{}", String::from_utf8_lossy(&line).trim_end());
+            line.clear();
+        }
+    }
+    match child.wait().await {
+        Ok(status) => tracing::info!(pid, %status, "the dataplane exited"),
+        Err(error) => tracing::warn!(pid, %error, "failed to wait for the dataplane"),
+    }
+}
+
+/// A timeout that counts single seconds, so that a long pause of this process is not blamed on the server.
+async fn within<T>(seconds: u32, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let mut work = std::pin::pin!(work);
+    for _ in 0..seconds {
+        if let Ok(result) = tokio::time::timeout(Duration::from_secs(1), &mut work).await {
+            return result;
+        }
+    }
+    Err(io::Error::new(io::ErrorKind::TimedOut, format!("timed out after {seconds} s")))
+}

@@ -1,0 +1,71 @@
+//! systemd's file descriptor store (`sd_notify(3)`, `sd_listen_fds(3)`), which keeps the listening sockets open while both
+//! processes of the unit are dead.
+
+use std::collections::BTreeMap;
+use std::io::{self, IoSlice};
+use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::net::UnixDatagram;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use nix::fcntl::{FcntlArg, FdFlag, fcntl};
+use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
+
+use super::listeners::{Listeners, NAMES};
+
+/// `SD_LISTEN_FDS_START`.
+const FIRST_DESCRIPTOR: RawFd = 3;
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Takes the sockets that systemd passed to this process. Call it before other programs are started, which would inherit them.
+pub fn take_stored_listeners() -> Option<Listeners> {
+    static TAKEN: AtomicBool = AtomicBool::new(false);
+    let variable = |name| std::env::var(name).ok();
+    if variable("LISTEN_PID")?.parse() != Ok(std::process::id()) || TAKEN.swap(true, Ordering::Relaxed) {
+        return None;
+    }
+    let (count, names) = (variable("LISTEN_FDS")?.parse().ok()?, variable("LISTEN_FDNAMES")?);
+    let mut passed = BTreeMap::new();
+    for (name, descriptor) in names.split(':').zip(FIRST_DESCRIPTOR..).take(count) {
+        // SAFETY: systemd opened this descriptor for this very process, and `TAKEN` lets only one call own it.
+        let descriptor = unsafe { OwnedFd::from_raw_fd(descriptor) };
+        if fcntl(&descriptor, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC)).is_ok() {
+            passed.insert(name, descriptor);
+        }
+    }
+    Listeners::from_descriptors(NAMES.iter().filter_map(|name| passed.remove(name)).collect())
+        .inspect_err(|error| tracing::warn!(%error, "ignoring the sockets from systemd's file descriptor store"))
+        .ok()
+}
+
+/// Logs a warning when this process is a systemd service without a store, as under the unit file of an earlier version.
+pub fn warn_if_store_is_missing() {
+    // The variable alone is also inherited by whatever a service starts.
+    let is_service = std::env::var_os("INVOCATION_ID").is_some() && std::os::unix::process::parent_id() == 1;
+    if is_service && std::env::var_os("NOTIFY_SOCKET").is_none() {
+        tracing::warn!(
+            "systemd cannot keep the DNS, API and Ingress sockets open when all of hactl's processes are killed; run \
+             `systemctl edit hactl`, add FileDescriptorStoreMax=16 and NotifyAccess=main to [Service], and restart hactl"
+        );
+    }
+}
+
+/// Replaces the sockets in the store. Does nothing when systemd did not start this process. Blocks.
+pub fn store_listeners(listeners: &Listeners) -> io::Result<()> {
+    let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return Ok(()) };
+    let address = match path.as_bytes().strip_prefix(b"@") {
+        Some(name) => UnixAddr::new_abstract(name)?,
+        None => UnixAddr::new(path.as_bytes())?,
+    };
+    let socket = UnixDatagram::unbound()?;
+    socket.set_write_timeout(Some(SEND_TIMEOUT))?;
+    let notify = |text: String, control: &[ControlMessage<'_>]| {
+        sendmsg(socket.as_raw_fd(), &[IoSlice::new(text.as_bytes())], control, MsgFlags::MSG_NOSIGNAL, Some(&address))
+    };
+    for (name, descriptor) in NAMES.into_iter().zip(listeners.descriptors()) {
+        notify(format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[])?;
+        notify(format!("FDSTORE=1\nFDPOLL=0\nFDNAME={name}"), &[ControlMessage::ScmRights(&[descriptor])])?;
+    }
+    Ok(())
+}

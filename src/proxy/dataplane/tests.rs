@@ -1,0 +1,164 @@
+//! Tests of the server within one process, with the test as its supervisor. Real processes are in tests/e2e/network/restarts.rs.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use hickory_proto::op::Message;
+use hickory_proto::rr::RecordType;
+use rpc::pb::{self, feed_item::Item};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::task::JoinHandle;
+
+use super::listeners::Listeners;
+use super::protocol::{self, Report, ServerState, Update};
+use super::*;
+use crate::bench::{question, service, slice};
+use crate::ports::{NodePorts, Port};
+use crate::view::View;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A data dir whose path is too long for a socket address.
+struct DataDir(PathBuf);
+
+impl DataDir {
+    fn new() -> Self {
+        let path = std::env::temp_dir().join(format!("dataplane-{}-{}", rand::random::<u64>(), "x".repeat(120)));
+        std::fs::create_dir_all(path.join("proxy")).expect("a directory");
+        Self(path)
+    }
+
+    /// Starts a server, and returns once its control socket is in place.
+    async fn start(&self, listeners: &Listeners, state: ServerState) -> (UnixStream, JoinHandle<Result<(), Error>>) {
+        use std::os::unix::fs::MetadataExt as _;
+        let inode = || std::fs::metadata(socket_path(&self.0)).ok().map(|metadata| metadata.ino());
+        let ((mut ours, theirs), path, before) = (UnixStream::pair().expect("a pair"), self.0.clone(), inode());
+        let server =
+            tokio::spawn(async move { server::serve(&path, theirs, Arc::default(), std::future::pending).await });
+        protocol::send_handshake(&mut ours, listeners, state).await.expect("sent");
+        let registered = async {
+            while inode() == before {
+                tokio::time::sleep(EXIT_POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(TIMEOUT, registered).await.expect("the control socket appears");
+        (ours, server)
+    }
+}
+
+impl Drop for DataDir {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+fn view(revision: u64, address: &str) -> View {
+    let mut view = View::default();
+    view.position = pb::FeedPosition { epoch: 1, revision, digest: 0 };
+    view.set("service/a/web", Some(Item::Service(service(address))));
+    view
+}
+
+async fn resolve(port: u16) -> String {
+    let (socket, mut bytes) = (UdpSocket::bind("127.0.0.1:0").await.expect("a socket"), Vec::with_capacity(512));
+    let query = question("web.a.svc.cluster.local.", RecordType::A).expect("a query");
+    socket.send_to(&query, (Ipv4Addr::LOCALHOST, port)).await.expect("sent");
+    tokio::time::timeout(TIMEOUT, socket.recv_buf(&mut bytes)).await.expect("in time").expect("a response");
+    Message::from_vec(&bytes).expect("a message").answers.iter().map(|record| record.data.to_string()).collect()
+}
+
+#[tokio::test]
+async fn a_server_outlives_its_supervisor_and_gives_the_next_one_its_sockets_and_state() {
+    let (dir, listeners) = (DataDir::new(), Listeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound"));
+    let (old, new, ports) = (view(1, "10.96.0.5"), view(2, "10.96.0.6"), listeners.ports);
+    let state = ServerState { binary: "first".into(), view: old.clone(), ..Default::default() };
+    let (mut stream, server) = dir.start(&listeners, state).await;
+    assert_eq!(resolve(ports.dns_udp).await, "10.96.0.5");
+    protocol::send(&mut stream, &Update { view: new.update_since(&old), ..Default::default() }).await.expect("sent");
+    assert_eq!(protocol::receive::<Report>(&mut stream).await.expect("a report").dns_queries, 1);
+
+    drop((stream, listeners));
+    assert_eq!(resolve(ports.dns_udp).await, "10.96.0.6");
+    let (mut stream, _) = connect(&dir.0).await.expect("connected").expect("it runs");
+    let (listeners, state) = protocol::receive_handshake(&mut stream).await.expect("a handshake");
+    assert_eq!((listeners.ports, &*state.binary), (ports, "first"));
+    assert!(old.or_newer(state.view).update_since(&new).is_none(), "an older checkpoint loses");
+
+    drop(dir);
+    tokio::time::timeout(TIMEOUT, server).await.expect("it exits with its data dir").expect("no panic").expect("ok");
+}
+
+#[tokio::test]
+async fn a_replaced_server_keeps_its_connections_and_exits_after_the_last() {
+    let (dir, listeners) = (DataDir::new(), Listeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound"));
+    let master = TcpListener::bind("127.0.0.1:0").await.expect("bound");
+    let (mut old_view, mut masters) = (view(1, "10.96.0.5"), slice(["127.0.0.1".to_owned()].into_iter()));
+    masters.ports[0] = pb::Port {
+        name: "https".into(),
+        port: master.local_addr().expect("bound").port().into(),
+        ..Default::default()
+    };
+    old_view.set("slice/default/kubernetes/1", Some(Item::Slice(masters)));
+    let (mut old_stream, old) = dir.start(&listeners, ServerState { view: old_view, ..Default::default() }).await;
+    let mut client = TcpStream::connect((Ipv4Addr::LOCALHOST, listeners.ports.api)).await.expect("connected");
+    let (mut forwarded, _) = master.accept().await.expect("accepted");
+
+    let _new = dir.start(&listeners, ServerState { view: view(2, "10.96.0.6"), ..Default::default() }).await;
+    tokio::time::timeout(TIMEOUT, old_stream.read_u8()).await.expect("the old one notices").expect_err("closed");
+    for _ in 0..20 {
+        assert_eq!(resolve(listeners.ports.dns_udp).await, "10.96.0.6");
+    }
+    client.write_u8(7).await.expect("sent");
+    assert_eq!(forwarded.read_u8().await.expect("still forwarded"), 7);
+    assert!(!old.is_finished());
+    drop((client, forwarded));
+    tokio::time::timeout(TIMEOUT, old).await.expect("it exits").expect("no panic").expect("ok");
+}
+
+#[tokio::test]
+async fn a_connection_queued_at_a_node_port_survives_the_replacement_of_its_server() {
+    let (dir, listeners) = (DataDir::new(), Listeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound"));
+    let backend = TcpListener::bind("127.0.0.1:0").await.expect("bound");
+    let socket = crate::sockets::bound((Ipv4Addr::LOCALHOST, 0).into(), socket2::Type::STREAM, true).expect("bound");
+    socket.listen(8).expect("listening");
+    let address = socket.local_addr().ok().and_then(|address| address.as_socket()).expect("an address");
+    let port = Port { protocol: pb::Protocol::Tcp, number: address.port(), leads_to: backend.local_addr().ok() };
+    let mut state = ServerState { node_port_sockets: vec![Arc::new(socket.into())], ..Default::default() };
+    state.node_ports.insert("a/web".into(), [port].into());
+
+    let _queued = TcpStream::connect(address).await.expect("connected");
+    let _server = dir.start(&listeners, state).await;
+    tokio::time::timeout(TIMEOUT, backend.accept()).await.expect("it is forwarded").expect("accepted");
+    let (mut stream, _) = connect(&dir.0).await.expect("connected").expect("it runs");
+    let (_, state) = protocol::receive_handshake(&mut stream).await.expect("a handshake");
+    assert_eq!(state.node_port_sockets.len(), 1, "the next server gets it too");
+}
+
+#[test]
+fn changes_of_node_ports_arrive_whole() {
+    let port = |number, leads_to: Option<SocketAddr>| Port { protocol: pb::Protocol::Udp, number, leads_to };
+    let all = |entries: &[(&str, Port)]| {
+        NodePorts::from_iter(
+            entries.iter().map(|(name, port)| (name.to_string(), std::collections::BTreeSet::from([*port]))),
+        )
+    };
+    let mut ports = all(&[("a/gone", port(1, None)), ("a/same", port(2, None)), ("a/changed", port(3, None))]);
+    let new = all(&[
+        ("a/new", port(4, None)),
+        ("a/same", port(2, None)),
+        ("a/changed", port(3, "10.96.0.5:80".parse().ok())),
+    ]);
+    let changes = protocol::diff_node_ports(&ports, &new);
+    assert_eq!(changes.len(), 3);
+    protocol::patch_node_ports(&mut ports, changes);
+    assert_eq!(ports, new);
+}
+
+#[test]
+fn the_log_keeps_only_the_most_recent_lines() {
+    let buffer = Arc::new(log::LogBuffer::default());
+    tracing::subscriber::with_default(buffer.clone(), || (0..1000).for_each(|number| tracing::warn!(number, "failed")));
+    let lines = buffer.take(false);
+    assert_eq!((lines.len(), &*lines[255].level, &*lines[255].text), (256, "WARN", "failed number=999"));
+}

@@ -1,0 +1,126 @@
+//! Sends DNS queries to other nodes while this node's server is dead and no `hactl run` is there to start another.
+//!
+//! The kernel detects that by itself: when it refuses a query because the socket is closed, the Service's address enters the set
+//! `dns-down`, and the client's retry goes elsewhere. Closed sockets only come back with a new `hactl run`, which replaces the
+//! table and so empties the set.
+//!
+//! A connection is translated only once per kernel. A node on the same machine therefore cannot be reached at its port 53; its
+//! table takes over the queries that this one has marked.
+
+use std::net::{IpAddr, SocketAddr};
+
+use ipnet::IpNet;
+use rpc::pb::Builtin;
+
+use super::base::{MASQUERADE, SERVICE};
+use super::table::Fragment;
+use super::{OwnPorts, Place, gateway};
+use crate::view::{View, parsed};
+
+/// The Service that the dataplane's name server answers for.
+pub const DNS_SERVICE: &str = "kube-system/kube-dns";
+/// The connection mark of a query whose own node's server is dead.
+pub const FALLBACK_MARK: &str = "0x10000";
+const MAX_PEERS: usize = 3;
+/// The local server is tried again after this time, in case a firewall refused the query and not a closed socket.
+const DOWN_TIMEOUT: &str = "10m";
+/// Any conntrack zone but the default one.
+const FALLBACK_ZONE: u16 = 53;
+
+/// Returns a script that changes nothing, and fails on a kernel without conntrack zones.
+pub fn zone_probe(table: &str) -> String {
+    let chain = format!("ip {table} zone-probe");
+    format!(
+        "add table ip {table}\nadd chain {chain}\nadd rule {chain} ct original zone set {FALLBACK_ZONE}\n\
+         flush chain {chain}\ndelete chain {chain}"
+    )
+}
+
+/// Returns the gateway addresses of the next Ready nodes by name on other machines, so that nodes choose different peers.
+fn peers(place: &Place, view: &View) -> Vec<IpAddr> {
+    let own = place.node.as_str();
+    let others = view.nodes_after(own).chain(view.nodes("").take_while(|(name, _)| *name < own));
+    others
+        .filter(|(name, node)| node.ready && !view.share_machine(name, own))
+        .filter_map(|(_, node)| node.subnet.parse::<IpNet>().ok().map(gateway))
+        .filter(|address| place.speaks(*address))
+        .take(MAX_PEERS)
+        .collect()
+}
+
+/// Returns the rules for both roles: falling back, and serving other nodes. There are none when pods answer for the Service.
+pub fn fragment(place: &Place, own: OwnPorts, view: &View, conntrack_zones: bool) -> Fragment {
+    let mut out = Fragment::default();
+    let service = view.service(DNS_SERVICE).filter(|service| service.builtin() == Builtin::Dns && !service.foreign);
+    let cluster_ip = service.and_then(|service| parsed::<IpAddr>(&service.cluster_ips).find(|ip| place.speaks(*ip)));
+    let Some(cluster_ip) = cluster_ip else { return out };
+    let (Place { bridge, prefix, subnet, pods, .. }, (ip, address)) = (place, place.words());
+    let (server, icmp) = (gateway(*subnet), if ip == "ip" { "icmp" } else { "icmpv6" });
+
+    out.set("dns-down", &format!("type {address}; flags dynamic, timeout; timeout {DOWN_TIMEOUT}"));
+    let refused = |protocol: &str, port: u16| {
+        format!(
+            "ct direction reply ct protocol {protocol} ct reply {ip} saddr {server} ct reply proto-src {port} \
+             ct original {ip} daddr {cluster_ip} update @dns-down {{ ct original {ip} daddr }}"
+        )
+    };
+    // Only the reset that refuses a SYN has the sequence number 0.
+    let detect = format!(
+        "type filter hook output priority -2
+         {icmp} type destination-unreachable {icmp} code port-unreachable {}
+         tcp flags & rst == rst tcp sequence 0 {}",
+        refused("udp", own.dns_udp),
+        refused("tcp", own.dns_tcp)
+    );
+    out.chain("dns-detect", &detect);
+
+    let mut fallback = format!("ct mark set ct mark | {FALLBACK_MARK}\n");
+    let peers = peers(place, view);
+    if !peers.is_empty() {
+        let entries = Vec::from_iter(peers.iter().enumerate().map(|(index, peer)| format!("{index} : {peer}")));
+        // In turn, so that the retry after a dead peer reaches another.
+        fallback += &format!(
+            "{ip} saddr != {subnet} ct mark set ct mark | {MASQUERADE}
+             ct mark set ct mark | {SERVICE} dnat {ip} to numgen inc mod {} map {{ {} }}",
+            peers.len(),
+            entries.join(", ")
+        );
+    }
+    out.chain("dns-fallback", &fallback);
+    let serve = format!(
+        "udp dport 53 dnat to {}\ntcp dport 53 dnat to {}",
+        SocketAddr::new(server, own.dns_udp),
+        SocketAddr::new(server, own.dns_tcp)
+    );
+    out.chain("dns-serve", &serve);
+
+    let take_over = format!("ct mark & {FALLBACK_MARK} != 0 {ip} daddr != @dns-down goto dns-serve");
+    let for_gateway = format!(r#"iifname != "{bridge}" {ip} daddr {server}"#);
+    let serve_arriving = format!(
+        r#"iifname "{prefix}n*" {take_over}
+           {for_gateway} {ip} saddr {pods} goto dns-serve
+           {for_gateway} {ip} saddr @node-addresses goto dns-serve"#
+    );
+    let from_pods = format!(r#"iifname "{bridge}" "#);
+    for (hook, from, serve) in [("prerouting", from_pods.as_str(), serve_arriving), ("output", "", take_over)] {
+        let down = format!("{from}{ip} daddr @dns-down");
+        // Both come before the Services of every table on this machine.
+        out.chain(
+            &format!("dns-fallback-{hook}"),
+            &format!(
+                "type nat hook {hook} priority -151\n{down} meta l4proto {{ tcp, udp }} th dport 53 goto dns-fallback"
+            ),
+        );
+        out.chain(&format!("dns-serve-{hook}"), &format!("type nat hook {hook} priority -150\n{serve}"));
+        // musl and nginx retry from the same port, and conntrack would keep that flow on the dead server. In another zone it is new.
+        if conntrack_zones {
+            out.chain(
+                &format!("dns-zone-{hook}"),
+                &format!(
+                    "type filter hook {hook} priority -300\n{down} udp dport 53 ct original zone set {FALLBACK_ZONE}"
+                ),
+            );
+        }
+    }
+    out
+}

@@ -1,0 +1,285 @@
+//! The data path outlives `hactl run`: clients notice no restart, crash, upgrade or stop of it.
+
+use std::io::{self, Read as _, Write as _};
+use std::net::{TcpStream, UdpSocket};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::lab::{Lab, Spot, page};
+use crate::pods::READY;
+use crate::support::{HACTL, PATIENCE, eventually};
+
+const OBJECTS: &str = include_str!("restarts.yaml");
+const WORKERS: [&str; 2] = ["w1", "w2"];
+/// The floating address of the Ingress proxy, which the first LoadBalancer Service gets.
+const INGRESS: &str = "192.0.2.10";
+/// How many times each client must succeed after each disruption.
+const ROUNDS: usize = 10;
+const CLIENT_PAUSE: Duration = Duration::from_millis(10);
+
+/// Sends one query for the A record of a Service in `default`. It is never retried.
+fn send_query(dns: &str, service: &str) -> io::Result<UdpSocket> {
+    let mut query = vec![0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    for label in [service, "default", "svc", "cluster", "local", ""] {
+        query.push(label.len() as u8);
+        query.extend(label.bytes());
+    }
+    query.extend([0, 1, 0, 1]);
+    let socket = UdpSocket::bind("0.0.0.0:0")?;
+    socket.set_read_timeout(Some(Duration::from_secs(30)))?;
+    socket.connect((dns, 53))?;
+    socket.send(&query).map(|_| socket)
+}
+
+/// Expects the address 10.96.0.`last`.
+fn receive_response(socket: io::Result<UdpSocket>, last: u8) -> io::Result<()> {
+    let mut response = [0; 512];
+    let length = socket?.recv(&mut response)?;
+    match response[..length].ends_with(&[10, 96, 0, last]) {
+        true => Ok(()),
+        false => Err(io::Error::other(format!("unexpected response {:?}", &response[..length]))),
+    }
+}
+
+/// Repeats one request until it is stopped, and records every failure.
+struct Client<'a> {
+    name: &'static str,
+    from: &'a Spot,
+    request: Box<dyn Fn() -> io::Result<()> + Sync + 'a>,
+    successes: AtomicUsize,
+    failures: Mutex<Vec<String>>,
+}
+
+impl<'a> Client<'a> {
+    fn new(name: &'static str, from: &'a Spot, request: impl Fn() -> io::Result<()> + Sync + 'a) -> Self {
+        eventually(name, || from.within(&request));
+        Self { name, from, request: Box::new(request), successes: 0.into(), failures: Mutex::default() }
+    }
+
+    fn run(&self, stop: &AtomicBool) {
+        self.from.within(|| {
+            while !stop.load(Ordering::Relaxed) {
+                match (self.request)() {
+                    Ok(()) => drop(self.successes.fetch_add(1, Ordering::Relaxed)),
+                    Err(error) => self.failures.lock().unwrap_or_else(PoisonError::into_inner).push(error.to_string()),
+                }
+                std::thread::sleep(CLIENT_PAUSE);
+            }
+        });
+    }
+
+    /// Waits for further successes, and asserts that nothing has failed so far.
+    fn assert_unharmed(&self, step: &str) {
+        let target = self.successes.load(Ordering::Relaxed) + ROUNDS;
+        eventually(self.name, || {
+            let failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            assert!(failures.is_empty(), "{step}: {} failed: {failures:?}", self.name);
+            (self.successes.load(Ordering::Relaxed) >= target).then_some(()).ok_or("too few requests")
+        });
+    }
+}
+
+/// Stops the clients also when the test panics.
+struct StopOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// A response through the Ingress that does not end: the test is both its client and the pod that sends it.
+struct OpenResponse {
+    client: TcpStream,
+    server: TcpStream,
+}
+
+impl OpenResponse {
+    fn begin(router: &Spot, pod: &Spot) -> Self {
+        let (listener, mut client) = (pod.listen(90), router.reach(&format!("{INGRESS}:80")));
+        client.write_all(b"GET / HTTP/1.1\r\nHost: open.example\r\n\r\n").expect("sent");
+        listener.set_nonblocking(true).expect("set");
+        let (mut server, _) = eventually("the request arrives", || listener.accept());
+        read_through(&mut server, "\r\n\r\n");
+        server.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n").expect("sent");
+        Self { client, server }
+    }
+
+    fn assert_open(&mut self, step: &str) {
+        self.server.write_all(step.as_bytes()).expect(step);
+        read_through(&mut self.client, step);
+    }
+}
+
+fn read_through(stream: &mut TcpStream, end: &str) {
+    stream.set_read_timeout(Some(PATIENCE)).expect("set");
+    let (mut read, mut byte) = (Vec::new(), [0]);
+    while !read.ends_with(end.as_bytes()) {
+        stream.read_exact(&mut byte).unwrap_or_else(|error| panic!("the connection broke before {end:?}: {error}"));
+        read.push(byte[0]);
+    }
+}
+
+/// Returns the pids of a machine's dataplane processes.
+fn dataplanes(lab: &Lab, machine: &str) -> Vec<Pid> {
+    let wanted = format!("hactl-dataplane\0dataplane\0--data-dir\0{}/{machine}/data\0", lab.dir);
+    let processes = std::fs::read_dir("/proc").expect("/proc").flatten();
+    let found =
+        processes.filter(|entry| std::fs::read(entry.path().join("cmdline")).is_ok_and(|is| is == wanted.as_bytes()));
+    found.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw).collect()
+}
+
+fn only_dataplane(lab: &Lab, machine: &str) -> Pid {
+    eventually("one dataplane runs", || match dataplanes(lab, machine)[..] {
+        [pid] => Ok(pid),
+        ref all => Err(format!("{all:?}")),
+    })
+}
+
+/// Waits until the last thread has exited, and so the process's sockets are closed.
+fn await_exit(pid: Pid) {
+    let is_zombie = |status: String| status.contains("State:\tZ") && status.contains("Threads:\t1\n");
+    eventually("the process exits", || {
+        std::fs::read_to_string(format!("/proc/{pid}/status")).ok().is_none_or(is_zombie).then_some(()).ok_or(pid)
+    });
+}
+
+fn hactl_pid(lab: &Lab, machine: &str) -> Pid {
+    let text = std::fs::read_to_string(format!("{}/{machine}/hactl.process", lab.dir)).expect("a pid file");
+    Pid::from_raw(text.trim().parse().expect("a pid"))
+}
+
+fn stop(lab: &Lab, machines: &[&str], signal: Signal) {
+    let pids = Vec::from_iter(machines.iter().map(|machine| hactl_pid(lab, machine)));
+    pids.iter().for_each(|pid| kill(*pid, signal).expect("signalled"));
+    pids.into_iter().for_each(await_exit);
+}
+
+/// Starts workers and waits until they have written their rules again.
+fn start(lab: &Lab, workers: &[&str], program: &str) {
+    let starts = |worker: &str| {
+        std::fs::read_to_string(format!("{}/{worker}/hactl.log", lab.dir)).expect("a log").matches("proxy runs").count()
+    };
+    let before = Vec::from_iter(workers.iter().map(|worker| starts(worker)));
+    workers.iter().for_each(|worker| lab.act_with(program, "start", worker));
+    for (worker, before) in workers.iter().zip(before) {
+        eventually("the proxy runs", || (starts(worker) > before).then_some(()).ok_or(worker));
+    }
+}
+
+#[test]
+fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
+    let lab = &Lab::up(&["MASTERS=", "WORKERS=w1 w2"], &[]);
+    lab.kubectl.apply(OBJECTS);
+    let (pod, router, w1) = (&lab.pod("default", "a"), &lab.machine("router"), &lab.machine("w1"));
+    let dns = &lab.kubectl.get("-n kube-system service/kube-dns", "{.spec.clusterIP}");
+    let get = |address: &'static str| move || page(TcpStream::connect(address), "web.example").map(drop);
+    let clients = [
+        Client::new("DNS", pod, || receive_response(send_query(dns, "web"), 20)),
+        Client::new("a ClusterIP", pod, get("10.96.0.20:80")),
+        Client::new("kubernetes.default", pod, || TcpStream::connect("10.96.0.1:443").map(drop)),
+        Client::new("the Ingress of a node", router, get("192.0.2.6:80")),
+        Client::new("the Ingress at its floating address", router, get("192.0.2.10:80")),
+        Client::new("a NodePort on loopback", w1, get("127.0.0.1:30090")),
+        Client::new("a health check port", router, get("192.0.2.5:30093")),
+        Client::new("a hostPort", router, get("192.0.2.5:8081")),
+    ];
+    let (mut response, stopped) = (OpenResponse::begin(router, pod), AtomicBool::new(false));
+    let (holder, first) = (lab.holder(INGRESS), WORKERS.map(|worker| only_dataplane(lab, worker)));
+    let upgraded = &format!("{}/hactl-upgraded", lab.dir);
+    std::fs::copy(HACTL, upgraded).expect("copied");
+
+    std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&stopped);
+        for client in &clients {
+            scope.spawn(|| client.run(&stopped));
+        }
+        let mut check = |step: &str| {
+            clients.iter().for_each(|client| client.assert_unharmed(step));
+            response.assert_open(step);
+            assert_eq!(lab.holder(INGRESS), holder, "{step}");
+        };
+        for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+            stop(lab, &WORKERS, signal);
+            check(&format!("after {signal}"));
+            start(lab, &WORKERS, HACTL);
+            check(&format!("restarted after {signal}"));
+        }
+
+        stop(lab, &[&holder], Signal::SIGKILL);
+        lab.kubectl.is(&format!("node/{holder}"), READY, "Unknown");
+        check("a node is Unknown");
+        start(lab, &[&holder], HACTL);
+        check("the node is back");
+
+        // No master can repair the view, and the checkpoint is older than what the node serves.
+        lab.sh("w1", &format!("cp {0}/w1/data/proxy/feed {0}/w1/old-feed", lab.dir));
+        lab.kubectl.run("expose pod a --name late --port 80 --target-port 8080 --cluster-ip 10.96.0.21", &[]);
+        let reach_late_service =
+            || pod.within(|| receive_response(send_query(dns, "late"), 21).and_then(|()| get("10.96.0.21:80")()));
+        eventually("the new Service works", reach_late_service);
+        stop(lab, &["m1", "w1", "w2"], Signal::SIGKILL);
+        check("everything is stopped");
+        lab.sh("w1", &format!("cp {0}/w1/old-feed {0}/w1/data/proxy/feed", lab.dir));
+        start(lab, &WORKERS, HACTL);
+        check("restarted without a master");
+        reach_late_service().expect("the view was not rolled back");
+        assert_eq!(WORKERS.map(|worker| only_dataplane(lab, worker)), first, "they were adopted");
+        lab.act("start", "m1");
+
+        stop(lab, &WORKERS, Signal::SIGTERM);
+        start(lab, &WORKERS, upgraded);
+        for (worker, old) in WORKERS.into_iter().zip(first) {
+            eventually("a new dataplane runs", || {
+                dataplanes(lab, worker).into_iter().find(|pid| *pid != old).ok_or(worker)
+            });
+        }
+        first.into_iter().zip(WORKERS).filter(|(_, worker)| *worker != holder).for_each(|(old, _)| await_exit(old));
+        check("upgraded");
+    });
+    for client in &clients {
+        println!("{}: {} requests, none failed", client.name, client.successes.load(Ordering::Relaxed));
+    }
+    drop(response);
+    first.into_iter().for_each(await_exit);
+
+    // What arrives while no dataplane serves waits in the sockets that `hactl run` holds.
+    let (parent, killed) = (hactl_pid(lab, "w1"), only_dataplane(lab, "w1"));
+    kill(parent, Signal::SIGSTOP).and(kill(killed, Signal::SIGKILL)).expect("signalled");
+    await_exit(killed);
+    let (query, connection) = (pod.within(|| send_query(dns, "web")), router.connect("192.0.2.5:80"));
+    kill(parent, Signal::SIGCONT).expect("signalled");
+    receive_response(query, 20).expect("the next dataplane responds");
+    page(connection, "web.example").expect("the next dataplane responds");
+
+    let hung = only_dataplane(lab, "w1");
+    kill(hung, Signal::SIGSTOP).expect("signalled");
+    pod.within(|| receive_response(send_query(dns, "web"), 20)).expect("a hung dataplane is replaced");
+    await_exit(hung);
+
+    // With both processes dead, other nodes answer. The kernel refuses one attempt, and resolvers make at least two.
+    eventually("w1 knows a Ready peer", || {
+        lab.sh("w1", "nft list ruleset").contains("numgen inc").then_some(()).ok_or("none")
+    });
+    let last = only_dataplane(lab, "w1");
+    stop(lab, &["w1"], Signal::SIGKILL);
+    kill(last, Signal::SIGKILL).expect("signalled");
+    await_exit(last);
+    let attempt = || receive_response(send_query(dns, "web"), 20);
+    pod.within(|| attempt().or_else(|_| attempt())).expect("the retry reaches another node");
+    for from in [pod, w1] {
+        (0..ROUNDS).try_for_each(|_| from.within(attempt)).expect("another node responds");
+        from.connect(&format!("{dns}:53")).expect("another node accepts TCP");
+    }
+    start(lab, &["w1"], HACTL);
+    let down = lab.sh("w1", "nft list ruleset | sed -n '/set dns-down/,/}/p'");
+    assert!(down.contains("dns-down") && !down.contains("elements"), "the fallback has ended: {down}");
+    pod.within(attempt).expect("the new dataplane responds");
+
+    lab.sh("w2", &format!("{HACTL} cluster leave --force --data-dir {}/w2/data", lab.dir));
+    assert_eq!(dataplanes(lab, "w2"), []);
+}
