@@ -1,7 +1,7 @@
 //! `cargo run -p chaos -- run --scenario leader-kill --duration 60s`, `cargo run -p chaos -- sim --seeds 100`
 
 use anyhow::Result;
-use chaos::run::{Relay, Run, figures, nemeses, scenarios, workloads};
+use chaos::run::{Relay, Run, figures, nemeses, scenarios, stability, workloads};
 use clap::Parser;
 
 /// Faults and workloads against a cluster: of real processes, or simulated
@@ -14,6 +14,9 @@ enum Command {
     /// Pass bytes on late, for the nemesis `delay`
     #[command(hide = true)]
     Relay(Relay),
+    /// The client of the workload `database`, which runs in a pod
+    #[command(hide = true)]
+    Probe(stability::ProbeCommand),
     /// Simulate clusters in virtual time, one per seed
     Sim(chaos::sim::command::Sim),
     /// Plant one bug after another and see that the simulation finds it; an optimized build needs `--features mutants`
@@ -30,6 +33,9 @@ fn main() -> Result<()> {
     {
         return sim.here();
     }
+    if let Command::Run(run) = &command {
+        run.prepare_process()?;
+    }
     tokio::runtime::Runtime::new()?.block_on(run(command))
 }
 
@@ -38,13 +44,16 @@ async fn run(command: Command) -> Result<()> {
         Command::Run(run) => run.run().await,
         Command::Figures(figures) => figures.run().await,
         Command::Relay(relay) => relay.run().await,
+        Command::Probe(probe) => probe.run().await,
         Command::Sim(sim) => sim.run().await,
         Command::Mutants(mutants) => mutants.run().await,
         Command::List => {
             let line = |name: &str, about: &str| println!("{name:<16} {about}");
             println!("Scenarios (run):");
             scenarios::ALL.iter().for_each(|scenario| line(scenario.name, scenario.about));
+            stability::SCENARIOS.iter().for_each(|scenario| line(scenario.name, scenario.about));
             println!("Workloads (run):");
+            line(stability::WORKLOAD, stability::WORKLOAD_ABOUT);
             workloads::ALL.iter().for_each(|workload| line(workload.name, workload.about));
             println!("Nemeses (run):");
             nemeses::ALL.iter().for_each(|nemesis| line(nemesis.name, nemesis.about));

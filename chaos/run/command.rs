@@ -9,7 +9,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::report::{Report, Title};
 use super::scenarios::Scenario;
-use super::targets::{Choice, Target};
+use super::stability::{self, StabilityScenario};
+use super::targets::{Choice, Target, systemd};
 use super::{Script, Session, check, nemeses, perform, plan, take};
 use crate::{Random, duration};
 
@@ -18,7 +19,7 @@ pub struct Run {
     /// Its name, as `list` shows it
     #[arg(long, value_name = "NAME")]
     scenario: String,
-    /// How long faults go on: `60s`, `10m`
+    /// How long faults go on: `60s`, `10m`; the stability scenarios have durations of their own
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = duration)]
     duration: Duration,
     /// What the faults are drawn from [default: a new one, printed]
@@ -88,20 +89,45 @@ impl Run {
         Ok(Script { workloads: scenario.workloads()?, nemeses: rows, at_once, duration: self.duration })
     }
 
+    /// Does what must be done before the process has a second thread.
+    ///
+    /// # Errors
+    /// When the target `systemd` cannot build its images or get a network namespace.
+    pub fn prepare_process(&self) -> Result<()> {
+        if self.choice.target == "systemd" { systemd::prepare_process() } else { Ok(()) }
+    }
+
     /// # Errors
     /// When a law is broken, or the run could not be carried out.
     pub async fn run(self) -> Result<()> {
+        if let Some(scenario) = stability::SCENARIOS.iter().find(|scenario| scenario.name == self.scenario) {
+            return self.run_stability(scenario).await;
+        }
         let scenario = Scenario::find(&self.scenario)?;
         let script = self.script(scenario)?;
         let seed = self.seed.unwrap_or_else(fresh_seed);
         let (masters, nodes) = (self.masters.unwrap_or(scenario.masters), self.nodes.unwrap_or(scenario.nodes));
         let target = self.choice.make(plan(masters, nodes, &script.nemeses), seed)?;
         check(&*target, &script.nemeses)?;
+        self.carry_out(&*target, seed, self.on(&target, &script, scenario, seed)).await
+    }
+
+    async fn run_stability(&self, scenario: &StabilityScenario) -> Result<()> {
+        if self.choice.target != "systemd" {
+            bail!("the scenario {} needs --target systemd", scenario.name);
+        }
+        let seed = self.seed.unwrap_or_else(fresh_seed);
+        let lab = Arc::new(self.choice.make_systemd(seed)?);
+        self.carry_out(&*lab, seed, scenario.perform(lab.clone(), seed, interrupted())).await
+    }
+
+    /// Awaits the run, takes the target down and writes the report.
+    async fn carry_out(&self, target: &dyn Target, seed: u64, run: impl Future<Output = Result<Report>>) -> Result<()> {
         let directory =
             self.report.clone().unwrap_or_else(|| std::env::temp_dir().join(format!("hactl-chaos-report-{seed}")));
         std::fs::create_dir_all(&directory).with_context(|| format!("cannot make {}", directory.display()))?;
-        eprintln!("scenario {} on {}, seed {seed}", scenario.name, target.name());
-        let performed = self.on(&target, &script, scenario, seed).await;
+        eprintln!("scenario {} on {}, seed {seed}", self.scenario, target.name());
+        let performed = run.await;
         let holds = performed.as_ref().is_ok_and(Report::holds);
         let ended = target.down(!holds).await.context("cannot clean up");
         let report = performed.with_context(|| format!("seed {seed}; what is left of the cluster stays"))?;

@@ -10,6 +10,8 @@ use std::time::Instant;
 
 use serde::Serialize;
 
+use super::stability::record::{ApplicationRecord, FailoverRecord};
+
 /// Microseconds since the run began.
 pub type Micros = u64;
 
@@ -233,6 +235,10 @@ pub struct Record {
     /// How often the engines were looked at while faults went on, and what ran there more than once, in words.
     pub looks: usize,
     pub doubles: Vec<String>,
+    /// What the workload `database` experienced while hactl was disrupted.
+    pub applications: Option<ApplicationRecord>,
+    /// What happened after a machine was powered off.
+    pub failover: Option<FailoverRecord>,
     /// What the runner itself found broken: a cluster that did not heal, a nemesis' own check.
     pub found: Vec<String>,
     /// When faults could begin and when all were undone.

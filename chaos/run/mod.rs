@@ -2,7 +2,7 @@
 //! afterwards.
 //!
 //! ```text
-//! Run ─ target (local, lab, compose, ssh)   a cluster, and what its owner can do to its machines
+//! Run ─ target (local, lab, systemd, …)     a cluster, and what its owner can do to its machines
 //!     ├ workloads ── clients ──┐            what clients of the Kubernetes API do
 //!     ├ conductor ── nemeses ──┼─▶ history  what is done to the cluster, several at once, by the seed
 //!     └ observe ───────────────┘      │     who leads, where pods are, what all show at rest
@@ -24,6 +24,7 @@ mod observe;
 mod relay;
 mod report;
 pub mod scenarios;
+pub mod stability;
 mod stage;
 mod targets;
 pub mod workloads;

@@ -6,6 +6,7 @@
 mod append;
 mod claims;
 mod counter;
+mod failover;
 mod followers;
 mod leaders;
 mod leases;
@@ -15,12 +16,14 @@ mod registers;
 pub mod rest;
 mod revisions;
 mod set;
+mod undisturbed;
 
 use serde::Serialize;
 
 use std::collections::BTreeMap;
 
 use super::history::{Intended, Micros, Operation, Record};
+use super::stability;
 
 /// Broken laws told in full, per law; more are counted.
 const TOLD_MAX: usize = 10;
@@ -44,6 +47,10 @@ pub enum Feed {
     /// Deployments, and nodes that run their pods.
     Pods,
     Nemeses,
+    /// Clients of the API, which every workload but `database` has.
+    ApiClients,
+    /// A machine that is powered off.
+    PowerOff,
 }
 
 impl Feed {
@@ -54,6 +61,8 @@ impl Feed {
             Self::Workload(name) => works(name),
             Self::Pods => works("deployments") && intended.nodes,
             Self::Nemeses => !intended.nemeses.is_empty(),
+            Self::ApiClients => !works(stability::WORKLOAD),
+            Self::PowerOff => intended.nemeses.contains(&stability::POWER_OFF),
         }
     }
 }
@@ -74,14 +83,16 @@ pub const ALL: &[Law] = &[
     law("a lock has one holder at a time", Feed::Workload("leases"), "times held", leases::judge),
     law("a node port has one holder at a time", Feed::Workload("services"), "times held", claims::judge),
     law("followers see every change once and in order", Feed::Workload("followers"), "changes", followers::judge),
-    law("revisions never repeat and follow the order of calls", Feed::Always, "writes", revisions::judge),
-    law("one master leads in a term", Feed::Always, "terms", leaders::one_per_term),
+    law("revisions never repeat and follow the order of calls", Feed::ApiClients, "writes", revisions::judge),
+    law("one master leads in a term", Feed::ApiClients, "terms", leaders::one_per_term),
     law("a bound pod never moves, an ended one stays so", Feed::Pods, "pods", pods::stay),
     law("no pod runs twice, while faults go on", Feed::Pods, "looks at engines", pods::once),
     law("all masters show the same at rest", Feed::Always, "masters", rest::views_are_equal),
     law("uids and claims are one object's, and what objects name is there", Feed::Always, "objects", objects::judge),
     law("desired replicas are reached", Feed::Workload("deployments"), "deployments", rest::replicas_are_reached),
     law("engines run what the API says, once", Feed::Pods, "containers", rest::no_orphans),
+    law("applications are undisturbed", Feed::Workload(stability::WORKLOAD), "attempts", undisturbed::judge),
+    law("pods leave a dead machine in time, and never run twice", Feed::PowerOff, "pods", failover::judge),
     law("faults came off", Feed::Nemeses, "faults", faults_came_off),
     law("a healed cluster converges", Feed::Always, "runs", |record| Judged {
         checked: 1,

@@ -81,6 +81,10 @@ fn head(page: &mut String, report: &Report) {
         1 => write!(page, "<p class=\"verdict bad\">✗ One law is broken.</p>"),
         many => write!(page, "<p class=\"verdict bad\">✗ {many} laws are broken.</p>"),
     };
+    if let Some(lines) = report.application_figures() {
+        page.extend(lines.iter().map(|line| format!("<p>{}</p>", escaped(line))));
+        return;
+    }
     let gaps: Vec<Micros> = sorted_gaps(report);
     let tiles = [
         (report.faults.len().to_string(), "faults"),

@@ -255,6 +255,13 @@ impl Report {
         history.flush().with_context(|| format!("cannot write {}", path.display()))
     }
 
+    /// What a stability scenario measured. It has no clients of the API, so these lines replace the other figures.
+    fn application_figures(&self) -> Option<Vec<String>> {
+        let mut lines = self.record.applications.as_ref()?.summary();
+        lines.extend(self.record.failover.iter().flat_map(|failover| failover.summary()));
+        Some(lines)
+    }
+
     /// For a terminal.
     pub fn summary(&self) -> String {
         let figures = &self.figures;
@@ -273,6 +280,9 @@ impl Report {
             for what in verdict.broken.iter().chain(&verdict.unknown) {
                 let _ = writeln!(text, "        {what}");
             }
+        }
+        if let Some(lines) = self.application_figures() {
+            return text + &lines.join("\n") + "\n";
         }
         let _ = writeln!(
             text,

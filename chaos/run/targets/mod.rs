@@ -11,6 +11,7 @@ mod lab;
 mod local;
 mod shim;
 mod ssh;
+pub mod systemd;
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -170,10 +171,11 @@ pub trait Target: Send + Sync {
 /// How the user names a target, and what it is made of.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Choice {
-    /// `local`: processes of this machine; `lab`: network namespaces of this machine; `compose`: docker-compose.yml; `ssh`: your hosts
-    #[arg(long, value_name = "TARGET", default_value = "local", value_parser = ["local", "lab", "compose", "ssh"])]
+    /// `local`: processes of this machine; `lab`: network namespaces of this machine; `systemd`: containers with systemd
+    /// and Docker on this machine; `compose`: docker-compose.yml; `ssh`: your hosts
+    #[arg(long, value_name = "TARGET", default_value = "local", value_parser = ["local", "lab", "systemd", "compose", "ssh"])]
     pub target: String,
-    /// The cluster's directory (local, lab); on local one that exists is used and kept [default: a new one, removed after success]
+    /// The cluster's directory (local, lab, systemd); on local one that exists is used and kept [default: a new one, removed after success]
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
     /// The program [default: the one built beside this]
@@ -188,7 +190,7 @@ pub struct Choice {
     /// Of compose: the file
     #[arg(long, value_name = "FILE", default_value = "docker-compose.yml")]
     pub compose_file: PathBuf,
-    /// A setting of every machine, `name=value`, as in docs/settings.md (local, lab)
+    /// A setting of every machine, `name=value`, as in docs/settings.md (local, lab, systemd)
     #[arg(long = "set", value_name = "NAME=VALUE")]
     pub settings: Vec<String>,
 }
@@ -205,23 +207,35 @@ impl Choice {
         Ok(std::path::absolute(path)?)
     }
 
+    fn parsed_settings(&self) -> Result<Vec<(String, String)>> {
+        let pairs = self.settings.iter().map(|setting| setting.split_once('=').context("--set wants NAME=VALUE"));
+        pairs.map(|pair| pair.map(|(name, value)| (name.to_owned(), value.to_owned()))).collect()
+    }
+
+    fn directory(&self, seed: u64) -> PathBuf {
+        let name = format!("hactl-chaos-{seed}-{}", std::process::id());
+        self.dir.clone().unwrap_or_else(|| std::env::temp_dir().join(name))
+    }
+
+    /// The target `systemd`, which always has three machines; nothing is started yet.
+    ///
+    /// # Errors
+    /// When the program is missing, a setting is malformed or the directory exists.
+    pub fn make_systemd(&self, seed: u64) -> Result<systemd::SystemdLab> {
+        systemd::SystemdLab::new(self.program()?, &self.directory(seed), &self.parsed_settings()?)
+    }
+
     /// The target; nothing is started yet.
     ///
     /// # Errors
     /// When it lacks what it is made of.
     pub fn make(&self, mut plan: Plan, seed: u64) -> Result<Arc<dyn Target>> {
-        for setting in &self.settings {
-            let (name, value) = setting.split_once('=').context("--set wants NAME=VALUE")?;
-            plan.settings.push((name.to_owned(), value.to_owned()));
-        }
-        let dir = || {
-            self.dir
-                .clone()
-                .unwrap_or_else(|| std::env::temp_dir().join(format!("hactl-chaos-{seed}-{}", std::process::id())))
-        };
+        plan.settings.extend(self.parsed_settings()?);
+        let dir = || self.directory(seed);
         Ok(match self.target.as_str() {
             "local" => Arc::new(local::Local::new(self.program()?, dir(), self.dir.is_some(), plan)?),
             "lab" => Arc::new(lab::Lab::new(self.program()?, dir(), plan)?),
+            "systemd" => Arc::new(self.make_systemd(seed)?),
             "compose" => Arc::new(compose::Compose::new(self.program()?, self.compose_file.clone())?),
             _ => {
                 // Said before anything else is looked for.

@@ -52,7 +52,7 @@ fn command(host: &Host, script: &str) -> Vec<String> {
 }
 
 /// The script that carries out a signal. A unit is started again when its process dies, so a kill also stops the unit.
-fn signal_script(signal: Signal) -> &'static str {
+pub(super) fn signal_script(signal: Signal) -> &'static str {
     match signal {
         Signal::Kill => "systemctl kill --kill-whom=main --signal=KILL hactl; systemctl stop hactl",
         Signal::Terminate => "systemctl stop hactl",

@@ -1,0 +1,154 @@
+//! The workload `database` (`database.yaml`): deploys it, collects its clients' attempts and lists its pods and containers.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use anyhow::{Context, Result, ensure};
+use futures::StreamExt as _;
+use futures::future::try_join_all;
+use k8s_openapi::api::core::v1::Pod;
+use tokio::task::JoinSet;
+
+use super::cluster::{Cluster, eventually};
+use super::probes;
+use super::record::{Attempt, Inventory, ProbeKind, now};
+use crate::run::history::Micros;
+use crate::run::targets::Target as _;
+use crate::run::targets::systemd::{MACHINES, POSTGRES_ARCHIVE};
+
+/// The machine on which `database.yaml` places PostgreSQL.
+pub const DATABASE_MACHINE: &str = "m2";
+/// PostgreSQL, and a client and a web server on each machine.
+const POD_COUNT: usize = 1 + 2 * MACHINES.len();
+const ATTEMPT_LOG: &str = "/var/log/chaos/attempts.jsonl";
+
+/// The running workload. Its Ingress clients end when it is dropped.
+pub struct DatabaseWorkload<'a> {
+    cluster: &'a Cluster,
+    ingress_attempts: Arc<Mutex<Vec<Attempt>>>,
+    _ingress_clients: JoinSet<()>,
+}
+
+impl<'a> DatabaseWorkload<'a> {
+    /// Deploys the workload and waits until every client succeeds.
+    ///
+    /// # Errors
+    /// When a pod does not become ready, or a client keeps failing.
+    pub async fn start(cluster: &'a Cluster) -> Result<Self> {
+        let import = format!("docker import {POSTGRES_ARCHIVE} hactl.local/postgres:17");
+        try_join_all(MACHINES.map(|machine| cluster.lab.shell(machine, &import))).await?;
+        cluster.apply(include_str!("database.yaml")).await?;
+        eventually("the workload's pods are ready", async || {
+            let ready = cluster.ready_pods().await?;
+            ensure!(ready.len() == POD_COUNT, "only these are: {ready:?}");
+            let has_web = |machine| ready.iter().any(|(name, node)| name.starts_with("web-") && node == machine);
+            ensure!(MACHINES.into_iter().all(has_web), "a machine has no web server: {ready:?}");
+            Ok(())
+        })
+        .await?;
+
+        let (ingress_attempts, mut clients) = (Arc::new(Mutex::new(Vec::new())), JoinSet::new());
+        for node in cluster.lab.nodes() {
+            let (address, attempts) = (SocketAddr::new(node.address.parse()?, 80), ingress_attempts.clone());
+            clients.spawn(async move {
+                let mut requests = std::pin::pin!(probes::ingress(&node.name, address));
+                while let Some(attempt) = requests.next().await {
+                    lock(&attempts).push(attempt);
+                }
+            });
+        }
+        let workload = Self { cluster, ingress_attempts, _ingress_clients: clients };
+        let since = now();
+        eventually("every client succeeds", async || {
+            for attempt in latest_since(&workload.attempts().await?, since)? {
+                ensure!(attempt.failure.is_none(), "{attempt:?}");
+            }
+            Ok(())
+        })
+        .await?;
+        Ok(workload)
+    }
+
+    /// Waits until the machine's Ingress has served a request that began after this call, and returns when that one began.
+    ///
+    /// # Errors
+    /// When it does not within the limit of [`eventually`].
+    pub async fn await_ingress(&self, machine: &str) -> Result<Micros> {
+        let since = now();
+        eventually(&format!("the Ingress of {machine} serves"), async || {
+            let attempts = lock(&self.ingress_attempts);
+            let mut served = attempts.iter().filter(|one| one.machine == machine && one.failure.is_none());
+            served.find(|one| one.begun >= since).map(|one| one.begun).context("no request has succeeded")
+        })
+        .await
+    }
+
+    /// Waits until every attempt that began before `time` has ended.
+    ///
+    /// # Errors
+    /// When a client has stopped.
+    pub async fn await_attempts_before(&self, time: Micros) -> Result<()> {
+        eventually("the clients' attempts have ended", async || latest_since(&self.attempts().await?, time).map(drop))
+            .await
+    }
+
+    /// All attempts that have ended so far.
+    ///
+    /// # Errors
+    /// When a machine's log cannot be read.
+    pub async fn attempts(&self) -> Result<Vec<Attempt>> {
+        let script = format!("cat {ATTEMPT_LOG}");
+        let logs = try_join_all(MACHINES.map(|machine| self.cluster.lab.shell(machine, &script))).await?;
+        let mut attempts = lock(&self.ingress_attempts).clone();
+        // The last line may be incomplete.
+        for line in logs.iter().flat_map(|log| log.split_inclusive('\n')).filter(|line| line.ends_with('\n')) {
+            attempts.push(serde_json::from_str(line).with_context(|| format!("{ATTEMPT_LOG} contains {line}"))?);
+        }
+        Ok(attempts)
+    }
+
+    /// The pods according to the API, and their containers and sandboxes according to Docker.
+    ///
+    /// # Errors
+    /// When the API or an engine does not respond.
+    pub async fn inventory(&self) -> Result<Inventory> {
+        let pods = eventually("the API lists the pods", async || self.cluster.pods().await).await?;
+        let script = "docker ps --all --quiet --filter label=hactl.io/pod-namespace=default | \
+                      xargs -r docker inspect --format '{{.Name}} {{slice .Id 0 12}}, {{.State.Status}}, started {{.State.StartedAt}}'";
+        let mut containers = BTreeMap::new();
+        for machine in MACHINES {
+            // A container that is removed between the two commands makes the second fail.
+            let list = async || self.cluster.lab.shell(machine, script).await;
+            let lines = eventually("Docker lists the containers", list).await?;
+            for (name, state) in lines.lines().filter_map(|line| line.split_once(' ')) {
+                containers.insert(format!("{machine}{name}"), state.to_owned());
+            }
+        }
+        Ok(Inventory { at: now(), pods: pods.into_iter().map(describe).collect(), containers })
+    }
+}
+
+fn lock(attempts: &Mutex<Vec<Attempt>>) -> MutexGuard<'_, Vec<Attempt>> {
+    attempts.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The latest attempt of every client, each of which must have begun at `since` or later.
+fn latest_since(attempts: &[Attempt], since: Micros) -> Result<Vec<&Attempt>> {
+    let clients = MACHINES.into_iter().flat_map(|machine| ProbeKind::ALL.map(|kind| (machine, kind)));
+    let latest = |(machine, kind): (&str, ProbeKind)| {
+        let latest = attempts.iter().rfind(|one| one.machine == machine && one.kind == kind);
+        latest.filter(|one| one.begun >= since).with_context(|| format!("{machine}: no new {}", kind.description()))
+    };
+    clients.map(latest).collect()
+}
+
+/// A pod's name, and everything about it that a restart or an eviction changes.
+fn describe(pod: Pod) -> (String, String) {
+    let statuses = pod.status.and_then(|status| status.container_statuses).unwrap_or_default();
+    let restarts: i32 = statuses.iter().map(|status| status.restart_count).sum();
+    let node = pod.spec.and_then(|spec| spec.node_name).unwrap_or_default();
+    let deleting = if pod.metadata.deletion_timestamp.is_some() { ", being deleted" } else { "" };
+    let uid = pod.metadata.uid.unwrap_or_default();
+    (pod.metadata.name.unwrap_or_default(), format!("{uid} on {node}, {restarts} restarts{deleting}"))
+}

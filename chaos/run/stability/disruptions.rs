@@ -1,0 +1,150 @@
+//! What an operator, or bad luck, does to hactl while the machines stay up. Applications must notice none of it.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use futures::future::try_join_all;
+
+use super::cluster::{Cluster, eventually};
+use super::database::DatabaseWorkload;
+use super::record::{Exemption, ExemptionKind, now};
+use crate::run::targets::Target as _;
+use crate::run::targets::systemd::{MACHINES, RECOVERY_KEY};
+
+/// `kill -9`; returns when the process is gone.
+const KILL: &str = r#"pid=$(systemctl show --property MainPID --value hactl) && [ "$pid" != 0 ] && kill -9 "$pid" &&
+                      while [ -e "/proc/$pid" ]; do sleep 0.02; done"#;
+const NO_RESTART_FILE: &str = "/run/systemd/system/hactl.service.d/no-restart.conf";
+
+/// One step of a scenario.
+#[derive(Clone, Copy, Debug)]
+pub enum Disruption {
+    /// `systemctl restart hactl`.
+    Restart(&'static str),
+    /// `kill -9`, after which systemd starts it again.
+    Kill(&'static str),
+    /// `kill -9`, after which it stays down. Unlike a stop, this is not announced to the masters.
+    Crash(&'static str, Duration),
+    /// `systemctl stop hactl` on these machines, and a start after the duration.
+    Stop(&'static [&'static str], Duration),
+    /// A snapshot is saved and restored as docs/disasters.md says.
+    Restore,
+}
+
+impl Disruption {
+    /// Its row in the report.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Restart(_) => "restart",
+            Self::Kill(_) => "kill",
+            Self::Crash(..) => "crash",
+            Self::Stop(..) => "stop",
+            Self::Restore => "restore",
+        }
+    }
+
+    /// What it does, to which machines and for how long.
+    pub fn description(self) -> String {
+        match self {
+            Self::Restart(machine) => format!("systemctl restart hactl on {machine}"),
+            Self::Kill(machine) => format!("kill -9 of hactl on {machine}"),
+            Self::Crash(machine, outage) => format!("hactl on {machine} is killed and stays down for {outage:?}"),
+            Self::Stop(machines, outage) => format!("hactl is stopped on {} for {outage:?}", machines.join(", ")),
+            Self::Restore => "a snapshot is restored".to_owned(),
+        }
+    }
+}
+
+/// Carries disruptions out, and notes which failures each makes unavoidable.
+pub struct Disruptor<'a> {
+    pub cluster: &'a Cluster,
+    pub workload: &'a DatabaseWorkload<'a>,
+    pub exemptions: Vec<Exemption>,
+}
+
+impl Disruptor<'_> {
+    /// Carries the disruption out and waits until the cluster is healthy again.
+    ///
+    /// # Errors
+    /// When a command fails or the cluster does not recover.
+    pub async fn perform(&mut self, disruption: Disruption) -> Result<()> {
+        match disruption {
+            Disruption::Restart(machine) => self.end_process(machine, "systemctl restart hactl").await?,
+            Disruption::Kill(machine) => {
+                let killed = self.open(ExemptionKind::Killed(machine.to_owned()));
+                self.end_process(machine, KILL).await?;
+                self.exemptions[killed].to = now();
+            }
+            Disruption::Crash(machine, outage) => {
+                let stop = format!(
+                    "printf '[Service]\\nRestart=no\\n' | install -D -m 644 /dev/stdin {NO_RESTART_FILE} && \
+                     systemctl daemon-reload && {KILL}"
+                );
+                let start = format!("rm {NO_RESTART_FILE} && systemctl daemon-reload && systemctl start hactl");
+                self.outage(&[machine], outage, &stop, &start).await?;
+            }
+            Disruption::Stop(machines, outage) => {
+                self.outage(machines, outage, "systemctl stop hactl", "systemctl start hactl").await?;
+            }
+            Disruption::Restore => self.restore().await?,
+        }
+        self.cluster.await_healthy().await
+    }
+
+    /// Begins an exemption, which lasts until the caller sets its end. Returns its index.
+    fn open(&mut self, kind: ExemptionKind) -> usize {
+        self.exemptions.push(Exemption { kind, from: now(), to: u64::MAX });
+        self.exemptions.len() - 1
+    }
+
+    async fn end_process(&mut self, machine: &str, script: &str) -> Result<()> {
+        let ends = self.open(ExemptionKind::ApiServerEnds);
+        self.cluster.lab.shell(machine, script).await?;
+        self.exemptions[ends].to = now();
+        Ok(())
+    }
+
+    async fn outage(&mut self, machines: &[&str], outage: Duration, stop: &str, start: &str) -> Result<()> {
+        let lab = &self.cluster.lab;
+        let no_master = (machines.len() == MACHINES.len()).then(|| self.open(ExemptionKind::NoMaster));
+        let stopped: Vec<usize> =
+            machines.iter().map(|name| self.open(ExemptionKind::Stopped((*name).into()))).collect();
+        let ends = self.open(ExemptionKind::ApiServerEnds);
+        try_join_all(machines.iter().map(|machine| lab.shell(machine, stop))).await?;
+        self.exemptions[ends].to = now();
+        tokio::time::sleep(outage).await;
+        try_join_all(machines.iter().map(|machine| lab.shell(machine, start))).await?;
+        let served = try_join_all(machines.iter().map(|machine| self.workload.await_ingress(machine))).await?;
+        for (index, at) in stopped.into_iter().zip(served) {
+            self.exemptions[index].to = at;
+        }
+        if let Some(index) = no_master {
+            self.cluster.await_healthy().await?;
+            self.exemptions[index].to = now();
+        }
+        Ok(())
+    }
+
+    /// "On the machines that you have" in docs/disasters.md. Each of its commands stops and starts the machine's hactl.
+    async fn restore(&mut self) -> Result<()> {
+        let lab = &self.cluster.lab;
+        let [first, others @ ..] = MACHINES;
+        lab.shell(first, "hactl cluster snapshot save /root/all.snapshot").await?;
+        lab.workstation("kubectl create configmap newer-than-the-snapshot").await?;
+        let restore = format!(
+            "hactl cluster snapshot restore /root/all.snapshot --recovery-key-file {RECOVERY_KEY} --yes --start"
+        );
+        let ends = self.open(ExemptionKind::ApiServerEnds);
+        for (machine, command) in
+            [(first, restore.as_str())].into_iter().chain(others.map(|m| (m, "hactl cluster replace")))
+        {
+            let stopped = self.open(ExemptionKind::Stopped(machine.to_owned()));
+            lab.shell(machine, command).await?;
+            self.exemptions[stopped].to = self.workload.await_ingress(machine).await?;
+        }
+        self.exemptions[ends].to = now();
+        // Fails if the ConfigMap still exists, that is, if nothing was restored.
+        let create = async || lab.workstation("kubectl create configmap newer-than-the-snapshot").await;
+        eventually("what was created after the snapshot is gone", create).await.map(drop)
+    }
+}

@@ -1,0 +1,177 @@
+//! A machine loses power with a stateless pod, an at-most-once pod and a default StatefulSet pod on it.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use super::cluster::{Cluster, eventually};
+use super::record::{ContainerStart, FailoverRecord, PodRole, micros, now};
+use crate::run::history::Micros;
+use crate::run::targets::Target as _;
+use crate::run::targets::systemd::MACHINES;
+
+/// The machine that is powered off. It has neither the database nor the kubeconfig's master.
+pub const VICTIM: &str = "m3";
+const SURVIVORS: [&str; 2] = ["m1", "m2"];
+const FENCED_POD: &str = "fenced-0";
+const WAITING_POD: &str = "waiting-0";
+
+/// The parameters of the power-off.
+#[derive(Clone, Copy, Debug)]
+pub struct PowerOff {
+    /// How long a pod may take to run elsewhere.
+    pub limit: Duration,
+    /// How long the default StatefulSet pod is left waiting after the others have moved.
+    pub wait: Duration,
+}
+
+impl PowerOff {
+    /// Powers the machine off, follows hactl's advice, and powers it on again. What was seen is recorded even after an error.
+    ///
+    /// # Errors
+    /// When a pod never moves, hactl prints no command, or the machine does not rejoin.
+    pub async fn perform(self, cluster: &Cluster) -> Result<()> {
+        place_stateful_pods(cluster).await?;
+        let since = now();
+        let mut record = FailoverRecord {
+            machine: VICTIM.into(),
+            powered_off: since,
+            limit: micros(self.limit),
+            ..Default::default()
+        };
+        cluster.lab.power_off(VICTIM).await?;
+        let mut result = self.fail_over(cluster, &mut record).await;
+        // Read early and again at the end, because an engine keeps only its last 256 events.
+        collect_starts(cluster, &SURVIVORS, since, &mut record).await?;
+        if result.is_ok() {
+            result = rejoin(cluster, &mut record).await;
+        }
+        cluster.stage.history.record().failover = Some(record);
+        result
+    }
+
+    async fn fail_over(self, cluster: &Cluster, record: &mut FailoverRecord) -> Result<()> {
+        eventually("the stateless pod and the at-most-once pod run elsewhere", async || {
+            let mut ready = cluster.ready_pods().await?;
+            ready.retain(|_, node| node != VICTIM);
+            let web = ready.keys().filter(|name| name.starts_with("web-")).count();
+            ensure!(web == MACHINES.len() && ready.contains_key(FENCED_POD), "ready elsewhere: {ready:?}");
+            Ok(())
+        })
+        .await?;
+        tokio::time::sleep(self.wait).await;
+        let command = advice(cluster, &format!("hactl why {WAITING_POD}")).await?;
+        let in_status = advice(cluster, "hactl cluster status").await?;
+        ensure!(command == in_status, "`hactl why` prints `{command}`, but `hactl cluster status` `{in_status}`");
+        record.released = Some(now());
+        cluster.lab.workstation(&command).await?;
+        eventually("the default StatefulSet pod runs elsewhere", async || {
+            let ready = cluster.ready_pods().await?;
+            ensure!(ready.get(WAITING_POD).is_some_and(|node| node != VICTIM), "ready: {ready:?}");
+            Ok(())
+        })
+        .await
+    }
+}
+
+async fn place_stateful_pods(cluster: &Cluster) -> Result<()> {
+    let survivors = SURVIVORS.join(" ");
+    cluster.lab.workstation(&format!("kubectl cordon {survivors}")).await?;
+    cluster.apply(include_str!("failover.yaml")).await?;
+    eventually(&format!("the StatefulSets' pods and one web server run on {VICTIM}"), async || {
+        let mut ready = cluster.ready_pods().await?;
+        ready.retain(|_, node| node == VICTIM);
+        let has = |prefix: &str| ready.keys().any(|name| name.starts_with(prefix));
+        ensure!(has(FENCED_POD) && has(WAITING_POD) && has("web-"), "ready there: {ready:?}");
+        Ok(())
+    })
+    .await?;
+    cluster.lab.workstation(&format!("kubectl uncordon {survivors}")).await?;
+    cluster.await_healthy().await
+}
+
+/// Waits until `command` prints how to release the waiting pod, which either it or its output must name. Returns the printed command.
+async fn advice(cluster: &Cluster, command: &str) -> Result<String> {
+    let (printed, advice) = eventually(&format!("`{command}` says how to release {WAITING_POD}"), async || {
+        // Both commands may report a problem through their exit code.
+        let printed = cluster.lab.shell(SURVIVORS[0], &format!("{command} 2>&1 || true")).await?;
+        let advice = taint_command(&printed).filter(|_| command.contains(WAITING_POD) || printed.contains(WAITING_POD));
+        let advice = advice.with_context(|| format!("it prints: {printed}"))?;
+        Ok((printed, advice))
+    })
+    .await?;
+    eprintln!("$ {command}\n{printed}");
+    Ok(advice)
+}
+
+/// The first `kubectl taint node NAME TAINT` in a text.
+fn taint_command(printed: &str) -> Option<String> {
+    let rest = &printed[printed.find("kubectl taint node ")?..];
+    let words: Vec<&str> = rest.split_whitespace().take(5).collect();
+    Some(words.join(" ").trim_end_matches(['`', '.', ',', ';', ')']).to_owned())
+}
+
+/// Powers the machine on, waits until it has removed its old containers, and records what any engine started meanwhile.
+async fn rejoin(cluster: &Cluster, record: &mut FailoverRecord) -> Result<()> {
+    cluster.lab.power_on(VICTIM).await?;
+    eventually(&format!("{VICTIM} has removed the containers of the pods that moved"), async || {
+        let script = r#"docker ps --all --format '{{.Label "hactl.io/container"}}'"#;
+        let names = cluster.lab.shell(VICTIM, script).await?;
+        ensure!(names.lines().all(|name| role(name).is_none()), "it has: {names}");
+        Ok(())
+    })
+    .await?;
+    cluster.lab.workstation(&format!("kubectl taint node {VICTIM} node.kubernetes.io/out-of-service-")).await?;
+    cluster.await_healthy().await?;
+    collect_starts(cluster, &MACHINES, record.powered_off, record).await
+}
+
+/// Adds the container starts that the machines' engines report and that the record lacks.
+async fn collect_starts(
+    cluster: &Cluster,
+    machines: &[&str],
+    since: Micros,
+    record: &mut FailoverRecord,
+) -> Result<()> {
+    let script = format!(
+        r#"docker events --since {}.{:06} --until "$(date +%s.%N)" --filter type=container --filter event=start \
+           --format '{{{{.TimeNano}}}} {{{{index .Actor.Attributes "hactl.io/container"}}}}'"#,
+        since / 1_000_000,
+        since % 1_000_000
+    );
+    for machine in machines {
+        for line in cluster.lab.shell(machine, &script).await?.lines() {
+            let (nanos, name) = line.split_once(' ').with_context(|| format!("docker events printed {line}"))?;
+            let at = nanos.parse::<u64>().with_context(|| format!("docker events printed {line}"))? / 1000;
+            let is_new = !record.starts.iter().any(|start| start.at == at && start.machine == *machine);
+            if let Some(role) = role(name).filter(|_| is_new) {
+                record.starts.push(ContainerStart { at, machine: (*machine).to_owned(), role });
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The role of a container, by its name in the manifests.
+fn role(container: &str) -> Option<PodRole> {
+    match container {
+        "web" => Some(PodRole::Stateless),
+        "fenced" => Some(PodRole::AtMostOnce),
+        "waiting" => Some(PodRole::DefaultStateful),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_taint_command_is_found_in_prose() {
+        let command = "kubectl taint node m3 node.kubernetes.io/out-of-service=nodeshutdown:NoExecute";
+        for text in [format!("If it is off, run `{command}`. Then"), format!("run:\n  {command}\n")] {
+            assert_eq!(taint_command(&text).as_deref(), Some(command));
+        }
+        assert_eq!(taint_command("the pod waits"), None);
+    }
+}

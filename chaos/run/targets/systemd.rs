@@ -1,0 +1,258 @@
+//! Three Debian machines of `tests/systemd-lab`, installed as the README says: each is a master and a node, and systemd runs
+//! hactl. Needs root. The machines are powered off when this process ends, however it ends.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::OnceLock;
+
+use anyhow::{Context, Result, bail, ensure};
+use async_trait::async_trait;
+use futures::future::try_join_all;
+use tokio::process::{Child, Command};
+
+use super::{Ability, Machine, Signal, Target, quoted, remove, run, ssh, verb};
+
+/// The machines' names, which are also their names as masters and as nodes.
+pub const MACHINES: [&str; 3] = ["m1", "m2", "m3"];
+/// Where every machine has this program, so that pods can run it.
+pub const CHAOS_PROGRAM: &str = "/usr/local/bin/chaos";
+/// Where every machine has the root file system of the PostgreSQL image.
+pub const POSTGRES_ARCHIVE: &str = "/opt/postgres.tar";
+/// Where the first machine keeps the recovery key that `init` printed.
+pub const RECOVERY_KEY: &str = "/root/recovery.key";
+
+const LAB_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/systemd-lab");
+const IMAGE_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/systemd-lab-image");
+const PROGRAM: &str = "/usr/local/bin/hactl";
+/// Each machine's flavour and the major versions of Docker that it may have.
+const FLAVOURS: [(&str, std::ops::RangeInclusive<u32>); 3] =
+    [("newer", 28..=u32::MAX), ("stable", 26..=26), ("newer", 28..=u32::MAX)];
+
+/// Builds the lab's images if they are not cached, then moves this process into an empty network namespace, which
+/// [`Target::up`] connects to the lab. Call it before any thread is started: existing threads would stay behind.
+///
+/// # Errors
+/// When the process is not root's, or the images cannot be built.
+pub fn prepare_process() -> Result<()> {
+    // SAFETY: geteuid(2) cannot fail.
+    ensure!(unsafe { libc::geteuid() } == 0, "the target systemd starts containers: run it as root");
+    let built = std::process::Command::new(IMAGE_SCRIPT).stdout(Stdio::null()).status();
+    ensure!(built.with_context(|| format!("cannot run {IMAGE_SCRIPT}"))?.success(), "cannot build the lab's images");
+    // SAFETY: unshare(2) takes no pointers.
+    if unsafe { libc::unshare(libc::CLONE_NEWNET) } != 0 {
+        return Err(std::io::Error::last_os_error()).context("cannot create a network namespace");
+    }
+    Ok(())
+}
+
+/// The target `systemd`.
+pub struct SystemdLab {
+    program: PathBuf,
+    dir: PathBuf,
+    /// The settings as flags of `init` and `join`, quoted for a shell.
+    flags: String,
+    /// Takes the lab down when its standard input closes.
+    watchdog: OnceLock<Child>,
+}
+
+impl SystemdLab {
+    /// # Errors
+    /// When `dir` exists.
+    pub fn new(program: PathBuf, dir: &Path, settings: &[(String, String)]) -> Result<Self> {
+        ensure!(!dir.exists(), "{} exists; the target systemd creates a cluster of its own", dir.display());
+        let flags = settings.iter().map(|(name, value)| format!(" {}", quoted(&format!("--{name}={value}")))).collect();
+        Ok(Self { program, dir: std::path::absolute(dir)?, flags, watchdog: OnceLock::new() })
+    }
+
+    async fn lab(&self, verb: &str, arguments: &[&str]) -> Result<String> {
+        run(Command::new(LAB_SCRIPT).arg(verb).arg(&self.dir).args(arguments)).await
+    }
+
+    /// Cuts the machine's power: nothing on it gets a signal, and its peers get no packet.
+    ///
+    /// # Errors
+    /// When its processes do not end.
+    pub async fn power_off(&self, machine: &str) -> Result<()> {
+        self.lab("off", &[number(machine)]).await.map(drop)
+    }
+
+    /// Boots a machine that was powered off, with the disk it had.
+    ///
+    /// # Errors
+    /// When systemd does not finish booting.
+    pub async fn power_on(&self, machine: &str) -> Result<()> {
+        self.lab("on", &[number(machine)]).await.map(drop)
+    }
+
+    /// Runs a shell script beside the machines, where `kubectl` talks to the first one. Returns its output.
+    ///
+    /// # Errors
+    /// When the script fails.
+    pub async fn workstation(&self, script: &str) -> Result<String> {
+        let mut command = Command::new("sh");
+        command.args(["-ec", script]).env("KUBECONFIG", self.kubeconfig()).env("KUBECACHEDIR", self.dir.join("cache"));
+        run(&mut command).await
+    }
+
+    /// Fills the directory that every machine sees at `/`.
+    async fn provide_files(&self) -> Result<()> {
+        let images = run(&mut Command::new(IMAGE_SCRIPT)).await?;
+        let archive = Path::new(images.trim()).join("postgres.tar");
+        let files =
+            [(self.program.clone(), PROGRAM), (std::env::current_exe()?, CHAOS_PROGRAM), (archive, POSTGRES_ARCHIVE)];
+        let inside = |path: &str| self.dir.join("files").join(path.trim_start_matches('/'));
+        for (from, to) in files {
+            // A link where possible: unoptimised programs are hundreds of megabytes.
+            let script = r#"mkdir -p "${1%/*}" && { ln -L "$0" "$1" 2>/dev/null || cp "$0" "$1"; }"#;
+            run(Command::new("sh").args(["-c", script]).arg(from).arg(inside(to))).await?;
+        }
+        if let Ok(mutant) = std::env::var("HACTL_MUTANT") {
+            let directory = inside("/etc/systemd/system.conf.d");
+            tokio::fs::create_dir_all(&directory).await?;
+            let text = format!("[Manager]\nDefaultEnvironment=HACTL_MUTANT={mutant}\n");
+            tokio::fs::write(directory.join("mutant.conf"), text).await?;
+        }
+        Ok(())
+    }
+
+    /// Boots a new machine and checks that it is what the lab promises.
+    async fn boot(&self, index: usize) -> Result<()> {
+        let (machine, (flavour, majors)) = (MACHINES[index], &FLAVOURS[index]);
+        self.lab("on", &[number(machine), flavour]).await?;
+        let format = "{{.ServerVersion}}, cgroup v{{.CgroupVersion}}, driver {{.CgroupDriver}}";
+        let engine = self.shell(machine, &format!("docker info --format '{format}'")).await?;
+        let major = engine.split('.').next().and_then(|major| major.parse().ok());
+        let is_expected =
+            major.is_some_and(|major| majors.contains(&major)) && engine.contains("cgroup v2, driver systemd");
+        ensure!(is_expected, "{machine} of the flavour {flavour} has Docker {engine}");
+        eprintln!("{machine}: Docker {}", engine.trim());
+        Ok(())
+    }
+
+    /// The README's "A real cluster on three machines".
+    async fn install(&self) -> Result<()> {
+        let [first, others @ ..] = MACHINES;
+        let printed = self.shell(first, &format!("hactl cluster init --node{}", self.flags)).await?;
+        let key = printed.split_whitespace().find(|word| word.starts_with("AGE-SECRET-KEY-"));
+        let key = key.context("`hactl cluster init` printed no recovery key")?;
+        self.shell(first, &format!("echo {} >{RECOVERY_KEY}", quoted(key))).await?;
+        let join = join_command(&printed).context("`hactl cluster init` printed no join command for masters")?;
+        for machine in others {
+            self.shell(machine, &format!("{join}{}", self.flags)).await?;
+        }
+        for machine in MACHINES {
+            let unit = self.shell(machine, "systemctl is-enabled hactl && systemctl is-active hactl").await;
+            unit.with_context(|| format!("the unit hactl is not enabled and active on {machine}"))?;
+        }
+        let kubeconfig = self.shell(first, "cat \"$(hactl cluster kubeconfig)\"").await?;
+        tokio::fs::write(self.kubeconfig(), kubeconfig).await.context("cannot write the kubeconfig")
+    }
+}
+
+fn number(machine: &str) -> &str {
+    machine.trim_start_matches('m')
+}
+
+/// The join command for masters that `init` printed, for a machine that also runs pods.
+fn join_command(printed: &str) -> Option<String> {
+    let mut lines = printed.lines().map(str::trim);
+    let line = lines.find(|line| line.starts_with("hactl cluster join") && line.contains(" --master "))?;
+    Some(if line.contains(" --node ") { line.to_owned() } else { line.replace(" --master ", " --master --node ") })
+}
+
+#[async_trait]
+impl Target for SystemdLab {
+    fn name(&self) -> &'static str {
+        "systemd"
+    }
+
+    fn abilities(&self) -> Vec<Ability> {
+        vec![Ability::Partitions, Ability::Nodes]
+    }
+
+    async fn up(&self) -> Result<()> {
+        let mut watchdog = Command::new("sh");
+        watchdog.args(["-c", r#"read -r _; exec "$0" down "$1""#, LAB_SCRIPT]).arg(&self.dir);
+        // In a process group of its own, so that Ctrl-C does not end it.
+        let watchdog = watchdog.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
+        if self.watchdog.set(watchdog).is_err() {
+            bail!("the lab was started before");
+        }
+        self.provide_files().await?;
+        self.lab("attach", &[]).await?;
+        try_join_all((0..MACHINES.len()).map(|index| self.boot(index))).await?;
+        self.install().await
+    }
+
+    async fn down(&self, keep: bool) -> Result<()> {
+        if keep {
+            for machine in MACHINES {
+                let journal = self.shell(machine, "journalctl --output short-iso-precise").await;
+                let journal = journal.unwrap_or_else(|error| format!("{error:#}"));
+                tokio::fs::write(self.dir.join(format!("{machine}.log")), journal).await?;
+            }
+            eprintln!("the machines' journals and disks are in {}", self.dir.display());
+        }
+        self.lab("down", &[]).await?;
+        if keep { Ok(()) } else { remove(&self.dir).await }
+    }
+
+    fn masters(&self) -> Vec<Machine> {
+        let machine = |name: &str| {
+            let address = format!("192.0.2.{}", number(name));
+            let (api, peer) = (format!("https://{address}:6443"), format!("{address}:6444"));
+            Machine { name: name.to_owned(), api, peer, address }
+        };
+        MACHINES.map(machine).to_vec()
+    }
+
+    fn nodes(&self) -> Vec<Machine> {
+        self.masters()
+    }
+
+    fn kubeconfig(&self) -> PathBuf {
+        self.dir.join("admin.kubeconfig")
+    }
+
+    fn program(&self, _machine: &str) -> String {
+        PROGRAM.to_owned()
+    }
+
+    fn data_dir(&self, _machine: &str) -> String {
+        "/var/lib/hactl".to_owned()
+    }
+
+    async fn signal(&self, machine: &str, signal: Signal) -> Result<()> {
+        self.shell(machine, ssh::signal_script(signal)).await.map(drop)
+    }
+
+    async fn start(&self, machine: &str) -> Result<()> {
+        self.shell(machine, "systemctl start hactl").await.map(drop)
+    }
+
+    async fn shell(&self, machine: &str, script: &str) -> Result<String> {
+        self.lab("run", &[number(machine), "sh", "-c", script]).await
+    }
+
+    async fn hactl(&self, arguments: &[&str]) -> Result<String> {
+        verb(&self.program, &self.kubeconfig(), arguments).await
+    }
+
+    async fn engines(&self, arguments: &[&str]) -> Result<Option<String>> {
+        let words: Vec<String> = arguments.iter().map(|word| quoted(word)).collect();
+        let script = format!("docker {}", words.join(" "));
+        Ok(Some(try_join_all(MACHINES.map(|machine| self.shell(machine, &script))).await?.concat()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_printed_join_command_for_masters_is_used() {
+        let printed = "  hactl cluster join a:1 --node --token n\n  hactl cluster join a:1 --master --token m\n";
+        assert_eq!(join_command(printed).as_deref(), Some("hactl cluster join a:1 --master --node --token m"));
+        assert_eq!(join_command("hactl cluster join a:1 --node --token n"), None);
+    }
+}

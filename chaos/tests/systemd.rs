@@ -1,0 +1,39 @@
+//! The README's three-machine installation on Debian machines with systemd and Docker 26 and 28 (`tests/systemd-lab`), and the
+//! stability scenarios on it. `make test-stability` runs the full-length scenario and judges the 15 s limit.
+
+use std::process::Command;
+use std::sync::{Mutex, PoisonError};
+
+/// Two labs at once would starve each other on a small machine.
+static ONE_LAB: Mutex<()> = Mutex::new(());
+
+/// Runs `chaos run` on the target `systemd`. Returns its exit code and everything that it printed.
+fn run(configure: impl FnOnce(&mut Command) -> &mut Command) -> (Option<i32>, String) {
+    let _alone = ONE_LAB.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_chaos"));
+    let output = configure(command.args(["run", "--target", "systemd"])).output().expect("chaos runs");
+    (output.status.code(), String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned())
+}
+
+#[test]
+fn applications_on_the_readme_installation_outlive_hactl_and_leave_a_dead_machine() {
+    let report = tempfile::tempdir().expect("a directory");
+    let (code, printed) = run(|chaos| chaos.args(["--scenario", "stability-short", "--report"]).arg(report.path()));
+    println!("{printed}");
+    assert_eq!(code, Some(0));
+    assert!(printed.contains("holds   applications are undisturbed"));
+    assert!(printed.contains("holds   pods leave a dead machine in time"));
+}
+
+#[test]
+fn masters_that_take_a_silent_node_for_dead_are_caught() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (code, printed) = run(|chaos| {
+        chaos.env("HACTL_MUTANT", "silence-is-death").args(["--scenario", "silent-node"]);
+        chaos.arg("--dir").arg(dir.path().join("lab")).arg("--report").arg(dir.path().join("report"))
+    });
+    println!("{printed}");
+    assert_eq!(code, Some(1));
+    assert!(printed.contains("BROKEN  applications are undisturbed"));
+    assert!(printed.contains("pod web-"), "the eviction is what broke it");
+}
