@@ -84,7 +84,7 @@ pub const ALL: &[Mutant] = &[
             30,
             "doubled-pod",
             "a plan is made again before it is known what became of the one before",
-            33,
+            37,
         )
     },
     Mutant {
