@@ -235,9 +235,9 @@ pub struct Record {
     /// How often the engines were looked at while faults went on, and what ran there more than once, in words.
     pub looks: usize,
     pub doubles: Vec<String>,
-    /// What the workload `database` experienced while hactl was disrupted.
+    /// The results of the workload `database` while hactl was disrupted.
     pub applications: Option<ApplicationRecord>,
-    /// What happened after a machine was powered off.
+    /// The observations after a machine was powered off.
     pub failover: Option<FailoverRecord>,
     /// What the runner itself found broken: a cluster that did not heal, a nemesis' own check.
     pub found: Vec<String>,

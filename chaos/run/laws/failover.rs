@@ -38,7 +38,7 @@ mod tests {
     use super::*;
     use crate::run::stability::record::ContainerStart;
 
-    /// What is broken after a change to a good history, in which `c` is powered off at 100 and the pod is released at 130.
+    /// Returns the violations after a change to a good history, in which `c` is powered off at 100 and the pod is released at 130.
     fn broken(change: impl FnOnce(&mut FailoverRecord)) -> String {
         let starts = PodRole::ALL.into_iter().zip([111, 115, 132]);
         let starts = starts.map(|(role, at)| ContainerStart { at, machine: "a".into(), role }).collect();

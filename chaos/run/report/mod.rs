@@ -255,7 +255,7 @@ impl Report {
         history.flush().with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// What a stability scenario measured. It has no clients of the API, so these lines replace the other figures.
+    /// The results of a stability scenario. It has no clients of the API, so these lines replace the other figures.
     fn application_figures(&self) -> Option<Vec<String>> {
         let mut lines = self.record.applications.as_ref()?.summary();
         lines.extend(self.record.failover.iter().flat_map(|failover| failover.summary()));

@@ -1,4 +1,4 @@
-//! What an operator, or bad luck, does to hactl while the machines stay up. Applications must notice none of it.
+//! Disruptions of hactl during which the machines stay up. Applications must notice none of it.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ impl Disruption {
         }
     }
 
-    /// What it does, to which machines and for how long.
+    /// Describes the action, its machines and its duration.
     pub fn description(self) -> String {
         match self {
             Self::Restart(machine) => format!("systemctl restart hactl on {machine}"),
