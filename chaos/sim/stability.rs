@@ -24,7 +24,7 @@ const MIN_EVICTION_DELAY: Duration = Duration::from_secs(270);
 /// Every simulated pod has a sandbox and one app container.
 const CONTAINERS_PER_POD: usize = 2;
 
-/// What a fault hits.
+/// The component that a fault affects.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FaultTarget {
     /// The machine of the node with this name, or its link to the other nodes.

@@ -78,7 +78,7 @@ pub struct Entries {
     pub unknown: Vec<String>,
 }
 
-/// What [`empty_data_dir`] did not remove.
+/// The paths that [`empty_data_dir`] did not remove.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct KeptPaths {
     /// The directory with the data of local claims, if it holds any.

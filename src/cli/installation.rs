@@ -157,7 +157,7 @@ impl Drop for Draft {
     }
 }
 
-/// What hactl has created in a data dir, except what may be there before the first start: a local cluster's process log and
+/// The entries that hactl has created in a data dir, except those that may exist before the first start: a local cluster's process log and
 /// record, and what tells a machine from another.
 fn leftovers(dir: &Path) -> Result<Vec<String>> {
     let allowed = ["hactl.log", "process.json", "lock", DRAFT, NONCE, cleanup::FORMER_DATA_DIR_MARKER];

@@ -24,7 +24,7 @@ fn has_out_of_service_taint(node: &Record) -> bool {
     placement::taints(node).iter().any(|taint| taint["key"] == OUT_OF_SERVICE)
 }
 
-/// What is known about a node that is not Ready.
+/// The known condition of a node that is not Ready.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Outage {
     /// The kubelet runs and reports a problem.

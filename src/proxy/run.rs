@@ -30,7 +30,7 @@ const FEED_TIMEOUT: Duration = Duration::from_secs(2);
 /// A new pod changes links a dozen times.
 const MESH_PAUSE: Duration = Duration::from_millis(100);
 
-/// What all parts share. `hactl run` and the dataplane process each have one, and `dataplane` keeps the two in step.
+/// The state that all parts share. `hactl run` and the dataplane process each have one, and `dataplane` keeps the two in step.
 pub struct Shared {
     pub link: Arc<Link>,
     pub view: Sender<View>,

@@ -1,4 +1,4 @@
-//! What a stability run observed. The invariants in `laws/undisturbed.rs` and `laws/failover.rs` see nothing else.
+//! The observations of a stability run. The invariants in `laws/undisturbed.rs` and `laws/failover.rs` see nothing else.
 //!
 //! Times are microseconds since the Unix epoch: pods, Docker engines and this process share the host's clock.
 
@@ -20,7 +20,7 @@ pub fn micros(duration: Duration) -> Micros {
     Micros::try_from(duration.as_micros()).unwrap_or(Micros::MAX)
 }
 
-/// What a client does again and again, on or through every machine.
+/// An operation that a client repeats, on or through every machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ProbeKind {
     /// A query in the one PostgreSQL session that a pod keeps open.
@@ -42,7 +42,7 @@ impl ProbeKind {
         Duration::from_millis(if self == Self::Api { 200 } else { 100 })
     }
 
-    /// What its attempts are called in reports.
+    /// The name of its attempts in reports.
     pub fn description(self) -> &'static str {
         match self {
             Self::Session => "queries in the open session",
@@ -124,7 +124,7 @@ pub struct Inventory {
     pub containers: BTreeMap<String, String>,
 }
 
-/// What the workload experienced while hactl was restarted, killed, stopped and restored.
+/// The workload's results while hactl was restarted, killed, stopped and restored.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ApplicationRecord {
     pub machines: Vec<String>,
@@ -175,7 +175,7 @@ impl PodRole {
     /// Every role.
     pub const ALL: [Self; 3] = [Self::Stateless, Self::AtMostOnce, Self::DefaultStateful];
 
-    /// What it is called in reports.
+    /// Its name in reports.
     pub fn description(self) -> &'static str {
         match self {
             Self::Stateless => "the stateless pod",
@@ -193,7 +193,7 @@ pub struct ContainerStart {
     pub role: PodRole,
 }
 
-/// What happened after a machine with one pod of each role was powered off.
+/// The observations after a machine with one pod of each role was powered off.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct FailoverRecord {
     pub machine: String,

@@ -24,9 +24,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// How long a restored master may take to start and lead; it reads its whole state first.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// What a restore moves aside with the database: it can be read only with these keys.
+/// The entries that a restore moves aside, including the keys: the database can be read only with these keys.
 const DATABASE_KEYS: [&str; 2] = ["pki", "master.json"];
-/// What follows from restoring a snapshot that was saved under other issuers than the cluster has now.
+/// The consequences of restoring a snapshot that was saved under other issuers than the cluster has now.
 const REJOIN: &str = "The snapshot has other issuers than the cluster had last, so present certificates and kubeconfigs may be \
      rejected. Every other machine must rejoin: `hactl cluster leave --force` there, which removes its pods and keeps volume \
      data, `kubectl delete node NAME`, and `hactl cluster join` under the same name";

@@ -45,7 +45,7 @@ impl Sign {
 }
 
 impl Heard {
-    /// What other nodes report about the pods of silent nodes. Only the leader's is in use.
+    /// The ping results for the pods of silent nodes. Only the leader uses them.
     pub fn reachability(&self) -> &Reachability {
         &self.1
     }

@@ -103,7 +103,7 @@ pub struct Update {
     pub debug_log: bool,
 }
 
-/// What happened in the server since the previous report.
+/// The server's activity since the previous report.
 #[derive(Message)]
 pub struct Report {
     #[prost(message, repeated, tag = "1")]

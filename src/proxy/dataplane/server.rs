@@ -326,7 +326,7 @@ fn bind_control_socket(data_dir: &Path) -> io::Result<(std::os::unix::net::UnixL
     })
 }
 
-/// What is at the control socket's path.
+/// The state of the control socket's path.
 #[derive(PartialEq, Eq)]
 enum PathState {
     Inode(u64),

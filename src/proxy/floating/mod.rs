@@ -111,7 +111,7 @@ struct Holder {
     wires: BTreeMap<usize, Wire>,
     elections: BTreeMap<Ipv4Addr, (usize, Election)>,
     refused: BTreeMap<Ipv4Addr, String>,
-    /// What the previous process on this machine knew, until this one has found out by itself.
+    /// The election results of the previous process on this machine, used until this one has its own.
     inherited: Standing,
 }
 

@@ -204,7 +204,7 @@ pub fn node(place: &Place, node: Option<&pb::NodeNetwork>) -> Fragment {
             out.element(set, address);
         }
     }
-    // What a machine sends through the tunnel comes from the first address of its range.
+    // Packets that a machine sends through the tunnel come from the first address of its range.
     let tunnel = node.subnet.parse::<IpNet>().ok().map(|subnet| subnet.network());
     for address in addresses.into_iter().chain([tunnel]).flatten().filter(|address| place.speaks(*address)) {
         out.element("node-addresses", address);

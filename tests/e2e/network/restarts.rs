@@ -247,7 +247,7 @@ fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
     drop(response);
     first.into_iter().for_each(await_exit);
 
-    // What arrives while no dataplane serves waits in the sockets that `hactl run` holds.
+    // Traffic that arrives while no dataplane serves waits in the sockets that `hactl run` holds.
     let (parent, killed) = (hactl_pid(lab, "w1"), only_dataplane(lab, "w1"));
     kill(parent, Signal::SIGSTOP).and(kill(killed, Signal::SIGKILL)).expect("signalled");
     await_exit(killed);
