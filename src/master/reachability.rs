@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-/// How long a connection attempt may take. It covers the retransmission of one lost SYN.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a connection attempt may take. It covers a slow link and the retransmission of a lost SYN.
+const CONNECT_TIMEOUT: Duration = rpc::transport::CONNECT_TIMEOUT;
 
 /// Opens a TCP connection to `address` (`host:port`) and closes it.
 ///

@@ -13,6 +13,7 @@ use rpc::pki::seal::SealKey;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
+use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::Error;
@@ -20,7 +21,10 @@ use crate::run::Shared;
 use crate::view::View;
 
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
-const ANSWER_MAX: Duration = Duration::from_secs(4);
+const ANSWER_MAX: Duration = Duration::from_secs(5);
+/// The feed moves to another master when a ping is not answered within this. It must have moved before the endpoints of a dead
+/// machine are removed, and little is sent upstream that could delay a ping.
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 /// Without a master for so long, other nodes know better.
@@ -31,10 +35,14 @@ const SAVED_BYTES_PER_S: u64 = 500_000;
 
 pub async fn follow(shared: Arc<Shared>, masters: Masters, mut problems: mpsc::Receiver<pb::Problem>) {
     let (mut pause, mut heard) = (RETRY_MIN, Instant::now());
-    for turn in usize::from(rand::random::<u8>()).. {
-        let addresses = masters.addresses();
-        let address = addresses.get(turn % addresses.len().max(1)).cloned().unwrap_or_default();
-        match session(&shared, &masters, &address, &mut problems).await {
+    let masters = masters.independent(PING_TIMEOUT);
+    loop {
+        let (address, outcome) = match masters.connect().await {
+            Ok((address, channel)) => (address, session(&shared, channel, &mut problems).await),
+            Err(error) => (String::new(), Err(Status::unavailable(error.to_string()))),
+        };
+        masters.move_on();
+        match outcome {
             Ok(()) => (pause, heard) = (RETRY_MIN, Instant::now()),
             // Masters that are not upgraded yet: pods run as they did with them.
             Err(status) if status.code() == Code::Unimplemented && shared.view.borrow().cluster().is_none() => {
@@ -56,12 +64,7 @@ pub async fn follow(shared: Arc<Shared>, masters: Masters, mut problems: mpsc::R
 
 /// # Errors
 /// When it did not begin, or what came cannot be read.
-async fn session(
-    shared: &Shared,
-    masters: &Masters,
-    address: &str,
-    problems: &mut mpsc::Receiver<pb::Problem>,
-) -> Result<(), Status> {
+async fn session(shared: &Shared, channel: Channel, problems: &mut mpsc::Receiver<pb::Problem>) -> Result<(), Status> {
     let first = ProxyReport { resume: Some(shared.view.borrow().position), ..Default::default() };
     let (up, said) = mpsc::channel(1);
     let wanted =
@@ -75,8 +78,7 @@ async fn session(
     let ended = tokio_util::sync::CancellationToken::new();
     let reports = futures::stream::iter([first]).chain(reports).take_until(ended.clone().cancelled_owned());
     let _ended = ended.drop_guard();
-    let mut client =
-        NetworkClient::new(masters.connect_to(address).await?).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let mut client = NetworkClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let answer = tokio::time::timeout(ANSWER_MAX, client.follow(reports)).await;
     let mut updates = answer.map_err(|_| Status::deadline_exceeded("no answer"))??.into_inner();
     let tell = async {

@@ -47,17 +47,26 @@ pub(crate) async fn api(shared: Arc<Shared>, listener: TcpListener) {
             while Instant::now() < deadline {
                 let mut masters = views.borrow().masters();
                 suspects.order(&mut masters, |master| *master);
-                for master in masters {
-                    match tokio::time::timeout(rpc::client::CONNECT_LIMIT, TcpStream::connect(master)).await {
-                        Ok(Ok(master)) => return join(client, master).await,
-                        _ => suspects.add(master),
-                    }
+                let connected = connect_any(&masters, rpc::dial::ATTEMPT_DELAY).await;
+                let passed_over = connected.as_ref().map_or(masters.len(), |(index, _)| *index);
+                masters.iter().take(passed_over).for_each(|master| suspects.add(*master));
+                if let Some((_, master)) = connected {
+                    return join(client, master).await;
                 }
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         })
     };
     sockets::serve(listener, CONNECTIONS_MAX, forward).await;
+}
+
+/// Connects to the first of `servers` that accepts, and returns its index. Each attempt starts `delay` after the one before.
+pub async fn connect_any(servers: &[SocketAddr], delay: Duration) -> Option<(usize, TcpStream)> {
+    async fn connect(server: SocketAddr) -> std::io::Result<TcpStream> {
+        tokio::time::timeout(rpc::transport::CONNECT_TIMEOUT, TcpStream::connect(server)).await?
+    }
+    let attempt = move |index: usize| connect(servers[index]);
+    rpc::dial::first_success_with_retries(servers.len(), attempt, move |_| delay).await.ok()
 }
 
 /// Copies both ways until either ends or the server's machine falls silent.

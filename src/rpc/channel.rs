@@ -22,6 +22,9 @@ const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// All streams of a connection together: so many that nobody reads keep no other waiting.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
 
+/// A connection with open calls is pinged after so long without data.
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+
 /// A connection could not be made: what was to be sent over it certainly reached nobody. Inside the error's `io::Error`,
 /// whose kind alone does not tell it from a connection that broke later.
 #[derive(Debug)]
@@ -64,7 +67,7 @@ pub struct Target {
     /// The name that the server's certificate must carry.
     pub name: String,
     pub connect_limit: Duration,
-    /// Pings this often while calls are open, and gives the connection up when one is not answered in the same time.
+    /// The connection is given up when a ping is not answered within this.
     pub keep_alive: Duration,
     /// Whether its connections carry bulk: see [`crate::tls::for_bulk`].
     pub bulk: bool,
@@ -124,7 +127,7 @@ impl Target {
     fn endpoint(&self) -> Endpoint {
         // The scheme only has to keep tonic from setting up TLS of its own; the authority is not looked at.
         Endpoint::from_static("http://hactl")
-            .http2_keep_alive_interval(self.keep_alive)
+            .http2_keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(self.keep_alive)
             .initial_stream_window_size(Some(STREAM_WINDOW_BYTES))
             .initial_connection_window_size(Some(CONNECTION_WINDOW_BYTES))

@@ -1,7 +1,7 @@
 //! A client of the API port that knows all masters: it dials any, and moves on when one fails.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -13,13 +13,14 @@ use tonic::transport::Channel;
 use tower::ServiceExt;
 
 use crate::channel::Target;
+use crate::dial::{ATTEMPT_DELAY, first_success_with_retries};
 use crate::tls::Live;
-use crate::transport::{Tcp, Transport};
+use crate::transport::{CONNECT_TIMEOUT, Tcp, Transport};
 
-/// A master that does not take a connection within this is passed over.
-pub const CONNECT_LIMIT: Duration = Duration::from_millis(500);
-/// Half-open connections are noticed within twice this.
-const KEEP_ALIVE: Duration = Duration::from_secs(2);
+/// A connection is given up when a ping is not answered within this.
+const KEEP_ALIVE: Duration = Duration::from_secs(5);
+/// The head start of the other masters over one that answered badly, which would otherwise win again if it is the nearest.
+const AVOIDED_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
 #[error("no master can be reached: {}", .0.join("; "))]
@@ -32,6 +33,9 @@ pub struct Masters {
     tls: Live<ClientConfig>,
     addresses: Arc<ArcSwap<Vec<String>>>,
     next: Arc<AtomicUsize>,
+    /// Whether the master before `next` answered badly.
+    avoids_last: Arc<AtomicBool>,
+    keep_alive: Duration,
 }
 
 impl Masters {
@@ -42,7 +46,21 @@ impl Masters {
 
     pub fn over(transport: Arc<dyn Transport>, addresses: Vec<String>, tls: Arc<ClientConfig>) -> Self {
         let addresses = Arc::new(ArcSwap::from_pointee(addresses));
-        Self { transport, tls: tls.into(), addresses, next: Arc::new(AtomicUsize::new(0)) }
+        Self {
+            transport,
+            tls: tls.into(),
+            addresses,
+            next: Arc::default(),
+            avoids_last: Arc::default(),
+            keep_alive: KEEP_ALIVE,
+        }
+    }
+
+    /// A client that shares the addresses but has its own place in them, chosen at random. Its connections are given up when
+    /// a ping is not answered within `keep_alive`.
+    pub fn independent(&self, keep_alive: Duration) -> Self {
+        let next = Arc::new(AtomicUsize::new(rand::random::<u8>().into()));
+        Self { next, avoids_last: Arc::default(), keep_alive, ..self.clone() }
     }
 
     /// How connections are made from now on.
@@ -70,31 +88,34 @@ impl Masters {
     /// Begins with another master next time: the present one answers, but badly.
     pub fn move_on(&self) {
         self.next.fetch_add(1, Ordering::Relaxed);
+        self.avoids_last.store(true, Ordering::Relaxed);
     }
 
-    /// Connects to the first master that takes it, beginning where the last call ended well; each is tried once.
+    /// Connects to the first master that takes it, beginning where the last call ended well.
+    /// The attempts overlap: see [`crate::dial`].
     ///
     /// # Errors
     /// Names every master with its reason.
     pub async fn connect(&self) -> Result<(String, Channel), Unreachable> {
         let addresses = self.addresses();
-        let mut reasons = Vec::new();
-        for _ in 0..addresses.len() {
-            let place = self.next.load(Ordering::Relaxed);
-            let address = &addresses[place % addresses.len()];
-            match self.connect_to(address).await {
-                Ok(channel) => return Ok((address.clone(), channel)),
-                Err(error) => {
-                    reasons.push(error.to_string());
-                    // Unless another call moved on already.
-                    let _ = self.next.compare_exchange(place, place + 1, Ordering::Relaxed, Ordering::Relaxed);
+        if addresses.is_empty() {
+            return Err(Unreachable(vec!["no address is known".to_owned()]));
+        }
+        let (place, count) = (self.next.load(Ordering::Relaxed), addresses.len());
+        let avoided = self.avoids_last.load(Ordering::Relaxed).then_some(count - 1);
+        let delay = move |index: usize| if Some(index) == avoided { AVOIDED_DELAY } else { ATTEMPT_DELAY };
+        let addresses: &[String] = &addresses;
+        let attempt = move |index: usize| self.connect_to(&addresses[(place + index) % count]);
+        match first_success_with_retries(count, attempt, delay).await {
+            Ok((index, channel)) => {
+                // Unless another call moved on already.
+                if self.next.compare_exchange(place, place + index, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
+                    self.avoids_last.store(false, Ordering::Relaxed);
                 }
+                Ok((addresses[(place + index) % count].clone(), channel))
             }
+            Err(errors) => Err(Unreachable(errors.iter().map(ToString::to_string).collect())),
         }
-        if reasons.is_empty() {
-            reasons.push("no address is known".to_owned());
-        }
-        Err(Unreachable(reasons))
     }
 
     /// Connects to one given master.
@@ -107,8 +128,8 @@ impl Masters {
             tls: self.tls.clone(),
             address: address.to_owned(),
             name: crate::tls::API_NAME.to_owned(),
-            connect_limit: CONNECT_LIMIT,
-            keep_alive: KEEP_ALIVE,
+            connect_limit: CONNECT_TIMEOUT,
+            keep_alive: self.keep_alive,
             bulk: false,
             severed: CancellationToken::new(),
         };

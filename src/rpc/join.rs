@@ -15,7 +15,7 @@ use crate::tls;
 use crate::token::Token;
 use crate::transport::Tcp;
 
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]

@@ -26,6 +26,7 @@ pub mod etcd {
 
 pub mod channel;
 pub mod client;
+pub mod dial;
 pub mod identity;
 pub mod join;
 pub mod link;

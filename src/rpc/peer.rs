@@ -22,7 +22,7 @@ use crate::identity::Identity;
 use crate::pb::peer_client::PeerClient;
 use crate::pki::PeerName;
 use crate::tls::Live;
-use crate::transport::Transport;
+use crate::transport::{CONNECT_TIMEOUT, Transport};
 use crate::version;
 
 const CLUSTER: &str = "hactl-cluster";
@@ -31,8 +31,7 @@ const MEMBER: &str = "hactl-member";
 const REMOVED: &str = "hactl-removed";
 const WIRE: &str = "hactl-wire";
 const WIRE_NEEDS: &str = "hactl-wire-needs";
-const CONNECT_LIMIT: Duration = Duration::from_millis(500);
-const KEEP_ALIVE: Duration = Duration::from_secs(2);
+const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// Above the largest batch of commands, which stays below 8 MiB.
 const MESSAGE_MAX: usize = 16 << 20;
 
@@ -151,7 +150,7 @@ impl PeerClients {
             tls: self.tls.clone(),
             address: address.to_owned(),
             name,
-            connect_limit: CONNECT_LIMIT,
+            connect_limit: CONNECT_TIMEOUT,
             keep_alive: KEEP_ALIVE,
             bulk: false,
             severed,

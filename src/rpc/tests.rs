@@ -365,6 +365,43 @@ async fn a_joiner_refuses_a_cluster_that_its_token_does_not_pin() {
     assert!(crate::join::connect(&address, &token).await.is_err());
 }
 
+/// Returns an address that leads to `to` after a delay, as a distant or slow master does.
+async fn delayed(to: String, delay: Duration) -> String {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listens");
+    let address = listener.local_addr().expect("address").to_string();
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let to = to.clone();
+            tokio::spawn(async move {
+                tokio::time::sleep(delay).await;
+                let mut server = tokio::net::TcpStream::connect(to).await?;
+                tokio::io::copy_bidirectional(&mut client, &mut server).await
+            });
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn a_client_waits_for_a_slow_master_but_not_for_a_silent_one() {
+    let world = World::new();
+    let near = serve_issuers(&world, world.bundles.clone()).await;
+    let slow = delayed(near.clone(), Duration::from_millis(900)).await;
+    let silent = delayed(near.clone(), Duration::from_secs(600)).await;
+    let tls = tls::api_client(&world.bundles.client, None).expect("client");
+    let masters = |addresses: &[&String]| {
+        crate::client::Masters::new(addresses.iter().map(ToString::to_string).collect(), tls.clone())
+    };
+
+    let start = std::time::Instant::now();
+    assert_eq!(masters(&[&silent, &slow]).connect().await.expect("the slow one answers").0, slow);
+    assert!(start.elapsed() < crate::transport::CONNECT_TIMEOUT, "{:?}", start.elapsed());
+
+    let both = masters(&[&near, &slow]);
+    both.move_on();
+    assert_eq!(both.connect().await.expect("one answers").0, slow, "the near one answered badly");
+}
+
 #[tokio::test]
 async fn a_client_moves_on_to_a_master_that_answers() {
     let world = World::new();

@@ -13,6 +13,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 
+use crate::dial::ATTEMPT_DELAY;
+
+/// The time for TCP and TLS together. It suits distant and slow machines; [`crate::dial`] passes over dead ones sooner.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// A bidirectional byte stream.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
@@ -43,9 +48,18 @@ impl Transport for Tcp {
     }
 
     async fn connect(&self, address: &str) -> io::Result<Io> {
-        let stream = TcpStream::connect(address).await?;
+        let stream = connect_any(Vec::from_iter(tokio::net::lookup_host(address).await?)).await?;
         stream.set_nodelay(true)?;
         Ok(Box::pin(stream))
+    }
+}
+
+/// Connects to one of the addresses of a name. One that drops packets does not use up the caller's timeout.
+async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+    let attempts = Vec::from_iter(addresses.into_iter().map(TcpStream::connect));
+    match crate::dial::first_success(attempts, |_| ATTEMPT_DELAY).await {
+        Ok((_, stream)) => Ok(stream),
+        Err(mut errors) => Err(errors.pop().unwrap_or_else(|| io::Error::other("the name has no address"))),
     }
 }
 
@@ -75,6 +89,24 @@ pub async fn secure(
     TlsConnector::from(config).connect(name, stream).await
 }
 
+/// Connects. Beside the first attempt, which a slow link needs, it keeps making short ones: the kernel waits for seconds
+/// between retransmissions, which would delay the end of a partition.
+async fn connect_with_retries(transport: &Arc<dyn Transport>, address: &str) -> io::Result<Io> {
+    let retries = async {
+        tokio::time::sleep(ATTEMPT_DELAY).await;
+        loop {
+            if let Ok(outcome) = tokio::time::timeout(ATTEMPT_DELAY, transport.connect(address)).await {
+                return outcome;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        outcome = transport.connect(address) => outcome,
+        outcome = retries => outcome,
+    }
+}
+
 /// Connects, and verifies the server by `name`.
 ///
 /// # Errors
@@ -86,8 +118,9 @@ pub async fn connect_tls(
     config: Arc<ClientConfig>,
     limit: Duration,
 ) -> io::Result<tokio_rustls::client::TlsStream<Io>> {
-    let connected =
-        tokio::time::timeout(limit, async { secure(transport.connect(address).await?, name, config).await });
+    let connected = tokio::time::timeout(limit, async {
+        secure(connect_with_retries(transport, address).await?, name, config).await
+    });
     match connected.await {
         Ok(result) => result,
         Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("{address} did not answer within {limit:?}"))),

@@ -6,7 +6,7 @@
 //! master.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,8 +20,9 @@ use super::super::credentials::client_of;
 use super::layout::Layout;
 use super::ports::Keeper;
 
-/// On loopback a living master accepts at once; only a stopped (not dead) process makes a connect wait.
-const CONNECT_WITHIN: Duration = Duration::from_millis(250);
+/// On loopback a living master accepts at once; only a stopped (not dead) process makes a connect wait. The next one is
+/// then tried as well.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 const RELOAD_EVERY: Duration = Duration::from_secs(2);
 /// A master that does not say within this whether it is ready counts as ready: connecting finds out more.
 const SAYS_WITHIN: Duration = Duration::from_secs(1);
@@ -146,12 +147,11 @@ async fn serve(client: TcpStream, masters: Arc<Masters>) {
 
 async fn connect(masters: &Masters) -> Option<TcpStream> {
     for _ in 0..ROUNDS_MAX {
-        for (index, port) in masters.order() {
-            let attempt = TcpStream::connect((Ipv4Addr::LOCALHOST, port));
-            if let Ok(Ok(stream)) = tokio::time::timeout(CONNECT_WITHIN, attempt).await {
-                masters.last.store(index, Ordering::Relaxed);
-                return Some(stream);
-            }
+        let order = masters.order();
+        let addresses: Vec<SocketAddr> = order.iter().map(|(_, port)| (Ipv4Addr::LOCALHOST, *port).into()).collect();
+        if let Some((place, stream)) = proxy::forward::connect_any(&addresses, ATTEMPT_DELAY).await {
+            masters.last.store(order[place].0, Ordering::Relaxed);
+            return Some(stream);
         }
         tokio::time::sleep(ROUND_PAUSE).await;
     }
