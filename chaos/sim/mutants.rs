@@ -48,7 +48,7 @@ pub const ALL: &[Mutant] = &[
     ),
     shown_by(&["kill", "halves"], 10, "lost-event", "a watcher steps over what did not fit into its batch", 1),
     shown_by(&["isolate-leader", "power-all", "restart-all"], 20, "forgotten-vote", "a vote is not written down", 4),
-    shown_by(&["deposed"], 60, "kept-tail", "what a new leader replaced is not removed from the log", 29),
+    shown_by(&["deposed"], 60, "kept-tail", "what a new leader replaced is not removed from the log", 32),
     shown_by(
         &["kill-leader", "slow-disk", "delay", "power", "transfer"],
         60,

@@ -185,7 +185,7 @@ pub const ALL: &[Setting] = &[
         "election-max",
         Unit::Duration,
         "200ms",
-        "Silence of the leader in which no master stands for election (see `election-min`), and the leader's lease; raise it on slow links",
+        "Silence of the leader in which no master stands for election (see `election-min`), and the leader's lease. Both are lower bounds: they are raised by themselves when masters are more than half a `heartbeat` apart",
     ),
     row(
         Group::Master,

@@ -8,12 +8,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
-use openraft::{Instant as _, RaftMetrics, ServerState};
+use openraft::{RaftMetrics, ServerState};
 use replica::Leadership;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::state_machine::Published;
+use crate::timers::Timers;
 use crate::types::{Raft, Types};
 
 /// A master that has not confirmed a leader for this long serves only health and its own status.
@@ -61,12 +62,18 @@ pub async fn no_longer_leads(raft: &Raft, leader: u64) {
     let _ = raft.metrics().wait_until(|metrics| metrics.current_leader != Some(leader)).await;
 }
 
+/// Returns when this member's term is at least `term`.
+pub async fn reaches_term(raft: &Raft, term: u64) {
+    // An error means that this member stops, which ends the wait too.
+    let _ = raft.metrics().wait_until(|metrics| metrics.current_term >= term).await;
+}
+
 pub struct Watcher {
     pub id: u64,
     pub raft: Raft,
     pub contact: Arc<Contact>,
     pub published: Arc<Published>,
-    pub lease: Duration,
+    pub timers: Arc<Timers>,
     /// The last log index at start: at least this much must be known as committed and applied before serving.
     pub last_at_start: Option<u64>,
     pub out: Arc<watch::Sender<Leadership>>,
@@ -106,8 +113,8 @@ impl Watcher {
             && metrics.vote.leader_id.voted_for == self.id
             && metrics.vote.leader_id.term == metrics.current_term;
         let applied_own = metrics.last_applied.is_some_and(|id| id.leader_id.term == metrics.current_term);
-        let leading =
-            (leads && applied_own && acked.is_some_and(|age| age < self.lease)).then_some(metrics.current_term);
+        let lease = if leads { self.remaining_lease(metrics) } else { None };
+        let leading = (applied_own && lease.is_some()).then_some(metrics.current_term);
 
         let heard = if leads { acked } else { self.contact.age() };
         let confirmed = metrics.running_state.is_ok() && heard.is_some_and(|age| age < SERVING);
@@ -139,22 +146,32 @@ impl Watcher {
             *seen = now.clone();
             true
         });
-        let left = |age: Option<Duration>, limit: Duration| {
-            age.and_then(|age| limit.checked_sub(age)).filter(|left| !left.is_zero())
-        };
-        let lease = if leads { left(acked, self.lease) } else { None };
-        let serving = left(heard, SERVING);
+        let serving = heard.and_then(|age| SERVING.checked_sub(age)).filter(|left| !left.is_zero());
         // A millisecond more, so that the limit has passed when we look again.
         lease.into_iter().chain(serving).min().map_or(IDLE, |wait| wait + Duration::from_millis(1))
     }
 
     /// How long ago a quorum acknowledged this leader.
     fn quorum_acked(&self, metrics: &RaftMetrics<Types>) -> Option<Duration> {
-        let mut voters = metrics.membership_config.voter_ids();
-        if voters.next() == Some(self.id) && voters.next().is_none() {
+        if self.is_only_voter(metrics) {
             return Some(Duration::ZERO);
         }
-        metrics.last_quorum_acked.map(|instant| instant.elapsed())
+        metrics.last_quorum_acked.map(|instant| instant.age())
+    }
+
+    /// How long this leader's lease still holds; `None` if it has ended.
+    fn remaining_lease(&self, metrics: &RaftMetrics<Types>) -> Option<Duration> {
+        if self.is_only_voter(metrics) {
+            return Some(IDLE);
+        }
+        let voter_sets = metrics.membership_config.membership().get_joint_config();
+        let remaining = self.timers.remaining_lease(metrics.current_term, *metrics.last_quorum_acked?, voter_sets);
+        (!remaining.is_zero()).then_some(remaining)
+    }
+
+    fn is_only_voter(&self, metrics: &RaftMetrics<Types>) -> bool {
+        let mut voters = metrics.membership_config.voter_ids();
+        voters.next() == Some(self.id) && voters.next().is_none()
     }
 
     /// openraft's `cluster_committed` is never one restored from disk, so the first that covers the log of the start names

@@ -14,6 +14,7 @@
 //! **Invariant:** a write is acknowledged only after a majority has synced it; a deposed leader writes nothing.
 
 mod batcher;
+mod clock;
 mod disk;
 mod error;
 mod kept;
@@ -37,6 +38,7 @@ mod state_store;
 pub mod storage;
 mod supervisor;
 mod ticks;
+mod timers;
 pub mod transport;
 mod types;
 mod wire;
@@ -50,5 +52,6 @@ pub use members::{MemberState, Role, Status};
 pub use node::{Config, Consensus, start, start_here, start_on};
 pub use peers::Peers;
 pub use random::seed_thread;
+pub use timers::Timing;
 pub use transport::{Chunk, PeerTransport};
 pub use types::Member;

@@ -115,7 +115,7 @@ fn members(metrics: &RaftMetrics<Types>) -> Vec<MemberState> {
             };
             let lag = metrics.replication.is_some().then(|| last.saturating_sub(matched.unwrap_or(0)));
             let heard = metrics.heartbeat.as_ref().and_then(|heard| heard.get(id)).and_then(|heard| *heard);
-            let heard = heard.map(|instant| openraft::Instant::elapsed(&*instant));
+            let heard = heard.map(|instant| instant.age());
             MemberState { member: member.clone(), voter: voters.contains(id), matched, lag, heard }
         })
         .collect();

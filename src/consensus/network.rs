@@ -1,8 +1,10 @@
 //! openraft's network over a [`PeerTransport`]: which call and which connection each message takes.
 
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,7 +12,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -18,8 +20,10 @@ use openraft::raft::{
 use openraft::{AnyError, OptionalSend};
 use tonic::Status;
 
+use crate::clock::REAL_TIME;
 use crate::room::Room;
 use crate::snapshot::{self, Snapshot, SnapshotData};
+use crate::timers::{Candidacy, RESPONSE_TIMEOUT, Timers};
 use crate::transport::PeerTransport;
 use crate::types::{Member, Types, Vote};
 use crate::wire::{self, Malformed};
@@ -31,12 +35,16 @@ const APPEND_SILENCE: Duration = Duration::from_secs(5);
 pub struct Network {
     pub transport: Arc<dyn PeerTransport>,
     pub room: Arc<Room>,
+    pub timers: Arc<Timers>,
+    pub config: Arc<openraft::Config>,
 }
 
 /// Calls to one member.
 pub struct Connection {
     transport: Arc<dyn PeerTransport>,
     room: Arc<Room>,
+    timers: Arc<Timers>,
+    config: Arc<openraft::Config>,
     to: Member,
     heartbeats: bool,
     /// The last stream could not be opened.
@@ -58,7 +66,8 @@ impl RaftNetworkFactory<Types> for Network {
 impl Network {
     fn connection(&self, to: &Member, heartbeats: bool) -> Connection {
         let (transport, room) = (self.transport.clone(), self.room.clone());
-        Connection { transport, room, to: to.clone(), heartbeats, lost: false }
+        let (timers, config) = (self.timers.clone(), self.config.clone());
+        Connection { transport, room, timers, config, to: to.clone(), heartbeats, lost: false }
     }
 }
 
@@ -75,7 +84,49 @@ fn status(status: Status) -> RPCError<Types> {
     unreachable(format!("{:?}: {}", status.code(), status.message()))
 }
 
+/// A call that runs to its end even if openraft's timeout drops it. When a link turns slow, heartbeats therefore still reach
+/// the follower, and their late responses are the samples that raise the timers.
+struct Uncancellable<T: Send + 'static>(Option<BoxFuture<'static, T>>);
+
+impl<T: Send + 'static> Future for Uncancellable<T> {
+    type Output = T;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
+        let Some(call) = &mut self.0 else { return Poll::Pending };
+        let output = ready!(call.poll_unpin(cx));
+        self.0 = None;
+        Poll::Ready(output)
+    }
+}
+
+impl<T: Send + 'static> Drop for Uncancellable<T> {
+    fn drop(&mut self) {
+        // Without a runtime the member is stopping.
+        if let Some(call) = self.0.take()
+            && !std::thread::panicking()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(call);
+        }
+    }
+}
+
 impl Connection {
+    /// Makes a call whose duration is a sample of the round trip.
+    fn measure(
+        &self,
+        call: impl Future<Output = Result<Bytes, Status>> + Send + 'static,
+    ) -> Uncancellable<Result<Bytes, Status>> {
+        let (timers, peer) = (self.timers.clone(), self.to.id);
+        let sent = timers.begin_call(peer);
+        let measured = async move {
+            let response = tokio::time::timeout(RESPONSE_TIMEOUT, call).await;
+            let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")));
+            response.inspect(|_| timers.end_call(peer, sent))
+        };
+        Uncancellable(Some(measured.boxed()))
+    }
+
     async fn within<T>(
         &self,
         limit: Duration,
@@ -98,20 +149,16 @@ impl Connection {
         }
         self.lost = error.is_some();
     }
-
-    async fn send_vote(
-        &self,
-        request: VoteRequest<Types>,
-        pre_vote: bool,
-        option: &RPCOption,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let call = self.transport.vote(&self.to, wire::encode_vote(&request, pre_vote));
-        wire::decode_vote_answer(self.within(option.hard_ttl(), call).await?).map_err(malformed)
-    }
 }
 
 impl RaftNetworkV2<Types> for Connection {
     type SnapshotData = SnapshotData;
+
+    /// The configured pauses in real time: a slow link is no reason to wait longer for a member that restarts.
+    fn backoff(&self) -> Option<Backoff> {
+        let clock = self.timers.clock.clone();
+        Some(Backoff::new(self.config.build_backoff().map(move |pause| pause * REAL_TIME / clock.scale())))
+    }
 
     /// Only heartbeats come this way, and openraft limits the time of each itself; entries take [`Self::stream_append`].
     async fn append_entries(
@@ -119,10 +166,16 @@ impl RaftNetworkV2<Types> for Connection {
         request: AppendEntriesRequest<Types>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        let answer = self.transport.heartbeat(&self.to, wire::encode_append(request)).await.map_err(status)?;
-        let (answer, full) = wire::decode_heartbeat_answer(answer).map_err(malformed)?;
-        self.room.note(self.to.id, full);
-        Ok(match answer {
+        let (term, sent) = (request.vote.leader_id.term, tokio::time::Instant::now());
+        let body = wire::encode_heartbeat(request, self.timers.round_trip());
+        let (transport, to) = (self.transport.clone(), self.to.clone());
+        let response = self.measure(async move { transport.heartbeat(&to, body).await }).await.map_err(status)?;
+        let response = wire::decode_heartbeat_answer(response).map_err(malformed)?;
+        self.room.note(self.to.id, response.full);
+        if !matches!(response.answer, Err(StreamAppendError::HigherVote(_))) {
+            self.timers.note_grant(self.to.id, term, sent, response.lease);
+        }
+        Ok(match response.answer {
             Ok(_) => AppendEntriesResponse::Success,
             Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
             Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
@@ -131,7 +184,7 @@ impl RaftNetworkV2<Types> for Connection {
 
     fn stream_append<'s, S>(
         &'s mut self,
-        input: S,
+        mut input: S,
         option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
     where
@@ -140,6 +193,9 @@ impl RaftNetworkV2<Types> for Connection {
         if self.heartbeats {
             return openraft::network::stream_append_sequential(self, input, option);
         }
+        // The transport polls the requests in a task of its own, and openraft reads its clock for each of them.
+        let clock = self.timers.clock.clone();
+        let input = futures::stream::poll_fn(move |cx| clock.enter(|| input.poll_next_unpin(cx)));
         async move {
             let sent = Arc::new(AtomicU64::new(0));
             let counter = sent.clone();
@@ -163,17 +219,23 @@ impl RaftNetworkV2<Types> for Connection {
     async fn vote(
         &mut self,
         request: VoteRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.send_vote(request, false, &option).await
+        // A vote waits for the peer's disk, so it is no sample. openraft limits its time.
+        self.timers.begin_call(self.to.id);
+        let response = self.transport.vote(&self.to, wire::encode_vote(&request, false)).await;
+        wire::decode_vote_answer(response.map_err(status)?).map_err(malformed)
     }
 
     async fn pre_vote(
         &mut self,
         request: VoteRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.send_vote(request, true, &option).await
+        self.timers.note_candidacy(Candidacy::of(&request));
+        let (transport, to, body) = (self.transport.clone(), self.to.clone(), wire::encode_vote(&request, true));
+        let response = self.measure(async move { transport.vote(&to, body).await }).await;
+        wire::decode_vote_answer(response.map_err(status)?).map_err(malformed)
     }
 
     async fn full_snapshot(
@@ -195,10 +257,10 @@ impl RaftNetworkV2<Types> for Connection {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         let call = self.transport.transfer_leader(&self.to, wire::encode_transfer(&request));
-        self.within(option.hard_ttl(), call).await?;
+        self.within(RESPONSE_TIMEOUT, call).await?;
         Ok(Ok(()))
     }
 }

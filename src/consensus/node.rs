@@ -38,6 +38,7 @@ use crate::state_store::{self, Loaded, Rebuild, StateStore};
 use crate::storage::{Storage, rocks::Rocks};
 use crate::supervisor::{Lasting, Slot};
 use crate::ticks::Ticks;
+use crate::timers::{Timers, Timing};
 use crate::transport::{Change, PeerTransport};
 use crate::types::{Member, Raft};
 
@@ -53,6 +54,7 @@ pub struct Config {
     pub data_dir: PathBuf,
     pub cluster_id: String,
     pub member: Member,
+    /// This and the election times are lower bounds: on slow links they are stretched by one factor.
     pub heartbeat_ms: u64,
     /// An election begins after the maximum plus a random part between the two; the maximum is also the leader's lease.
     pub election_ms_min: u64,
@@ -128,6 +130,7 @@ pub(crate) struct Inner {
     pub published: Arc<Published>,
     pub snapshots: Arc<Snapshots>,
     pub contact: Arc<Contact>,
+    pub timers: Arc<Timers>,
     pub batcher: Batcher,
     pub reads: Reads,
     leadership: watch::Receiver<Leadership>,
@@ -221,9 +224,16 @@ pub(crate) async fn open(lasting: Lasting, published: Option<Arc<Published>>) ->
     published.count_log(&log.take_sizes(), covered, loaded.applied);
     let machine = StateMachine::new(loaded, published.clone(), store.clone(), snapshots.clone());
     let room = Arc::new(Room::default());
-    let network = Network { transport: transport.clone(), room: room.clone() };
+    let timers = Arc::new(Timers::new(&config));
+    let raft_config = Arc::new(config.raft()?);
+    let network = Network {
+        transport: transport.clone(),
+        room: room.clone(),
+        timers: timers.clone(),
+        config: raft_config.clone(),
+    };
     let last_at_start = log.last().map(|id| id.index);
-    let raft = Raft::new(id, Arc::new(config.raft()?), network, log.clone(), machine).await;
+    let raft = timers.clock.clone().scope(Raft::new(id, raft_config, network, log.clone(), machine)).await;
     let raft = match raft {
         Ok(raft) => raft,
         Err(error) => {
@@ -248,6 +258,7 @@ pub(crate) async fn open(lasting: Lasting, published: Option<Arc<Published>>) ->
     let ticks = Ticks {
         raft: raft.clone(),
         contact: contact.clone(),
+        timers: timers.clone(),
         heartbeat: Duration::from_millis(config.heartbeat_ms),
         quiet: lease,
     };
@@ -257,7 +268,7 @@ pub(crate) async fn open(lasting: Lasting, published: Option<Arc<Published>>) ->
         raft: raft.clone(),
         contact: contact.clone(),
         published: published.clone(),
-        lease,
+        timers: timers.clone(),
         last_at_start,
         out,
     };
@@ -284,6 +295,7 @@ pub(crate) async fn open(lasting: Lasting, published: Option<Arc<Published>>) ->
         published,
         snapshots,
         contact,
+        timers,
         leadership,
         disk,
         room,
@@ -332,21 +344,17 @@ async fn load_state(
     open().await
 }
 
-/// Whoever begins to lead ends what the leader before left half made.
+/// Finishes a change of members that an earlier leader left half made, or this one when its lease lapsed.
 async fn finish_changes(inner: std::sync::Weak<Inner>, mut leadership: watch::Receiver<Leadership>) {
-    let mut finished = None;
     loop {
         let leading = leadership.borrow_and_update().leading;
-        if leading.is_some() && leading != finished {
+        if leading.is_some() {
             let Some(inner) = inner.upgrade() else { return };
-            match inner.finish_change().await {
-                Ok(()) => finished = leading,
-                Err(error) => {
-                    tracing::warn!(%error, "a change of members stays half made; trying again");
-                    drop(inner);
-                    tokio::time::sleep(RETRY).await;
-                    continue;
-                }
+            if let Err(error) = inner.finish_change().await {
+                tracing::warn!(%error, "a change of members stays half made; trying again");
+                drop(inner);
+                tokio::time::sleep(RETRY).await;
+                continue;
             }
         }
         if leadership.changed().await.is_err() {
@@ -451,6 +459,16 @@ impl Consensus {
 
     pub fn members(&self) -> Vec<MemberState> {
         self.slot.now().members()
+    }
+
+    /// The round trip from the leader to its slowest peer, as this member knows it; zero until it is measured.
+    pub fn round_trip(&self) -> Duration {
+        self.slot.now().timers.round_trip()
+    }
+
+    /// The round trips to the other members, and the timers in force.
+    pub fn timing(&self) -> Timing {
+        self.slot.now().timers.timing()
     }
 
     pub async fn status(&self) -> Result<Status, Error> {

@@ -14,6 +14,7 @@ use crate::Error;
 use crate::batcher::{Attempt, LIMIT};
 use crate::snapshot::{self, Snapshot};
 use crate::supervisor::Slot;
+use crate::timers::Candidacy;
 use crate::transport::{Change, Chunk, Proposed, no_room};
 use crate::wire::{self, Malformed};
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -44,7 +45,12 @@ impl Peers {
 
     pub async fn vote(&self, body: Bytes) -> Result<Bytes, Status> {
         let (request, pre_vote) = wire::decode_vote(body).map_err(malformed)?;
-        let raft = &self.0.now().raft;
+        let (inner, rival) = (self.0.now(), Candidacy::of(&request));
+        let raft = &inner.raft;
+        if pre_vote && let Some(deadline) = inner.timers.hold_back_until(rival) {
+            // openraft rejects the rival once this member's own election has begun, and otherwise judges it as usual.
+            let _ = tokio::time::timeout_at(deadline, crate::leadership::reaches_term(raft, rival.term)).await;
+        }
         let answer = if pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
         Ok(wire::encode_vote_answer(&answer.map_err(fatal)?))
     }
@@ -53,10 +59,12 @@ impl Peers {
     /// the leader its lease, so a heartbeat is also answered as soon as the core has taken it, which is what renews our
     /// promise, provided that the leader's vote is on our disk already.
     pub async fn heartbeat(&self, body: Bytes) -> Result<Bytes, Status> {
-        let request = wire::decode_append(body).map_err(malformed)?;
+        let (request, round_trip) = wire::decode_heartbeat(body).map_err(malformed)?;
         let (vote, previous) = (request.vote, request.prev_log_id);
         let inner = self.0.now();
         let metrics = inner.raft.metrics();
+        let is_current = vote.leader_id.term >= metrics.borrow_watched().current_term;
+        let lease = is_current.then(|| inner.timers.follow(round_trip));
         let append = inner.raft.append_entries(request);
         tokio::pin!(append);
         let taken = async {
@@ -82,7 +90,7 @@ impl Peers {
         if answer.is_ok() {
             inner.contact.note();
         }
-        Ok(wire::encode_heartbeat_answer(&answer, self.0.disk.full()))
+        Ok(wire::encode_heartbeat_answer(&wire::HeartbeatResponse { answer, full: self.0.disk.full(), lease }))
     }
 
     pub fn append(
@@ -165,7 +173,9 @@ impl Peers {
     pub async fn transfer_leader(&self, body: Bytes) -> Result<Bytes, Status> {
         let request = wire::decode_transfer(body).map_err(malformed)?;
         self.check_able()?;
-        let outcome = self.0.now().raft.handle_transfer_leader(request).await.map_err(fatal)?;
+        let inner = self.0.now();
+        let outcome =
+            inner.timers.clock.clone().scope(inner.raft.handle_transfer_leader(request)).await.map_err(fatal)?;
         outcome.map_err(|error| Status::aborted(error.to_string()))?;
         Ok(Bytes::new())
     }

@@ -1,5 +1,5 @@
 //! openraft on tokio, with its randomness (election times) taken from this crate's one source: the system, or on a thread
-//! that was given a seed, that seed alone.
+//! that was given a seed, that seed alone. Its time is that of [`crate::clock`].
 
 use std::cell::Cell;
 use std::future::Future;
@@ -8,6 +8,8 @@ use std::time::Duration;
 use openraft::impls::TokioRuntime;
 use openraft::{AsyncRuntime, OptionalSend};
 use rand10::{SeedableRng as _, rngs::SmallRng};
+
+use crate::clock::{self, RaftInstant};
 
 thread_local! {
     /// The state of SplitMix64.
@@ -28,7 +30,7 @@ fn next() -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// Tokio in everything but randomness.
+/// Tokio in everything but randomness and the rate of time.
 #[derive(Debug)]
 pub struct OnTokio(TokioRuntime);
 
@@ -36,7 +38,7 @@ impl AsyncRuntime for OnTokio {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
-    type Instant = <TokioRuntime as AsyncRuntime>::Instant;
+    type Instant = RaftInstant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = SmallRng;
@@ -50,23 +52,26 @@ impl AsyncRuntime for OnTokio {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(future)
+        match clock::current() {
+            Some(clock) => TokioRuntime::spawn(clock.scope(future)),
+            None => TokioRuntime::spawn(future),
+        }
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
-        TokioRuntime::sleep(duration)
+        tokio::time::sleep(clock::stretch(duration))
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        TokioRuntime::sleep_until(deadline)
+        tokio::time::sleep_until(clock::real_deadline(deadline))
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration, future)
+        tokio::time::timeout(clock::stretch(duration), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout_at(deadline, future)
+        tokio::time::timeout_at(clock::real_deadline(deadline), future)
     }
 
     fn is_panic(error: &Self::JoinError) -> bool {

@@ -40,7 +40,7 @@ impl Room {
         let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
         let silent = |id: &u64| {
             let heard = metrics.heartbeat.as_ref().and_then(|heard| heard.get(id)).and_then(|heard| *heard);
-            heard.is_some_and(|instant| openraft::Instant::elapsed(&*instant) > SILENT)
+            heard.is_some_and(|instant| instant.age() > SILENT)
         };
         let able = |id: &&u64| {
             if **id == metrics.id { own.is_none() } else { !full.contains_key(*id) && !silent(id) }

@@ -19,11 +19,14 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::leadership::Contact;
+use crate::timers::Timers;
 use crate::types::Raft;
 
 pub struct Ticks {
     pub raft: Raft,
     pub contact: Arc<Contact>,
+    pub timers: Arc<Timers>,
+    /// As configured. On a slow link openraft sends each peer its next heartbeat when the one before has ended.
     pub heartbeat: Duration,
     /// openraft elects after this and a random part more.
     pub quiet: Duration,
@@ -41,7 +44,12 @@ impl Ticks {
             let look_again = self.quiet - heard.unwrap_or_default();
             tokio::select! {
                 changed = role.changed() => if changed.is_err() { return },
-                _ = beats.tick(), if leads => if self.raft.trigger().heartbeat().await.is_err() { return },
+                _ = beats.tick(), if leads => {
+                    self.timers.expire();
+                    if self.raft.trigger().heartbeat().await.is_err() {
+                        return;
+                    }
+                }
                 () = tokio::time::sleep_until(Instant::now() + look_again), if !leads => {}
             }
         }

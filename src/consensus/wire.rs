@@ -4,6 +4,7 @@
 //! own messages are prost messages here rather than openraft's serde forms, so that they outlive openraft's types.
 
 use std::path::Path;
+use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use openraft::EntryPayload;
@@ -84,6 +85,9 @@ struct AppendMessage {
     committed: Option<WireLogId>,
     #[prost(bytes = "bytes", repeated, tag = "4")]
     entries: Vec<Bytes>,
+    /// In a heartbeat: the round trip that the leader's timers follow, in microseconds.
+    #[prost(uint32, tag = "5")]
+    round_trip_us: u32,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -93,6 +97,9 @@ struct AppendReply {
     /// To a heartbeat: why this member takes no entries, if it takes none.
     #[prost(string, tag = "5")]
     full: String,
+    /// To a heartbeat: for how long this member now votes for no other, in milliseconds. Earlier builds leave it 0.
+    #[prost(uint32, tag = "6")]
+    lease_ms: u32,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
@@ -242,17 +249,28 @@ pub fn entry_len(entry: &Entry) -> usize {
 }
 
 pub fn encode_append(request: AppendEntriesRequest<Types>) -> Bytes {
+    encode_heartbeat(request, Duration::ZERO)
+}
+
+/// An append, with the round trip that the leader's timers follow.
+pub fn encode_heartbeat(request: AppendEntriesRequest<Types>, round_trip: Duration) -> Bytes {
     AppendMessage {
         vote: request.vote.into(),
         previous: request.prev_log_id.map(Into::into),
         committed: request.leader_commit.map(Into::into),
         entries: request.entries.iter().map(encode_entry).collect(),
+        round_trip_us: u32::try_from(round_trip.as_micros()).unwrap_or(u32::MAX),
     }
     .encode_to_vec()
     .into()
 }
 
 pub fn decode_append(bytes: Bytes) -> Result<AppendEntriesRequest<Types>, Malformed> {
+    Ok(decode_heartbeat(bytes)?.0)
+}
+
+/// The reverse of [`encode_heartbeat`].
+pub fn decode_heartbeat(bytes: Bytes) -> Result<(AppendEntriesRequest<Types>, Duration), Malformed> {
     let message = AppendMessage::decode(bytes).map_err(|_| Malformed("not an append"))?;
     let entries = message.entries.iter().map(decode_entry).collect::<Result<Vec<_>, _>>()?;
     // openraft takes consecutive entries for granted.
@@ -260,36 +278,50 @@ pub fn decode_append(bytes: Bytes) -> Result<AppendEntriesRequest<Types>, Malfor
     if !entries.iter().map(|entry| entry.log_id.index).eq(expected.take(entries.len())) {
         return Err(Malformed("entries are not consecutive"));
     }
-    Ok(AppendEntriesRequest {
+    let request = AppendEntriesRequest {
         vote: message.vote.into(),
         prev_log_id: message.previous.map(Into::into),
         leader_commit: message.committed.map(Into::into),
         entries,
-    })
+    };
+    Ok((request, Duration::from_micros(message.round_trip_us.into())))
 }
 
 pub type AppendAnswer = openraft::raft::StreamAppendResult<Types>;
 
 pub fn encode_append_answer(answer: &AppendAnswer) -> Bytes {
-    encode_heartbeat_answer(answer, None)
+    encode_reply(answer, String::new(), 0)
 }
 
-pub fn encode_heartbeat_answer(answer: &AppendAnswer, full: Option<String>) -> Bytes {
+/// What a follower responds to a heartbeat.
+pub struct HeartbeatResponse {
+    pub answer: AppendAnswer,
+    /// Why it takes no entries, if it takes none.
+    pub full: Option<String>,
+    /// For how long it votes for no other member. Earlier builds do not say.
+    pub lease: Option<Duration>,
+}
+
+pub fn encode_heartbeat_answer(response: &HeartbeatResponse) -> Bytes {
+    let lease_ms = u32::try_from(response.lease.unwrap_or_default().as_millis()).unwrap_or(u32::MAX);
+    encode_reply(&response.answer, response.full.clone().unwrap_or_default(), lease_ms)
+}
+
+fn encode_reply(answer: &AppendAnswer, full: String, lease_ms: u32) -> Bytes {
     let result = match answer {
         Ok(Some(id)) => AppendResult::Matched((*id).into()),
         Ok(None) => AppendResult::MatchedNothing(true),
         Err(StreamAppendError::Conflict(id)) => AppendResult::Conflict((*id).into()),
         Err(StreamAppendError::HigherVote(vote)) => AppendResult::HigherVote((*vote).into()),
     };
-    AppendReply { result: Some(result), full: full.unwrap_or_default() }.encode_to_vec().into()
+    AppendReply { result: Some(result), full, lease_ms }.encode_to_vec().into()
 }
 
 pub fn decode_append_answer(bytes: Bytes) -> Result<AppendAnswer, Malformed> {
-    Ok(decode_heartbeat_answer(bytes)?.0)
+    Ok(decode_heartbeat_answer(bytes)?.answer)
 }
 
-/// The answer, and why the member takes no entries, if it takes none.
-pub fn decode_heartbeat_answer(bytes: Bytes) -> Result<(AppendAnswer, Option<String>), Malformed> {
+pub fn decode_heartbeat_answer(bytes: Bytes) -> Result<HeartbeatResponse, Malformed> {
     let reply = AppendReply::decode(bytes).map_err(|_| Malformed("not an append's answer"))?;
     let full = Some(reply.full).filter(|why| !why.is_empty());
     let answer = match reply.result.ok_or(Malformed("an empty append's answer"))? {
@@ -298,7 +330,8 @@ pub fn decode_heartbeat_answer(bytes: Bytes) -> Result<(AppendAnswer, Option<Str
         AppendResult::Conflict(id) => Err(StreamAppendError::Conflict(id.into())),
         AppendResult::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote.into())),
     };
-    Ok((answer, full))
+    let lease = (reply.lease_ms > 0).then(|| Duration::from_millis(reply.lease_ms.into()));
+    Ok(HeartbeatResponse { answer, full, lease })
 }
 
 /// An answer to one append in the form of the stream's answers. `None`: a conflict with nothing, which cannot be.

@@ -34,12 +34,20 @@ pub struct Grants {
     turn: Mutex<()>,
     /// A pod waits for its first one.
     pub asked: Notify,
+    /// How long a master may take to renew them.
+    pub timeout: crate::lease_timeout::LeaseTimeout,
 }
 
 impl Grants {
     /// With those that the kubelet before left to the guard.
     pub fn new(guard: Arc<dyn Guard>) -> Self {
-        Self { held: watch::Sender::new(guard.recall()), guard, turn: Mutex::default(), asked: Notify::new() }
+        Self {
+            held: watch::Sender::new(guard.recall()),
+            guard,
+            turn: Mutex::default(),
+            asked: Notify::new(),
+            timeout: Default::default(),
+        }
     }
 
     /// The guard's clock.

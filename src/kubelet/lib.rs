@@ -26,6 +26,7 @@ pub mod guard;
 mod hook;
 mod host;
 mod images;
+mod lease_timeout;
 mod limits;
 mod naming;
 mod network;

@@ -33,8 +33,6 @@ const ANNOUNCEMENT_HEARTBEAT: Duration = Duration::from_millis(50);
 const MAX_PINGS: usize = 64;
 /// A master that says nothing for so long, heartbeats unanswered, is given up.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// And one that leaves a request for grants unanswered for so long: the shortest grant must outlast the way to the next.
-const GRANT_ANSWER_MAX: Duration = Duration::from_millis(1500);
 /// A master that does not welcome within this is passed over; it may be waiting for a leader.
 const WELCOME_MAX: Duration = Duration::from_secs(4);
 /// Where one after the other is too slow, they are given longer, up to this: nodes that begin anew would keep them so for good.
@@ -84,6 +82,9 @@ impl Session {
                 End::Shutdown => return,
                 End::Broken(why, welcomed) => (why, welcomed),
                 End::NotWelcomed => {
+                    if self.shared.grants.are_held() {
+                        self.shared.grants.timeout.expired(self.uplink.addresses().len());
+                    }
                     patience = (patience * 3 / 2).min(WELCOME_SLOW_MAX);
                     ("no master welcomed this node in time".to_owned(), false)
                 }
@@ -134,7 +135,7 @@ impl Session {
         };
         let opened = tokio::select! {
             () = shutdown.cancelled() => return End::Shutdown,
-            opened = tokio::time::timeout(if self.shared.grants.are_held() { GRANT_ANSWER_MAX } else { patience }, opening) => opened,
+            opened = tokio::time::timeout(if self.shared.grants.are_held() { self.shared.grants.timeout.get() } else { patience }, opening) => opened,
         };
         let (address, up, incoming, welcome) = match opened {
             Err(_) => return End::NotWelcomed,
@@ -188,7 +189,7 @@ impl Session {
         outbox.wake();
         let why = loop {
             // Where all have ended there is no hurry, and a slow master is better than none.
-            let limit = if grants.are_held() { GRANT_ANSWER_MAX } else { WELCOME_MAX };
+            let limit = if grants.are_held() { grants.timeout.get() } else { WELCOME_MAX.max(grants.timeout.get()) };
             let patience = under_way.grants.values().next().map(|asked| (*asked + limit).saturating_sub(grants.now()));
             tokio::select! {
                 biased;
@@ -214,7 +215,9 @@ impl Session {
                         wants_grant: grants.are_wanted(),
                         restarting: self.restart.is_requested(),
                         holds_extended_lease: grants.are_extended(),
+                        round_trip_us: under_way.round_trip_us,
                     };
+                    under_way.timed_heartbeat.get_or_insert((sequence, tokio::time::Instant::now()));
                     under_way.grants.extend(beat.wants_grant.then(|| (sequence, grants.now())));
                     if up.try_send(message(Up::Heartbeat(beat))).is_err() && up.is_closed() {
                         break format!("{address} closed the connection");
@@ -251,7 +254,10 @@ impl Session {
                         let _ = up.try_send(message(Up::Usage((*measured).clone())));
                     }
                 }
-                () = tokio::time::sleep(patience.unwrap_or_default()), if patience.is_some() => break format!("{address} gives no grants"),
+                () = tokio::time::sleep(patience.unwrap_or_default()), if patience.is_some() => {
+                    grants.timeout.expired(self.uplink.addresses().len());
+                    break format!("{address} gives no grants");
+                }
                 () = outbox.changed(), if under_way.room() => {}
                 () = under_way.rested() => {}
             }
@@ -277,6 +283,11 @@ impl Session {
         under_way: &mut UnderWay,
         streams: &Arc<tokio::sync::OnceCell<Channel>>,
     ) -> bool {
+        if let Down::HeartbeatAck(ack) = &down
+            && let Some((_, sent)) = under_way.timed_heartbeat.take_if(|(sequence, _)| *sequence <= ack.sequence)
+        {
+            under_way.round_trip_us = u32::try_from(sent.elapsed().as_micros()).unwrap_or(u32::MAX);
+        }
         match down {
             Down::Assignment(assignment) => return self.assignments.send(assignment).await.is_ok(),
             Down::Masters(masters) => {
@@ -289,6 +300,7 @@ impl Session {
                 let asked = under_way.grants.get(&grant.sequence).copied();
                 under_way.grants.retain(|sequence, _| *sequence > grant.sequence);
                 let Some(asked) = asked else { return true };
+                self.shared.grants.timeout.renewed(self.shared.grants.now().saturating_sub(asked));
                 let extension = Duration::from_secs(grant.extension_seconds);
                 match self.shared.grants.renew(asked, &grant.pods, extension).await {
                     Err(why) => tracing::error!(why, "failed to renew fencing leases"),
@@ -331,6 +343,10 @@ fn message(message: Up) -> pb::NodeMessage {
 struct UnderWay {
     /// The heartbeats that asked for grants, and when by the guard's clock.
     grants: BTreeMap<u64, Duration>,
+    /// The sequence number and send time of the heartbeat whose round trip is being measured.
+    timed_heartbeat: Option<(u64, tokio::time::Instant)>,
+    /// The last such round trip, in microseconds.
+    round_trip_us: u32,
     /// The sequence number of the first heartbeat that announced a restart.
     first_announcement: Option<u64>,
     last: u64,

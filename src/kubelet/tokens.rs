@@ -18,8 +18,10 @@ use tonic::transport::Channel;
 
 use crate::podspec;
 
-/// One question to one master.
+/// One request on an open connection. It is short because the master may have died unnoticed, and a pod waits to start.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
+/// One request together with a new connection.
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
 /// While masters elect a leader, or the one that was asked is behind, a token is asked for again after this.
 const PAUSE: Duration = Duration::from_millis(250);
 /// Where a volume does not say.
@@ -138,7 +140,9 @@ impl Tokens {
             let channel = self.channel().await?;
             client::post(channel, &path, serde_json::to_vec(&request).map_err(|error| error.to_string())?).await
         };
-        let answered = tokio::time::timeout(ANSWER_MAX, asked).await.unwrap_or_else(|_| Err("no answer".to_owned()));
+        let is_connected = self.channel.try_lock().is_ok_and(|channel| channel.is_some());
+        let timeout = if is_connected { ANSWER_MAX } else { FIRST_RESPONSE_TIMEOUT };
+        let answered = tokio::time::timeout(timeout, asked).await.unwrap_or_else(|_| Err("no answer".to_owned()));
         let judged = answered.map_err(Failed::Later).and_then(|(status, body)| judge(status, &body, Timestamp::now()));
         if matches!(judged, Err(Failed::Later(_))) {
             // Another master may answer better.

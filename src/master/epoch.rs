@@ -308,7 +308,7 @@ pub async fn ask_others(
     Ok(futures::future::join_all(others).await)
 }
 
-const ASK_LIMIT: std::time::Duration = std::time::Duration::from_secs(3);
+const ASK_LIMIT: std::time::Duration = std::time::Duration::from_secs(5);
 
 #[cfg(test)]
 mod tests {

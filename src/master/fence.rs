@@ -34,12 +34,25 @@ const ASK_LIMIT: Duration = Duration::from_millis(300);
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// How often a running master asks the members that it has not heard for so long for their epoch.
 const EPOCH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A machine that accepts no TCP connection within this counts as down. It is short because it delays a master's start.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-async fn ask(mut client: Client) -> Result<pb::MemberStatusResponse, Option<Status>> {
-    match tokio::time::timeout(ASK_LIMIT, client.member_status(pb::MemberStatusRequest::default())).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner()),
-        Ok(Err(status)) => Err(Some(status)),
-        Err(_) => Err(None),
+async fn ask(mut client: Client, address: &str) -> Result<pb::MemberStatusResponse, Option<Status>> {
+    tokio::select! {
+        biased;
+        answer = client.member_status(pb::MemberStatusRequest::default()) => answer.map(tonic::Response::into_inner).map_err(Some),
+        () = response_timeout(address) => Err(None),
+    }
+}
+
+/// Waits for [`ASK_LIMIT`], and then for the round trips that TCP, TLS and a call take. The kernel accepts a connection even if
+/// its master does not serve yet, so the time of one tells a distant master from one that is starting.
+async fn response_timeout(address: &str) {
+    tokio::time::sleep(ASK_LIMIT).await;
+    let start = tokio::time::Instant::now();
+    let probe = tokio::time::timeout(PROBE_TIMEOUT, tokio::net::TcpStream::connect(address)).await;
+    if probe.is_ok_and(|connected| connected.is_ok()) {
+        tokio::time::sleep(3 * start.elapsed()).await;
     }
 }
 
@@ -51,7 +64,8 @@ pub async fn alone(peers: &PeerClients, config: &Config) -> Result<(), String> {
     if config.advertise_peer.ends_with(":0") {
         return Ok(());
     }
-    let answer = ask(peers.client(config.member_id, &config.advertise_peer, Lane::General)).await;
+    let answer =
+        ask(peers.client(config.member_id, &config.advertise_peer, Lane::General), &config.advertise_peer).await;
     // A connection to a process that ends just now must not be kept for later.
     peers.forget(config.member_id);
     match answer {
@@ -69,7 +83,7 @@ pub async fn welcome(consensus: &Consensus, peers: &PeerClients, config: &Config
         consensus.members().into_iter().map(|known| known.member).filter(|member| member.id != config.member_id);
     let asked = others.map(|member| async move {
         // Another member may have that address by now; whoever it is, it knows the epoch.
-        ask(peers.whoever(&member.peer_address)).await
+        ask(peers.whoever(&member.peer_address), &member.peer_address).await
     });
     let answers = futures::future::join_all(asked).await;
     let own = consensus.status().await.map_err(|error| error.to_string())?;
@@ -206,7 +220,9 @@ pub async fn watch(shared: Arc<Shared>) -> Error {
 async fn watch_own_address(shared: &Shared) -> String {
     let config = &shared.config;
     loop {
-        let answer = ask(shared.peers.client(config.member_id, &config.advertise_peer, Lane::General)).await;
+        let answer =
+            ask(shared.peers.client(config.member_id, &config.advertise_peer, Lane::General), &config.advertise_peer)
+                .await;
         if answer.is_ok_and(|answer| answer.incarnation != shared.incarnation) {
             return copied(config, &config.advertise_peer);
         }
@@ -226,8 +242,8 @@ async fn check_epochs(shared: &Shared) -> std::convert::Infallible {
             shared.consensus.members().into_iter().map(|known| known.member).filter(|member| is_silent(member.id));
         let checks = silent.map(|member| async move {
             // Followers do not hear each other; an open connection answers without a handshake.
-            if ask(peers.client(member.id, &member.peer_address, Lane::General)).await.is_err()
-                && let Err(Some(status)) = ask(peers.whoever(&member.peer_address)).await
+            if ask(peers.client(member.id, &member.peer_address, Lane::General), &member.peer_address).await.is_err()
+                && let Err(Some(status)) = ask(peers.whoever(&member.peer_address), &member.peer_address).await
             {
                 peers.refused(&status);
             }

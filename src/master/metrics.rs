@@ -90,6 +90,12 @@ const ALL: &[Metric] = &[
     row("hactl_raft_is_leader", Gauge, "", "1 while this master leads: a quorum has acknowledged it within the lease"),
     row("hactl_raft_leader_changes_total", Counter, "", "How often this master saw another leader than before"),
     row("hactl_raft_term", Gauge, "", "The term this master is in"),
+    row(
+        "hactl_raft_round_trip_seconds",
+        Gauge,
+        "",
+        "The round trip from the leader to its slowest peer, which Raft's timers follow",
+    ),
     row("hactl_raft_applied_index", Gauge, "", "The log entry applied last"),
     row("hactl_raft_commit_seconds", Seconds, "", "Time from proposing a batch, on the leader, to its outcomes"),
     row("hactl_raft_batch_commands", Counts, "", "Commands in one log entry"),

@@ -18,8 +18,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming};
 
-/// Far above an election, so that it is openraft's own limits that end a call; only a hung connection meets these.
-const BEAT_LIMIT: Duration = Duration::from_secs(2);
+/// Far above a vote on a slow link, so that it is openraft's own limits that end a call; only a hung connection meets these.
+const BEAT_LIMIT: Duration = Duration::from_secs(5);
 const CALL_LIMIT: Duration = Duration::from_secs(30);
 
 /// [`PeerTransport`] over [`PeerClients`].
@@ -29,8 +29,8 @@ pub struct Wire {
     beats: Mutex<BTreeMap<(u64, String), Slot>>,
 }
 
-/// Empty while a heartbeat is under way, and after one that failed or was given up: the next one opens a new stream.
-type Slot = Arc<tokio::sync::Mutex<Option<Beats>>>;
+/// Holds an idle stream. A heartbeat that finds none, because the one before failed or is still under way, opens another.
+type Slot = Arc<Mutex<Option<Beats>>>;
 
 struct Beats {
     requests: mpsc::Sender<pb::RaftMessage>,
@@ -58,8 +58,10 @@ impl Wire {
         beats.entry((to.id, to.peer_address.clone())).or_default().clone()
     }
 
-    async fn open_beats(&self, to: &Member) -> Result<Beats, Status> {
+    /// Opens a stream. The first heartbeat travels with the call, so that it takes one round trip like every other.
+    async fn open_beats(&self, to: &Member, first: Bytes) -> Result<Beats, Status> {
         let (requests, sent) = mpsc::channel(1);
+        requests.try_send(raft_message(first)).map_err(|error| Status::internal(error.to_string()))?;
         let answers = self.client(to, Lane::Beat).heartbeats(ReceiverStream::new(sent)).await;
         let answers = answers.map_err(|status| self.noted(status))?;
         Ok(Beats { requests, answers: answers.into_inner() })
@@ -88,15 +90,17 @@ impl PeerTransport for Wire {
 
     async fn heartbeat(&self, to: &Member, body: Bytes) -> Result<Bytes, Status> {
         let slot = self.beats(to);
-        let mut slot = slot.lock().await;
-        let mut beats = match slot.take() {
-            Some(beats) => beats,
-            None => self.open_beats(to).await?,
-        };
+        let idle = slot.lock().unwrap_or_else(PoisonError::into_inner).take();
         let ended = || Status::unavailable("the heartbeat stream ended");
-        beats.requests.send(raft_message(body)).await.map_err(|_| ended())?;
+        let mut beats = match idle {
+            Some(beats) => {
+                beats.requests.send(raft_message(body)).await.map_err(|_| ended())?;
+                beats
+            }
+            None => self.open_beats(to, body).await?,
+        };
         let answer = beats.answers.message().await?.ok_or_else(ended)?;
-        *slot = Some(beats);
+        *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(beats);
         self.peers.note_heard(to.id);
         Ok(answer.body)
     }

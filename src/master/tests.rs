@@ -18,6 +18,7 @@ mod ports;
 mod quota;
 mod secrets;
 mod silence;
+mod slow_links;
 mod store;
 mod tokens;
 mod usage;

@@ -23,7 +23,7 @@ use crate::service::{Shared, join::register_node, status};
 
 /// How often the members are looked at, and living nodes reported.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// A report that takes longer is dropped: the next one says more.
+/// A report that takes longer than this and two round trips is dropped: the next one says more.
 const REPORT_LIMIT: Duration = Duration::from_secs(1);
 /// Nodes stay with a master that cannot tell the leader of them for less than the leader bears their silence.
 const CUT_OFF_MAX: Duration = Duration::from_secs(3);
@@ -134,9 +134,10 @@ async fn call_leader(shared: &Shared, request: pb::NodesAliveRequest) -> Option<
     let leader = shared.replica.leadership().borrow().leader;
     let leader = shared.addresses.member(leader).filter(|leader| leader.id != shared.config.member_id)?;
     let mut request = Request::new(request);
-    request.set_timeout(REPORT_LIMIT);
+    let limit = REPORT_LIMIT + 2 * shared.consensus.round_trip();
+    request.set_timeout(limit);
     let mut client = shared.peers.client(leader.id, &leader.peer_address, Lane::General);
-    let response = tokio::time::timeout(REPORT_LIMIT, client.nodes_alive(request)).await.ok().and_then(Result::ok);
+    let response = tokio::time::timeout(limit, client.nodes_alive(request)).await.ok().and_then(Result::ok);
     if response.is_none() {
         tracing::debug!(leader = leader.name, "failed to report node health to the leader");
     }

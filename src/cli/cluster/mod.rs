@@ -12,6 +12,7 @@ pub mod prepare;
 mod recover;
 pub mod recovery_key;
 mod replace;
+mod round_trips;
 mod secrets;
 mod snapshot;
 mod status;

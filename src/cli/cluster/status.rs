@@ -7,6 +7,7 @@ use rpc::pb;
 use serde_json::json;
 
 use super::super::credentials::Access;
+use super::round_trips;
 
 /// An election is over sooner, unless something is wrong.
 const ELECTED_WITHIN: Duration = Duration::from_secs(3);
@@ -71,16 +72,19 @@ fn document(status: &pb::ClusterStatusResponse) -> serde_json::Value {
                 "certificateExpires": own.certificate_expires, "stateHash": own.state_hash, "sealingKey": own.sealing_key,
                 "stateVersion": own.state_version, "supportedVersion": own.supported_version,
                 "wireVersion": own.wire_version, "problems": own.problems,
+                "roundTripUs": round_trips::of_member(status, info.id),
+                "electionTimeoutUs": own.timing.map(|timing| timing.election_timeout_us),
             })
         })
         .collect();
+    let node_round_trips = round_trips::of_nodes(status);
     let nodes: Vec<_> = status
         .nodes
         .iter()
         .map(|node| {
             json!({
                 "name": node.name, "ready": node.ready, "version": node.version, "pods": node.pods,
-                "certificateExpires": node.certificate_expires,
+                "certificateExpires": node.certificate_expires, "roundTripUs": node_round_trips.get(node.name.as_str()),
             })
         })
         .collect();
@@ -130,7 +134,9 @@ fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
     }
     let mut text = table(&rows);
     if !status.nodes.is_empty() {
-        let mut rows = vec![["NODE", "READY", "PODS", "VERSION", "CERTIFICATE"].map(str::to_owned).to_vec()];
+        let node_round_trips = round_trips::of_nodes(status);
+        let mut rows =
+            vec![["NODE", "READY", "PODS", "VERSION", "CERTIFICATE", "ROUND TRIP"].map(str::to_owned).to_vec()];
         for node in &status.nodes {
             rows.push(vec![
                 node.name.clone(),
@@ -138,12 +144,16 @@ fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
                 node.pods.to_string(),
                 node.version.clone(),
                 left(node.certificate_expires, now),
+                node_round_trips
+                    .get(node.name.as_str())
+                    .map_or_else(|| "-".to_owned(), |micros| round_trips::format(*micros)),
             ]);
         }
         text.push('\n');
         text.push_str(&table(&rows));
     }
     text.push('\n');
+    text.push_str(&round_trips::summary(status));
     match super::leader_name(status) {
         Some(name) => text.push_str(&format!("{name} leads.")),
         None => text.push_str("Nobody leads."),

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt as _;
 use futures::stream::BoxStream;
+use futures::{FutureExt as _, StreamExt as _};
 use replica::{Leadership, Replica};
 use state::{Command, Expect, Header, Key, Op, Outcome, Put, State};
 use tokio::runtime::Handle;
@@ -25,6 +25,8 @@ pub const LIMIT: Duration = Duration::from_secs(60);
 pub struct Net {
     peers: Mutex<BTreeMap<u64, (Peers, Handle)>>,
     cut: Mutex<BTreeSet<u64>>,
+    /// The round trip between two members, by their ids in ascending order.
+    round_trips: Mutex<BTreeMap<(u64, u64), Duration>>,
     changed: tokio::sync::Notify,
 }
 
@@ -47,6 +49,22 @@ impl Net {
         };
         drop(members);
         self.changed.notify_waiters();
+    }
+
+    pub fn set_round_trip(&self, a: u64, b: u64, round_trip: Duration) {
+        self.round_trips.lock().unwrap_or_else(PoisonError::into_inner).insert((a.min(b), a.max(b)), round_trip);
+    }
+
+    /// Takes as long as a message takes between two members.
+    fn travel(&self, a: u64, b: u64) -> impl Future<Output = ()> + Send + use<> {
+        let round_trips = self.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
+        let round_trip = round_trips.get(&(a.min(b), a.max(b))).filter(|round_trip| !round_trip.is_zero());
+        let arrival = round_trip.map(|round_trip| tokio::time::Instant::now() + *round_trip / 2);
+        async move {
+            if let Some(arrival) = arrival {
+                tokio::time::sleep_until(arrival).await;
+            }
+        }
     }
 
     /// A member that stops.
@@ -75,10 +93,12 @@ impl Link {
     where
         F: Future<Output = Result<T, Status>> + Send + 'static,
     {
+        self.net.travel(self.from, to.id).await;
         // What was never sent certainly changed nothing.
         let (peers, handle) =
             self.net.reach(self.from, to.id).map_err(|status| Status::failed_precondition(status.message()))?;
         let answer = handle.spawn(call(peers)).await.map_err(|error| Status::unavailable(error.to_string()))?;
+        self.net.travel(self.from, to.id).await;
         // An answer does not get through a cut either.
         self.net.reach(self.from, to.id)?;
         answer
@@ -91,6 +111,13 @@ impl Link {
         stream: BoxStream<'static, T>,
     ) -> BoxStream<'static, Result<T, Status>> {
         let (net, from) = (self.net.clone(), self.from);
+        let is_slow = !net.round_trips.lock().unwrap_or_else(PoisonError::into_inner).is_empty();
+        let stream = if is_slow {
+            let net = net.clone();
+            stream.map(move |item| net.travel(from, to).map(move |()| item)).buffered(64).boxed()
+        } else {
+            stream
+        };
         let state = Some((stream, net));
         futures::stream::unfold(state, move |state| async move {
             let (mut stream, net) = state?;

@@ -7,6 +7,7 @@ mod cluster;
 mod disks;
 mod faults;
 mod laws;
+mod slow_links;
 mod store;
 
 use cluster::{Cluster, Disk};

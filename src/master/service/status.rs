@@ -10,12 +10,26 @@ use tonic::Request;
 use super::Shared;
 use crate::{reachability, sessions};
 
-/// A member that does not answer within this is shown as unreachable.
+/// A member that does not answer within this and the round trips of a new connection is shown as unreachable.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 /// The role of a leader that no majority has acknowledged lately, or whose state has not applied its term's beginning yet.
 const CUT_OFF: &str = "leader, cut off";
 /// Less free disk than this is a problem.
 const DISK_WARN: u64 = 1 << 30;
+
+fn answer_limit(shared: &Shared) -> Duration {
+    ANSWER_LIMIT + 3 * shared.consensus.round_trip()
+}
+
+fn timing(timing: consensus::Timing) -> pb::TimingStatus {
+    let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+    let round_trip = |(member, time)| pb::RoundTrip { member, micros: micros(time) };
+    pb::TimingStatus {
+        round_trips: timing.round_trips.into_iter().map(round_trip).collect(),
+        election_timeout_us: micros(timing.election_timeout),
+        raised: timing.raised,
+    }
+}
 
 /// Of this member.
 pub async fn own(shared: &Shared) -> pb::MemberStatusResponse {
@@ -47,6 +61,7 @@ pub async fn own(shared: &Shared) -> pb::MemberStatusResponse {
             shared.config.bounds.disk_reserve >> 20
         ));
     }
+    let (nodes, node_round_trips_us) = shared.sessions.round_trips_us().into_iter().unzip();
     let mut answer = pb::MemberStatusResponse {
         id: shared.config.member_id,
         name: shared.config.name.clone(),
@@ -54,7 +69,9 @@ pub async fn own(shared: &Shared) -> pb::MemberStatusResponse {
         disk_free_bytes: disk_free_bytes.unwrap_or_default(),
         version: shared.config.version.clone(),
         certificate_expires,
-        nodes: shared.sessions.nodes(),
+        nodes,
+        node_round_trips_us,
+        timing: Some(timing(shared.consensus.timing())),
         incarnation: shared.incarnation,
         state_version: shared.replica.root().version(),
         supported_version: state::VERSION,
@@ -140,7 +157,7 @@ pub async fn cluster(shared: &Shared) -> pb::ClusterStatusResponse {
     let mut refused: Vec<String> = refused.into_iter().flatten().collect();
     if !majority_answers(&members) {
         // Within its lease a leader that was cut off just now still believes that it leads.
-        tokio::time::sleep(shared.config.timing.election_max).await;
+        tokio::time::sleep(shared.consensus.timing().election_timeout.min(2 * ANSWER_LIMIT) / 2).await;
         let me = shared.config.member_id;
         if let Some(status) = members.iter_mut().filter_map(|member| member.status.as_mut()).find(|own| own.id == me) {
             *status = own(shared).await;
@@ -190,7 +207,8 @@ async fn closed_ports(shared: &Shared, members: &[pb::MemberStatus]) -> Vec<Stri
     let issuer = &shared.trust.bundles().client;
     let silent = || voters().filter(|member| !member.reachable).filter_map(|member| member.member.as_ref());
     let probes = silent().map(|info| async move {
-        let runs = reachability::serves_api(issuer, &info.api_address).await;
+        let runs = tokio::time::timeout(answer_limit(shared), reachability::serves_api(issuer, &info.api_address));
+        let runs = runs.await.is_ok_and(|runs| runs);
         runs.then(|| format!("master {} runs: {}", info.name, reachability::peer_port_closed(&info.peer_address)))
     });
     let closed: Vec<String> = futures::future::join_all(probes).await.into_iter().flatten().collect();
@@ -224,9 +242,10 @@ async fn asked_at(
     hash_at_revision: u64,
 ) -> Result<pb::MemberStatusResponse, Option<String>> {
     let mut request = Request::new(pb::MemberStatusRequest { hash_at_revision });
-    request.set_timeout(ANSWER_LIMIT);
+    let limit = answer_limit(shared);
+    request.set_timeout(limit);
     let mut client = shared.peers.client(member.id, &member.peer_address, Lane::General);
-    let answer = tokio::time::timeout(ANSWER_LIMIT, client.member_status(request)).await;
+    let answer = tokio::time::timeout(limit, client.member_status(request)).await;
     match answer {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
         Ok(Err(status)) if status.code() == tonic::Code::PermissionDenied => Err(Some(status.message().to_owned())),

@@ -108,6 +108,8 @@ struct Connected {
     ended: CancellationToken,
     /// False for kubelets of earlier builds.
     can_ping: bool,
+    /// As the node measures it, in microseconds; 0: not known.
+    round_trip_us: u32,
 }
 
 impl Sessions {
@@ -128,6 +130,11 @@ impl Sessions {
     /// The names of the connected nodes.
     pub fn nodes(&self) -> Vec<String> {
         self.connected().keys().cloned().collect()
+    }
+
+    /// The names of the connected nodes, each with its round trip in microseconds; 0: not known.
+    pub fn round_trips_us(&self) -> Vec<(String, u32)> {
+        self.connected().iter().map(|(name, node)| (name.clone(), node.round_trip_us)).collect()
     }
 
     /// Ends every session: each node dials the next master.
@@ -214,6 +221,7 @@ impl Sessions {
             down: down.clone(),
             ended: self.dismissal(),
             can_ping: !hello.instance.is_empty(),
+            round_trip_us: 0,
         };
         if let Some(older) = self.connected().insert(name.clone(), connected.clone()) {
             older.ended.cancel();
@@ -336,6 +344,9 @@ impl Session<'_> {
                             silence.as_mut().reset(tokio::time::Instant::now() + SILENCE_MAX);
                             if beat.wants_grant && grants.len() < GRANTS_MAX {
                                 grants.push(self.grant(beat));
+                            }
+                            if let Some(connected) = self.sessions.connected().get_mut(self.name) {
+                                connected.round_trip_us = beat.round_trip_us;
                             }
                             parts.heard.heard(self.name, Duration::ZERO);
                             // An open session is no sign of life: that of a machine without power stays open until it times out.

@@ -14,7 +14,7 @@ use super::{Connected, Down, Sessions};
 
 /// The minimum time between two exchanges with the leader.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
-/// A node pings for less than a second.
+/// A node pings for less than a second. Its round trip is added to this.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The number of this master's nodes that ping the same target.
 const NODES_PER_TARGET: usize = 3;
@@ -91,7 +91,12 @@ impl Sessions {
         let request = Down::Ping(pb::PingRequest { id, targets: targets.to_vec() });
         let mut results = match node.down.try_send(Ok(pb::MasterMessage { message: Some(request) })) {
             Ok(()) => {
-                tokio::time::timeout(RESPONSE_TIMEOUT, response).await.ok().and_then(Result::ok).unwrap_or_default()
+                let round_trip = Duration::from_micros(node.round_trip_us.into()).min(RESPONSE_TIMEOUT);
+                tokio::time::timeout(RESPONSE_TIMEOUT + round_trip, response)
+                    .await
+                    .ok()
+                    .and_then(Result::ok)
+                    .unwrap_or_default()
             }
             Err(_) => Vec::new(),
         };

@@ -367,7 +367,8 @@ mod tests {
     async fn nothing_is_asked_of_a_node_that_fell_silent_on_an_open_connection() {
         let sessions = sessions();
         let (down, mut asked) = tokio::sync::mpsc::channel(1);
-        let connected = Connected { serial: 1, down, ended: CancellationToken::new(), can_ping: true };
+        let connected =
+            Connected { serial: 1, down, ended: CancellationToken::new(), can_ping: true, round_trip_us: 0 };
         sessions.connected().insert("well".into(), connected);
         sessions.0.parts.heard.heard("well", SILENCE_MAX + Duration::from_secs(1));
         let streams = NodeStreams { sessions, relay: Arc::new(Nobody::default()) };
