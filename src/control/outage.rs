@@ -188,7 +188,9 @@ pub fn problems(state: &State) -> Vec<String> {
     for (Key { name, .. }, node) in nodes.iter().take(MAX_NODES) {
         match Outage::of(node) {
             Some(outage) => {
-                problems.push(format!("node {name} {}", outage.describe(name)));
+                let reported = not_ready_message(node).filter(|_| outage == Outage::NotReady);
+                let status = reported.map_or_else(|| outage.describe(name), |message| format!("is not ready: {message}"));
+                problems.push(format!("node {name} {status}"));
                 problems.extend(waiting_pods(state, name, outage, &pending));
             }
             None if has_out_of_service_taint(node) => problems.push(format!(
@@ -208,6 +210,13 @@ pub fn problems(state: &State) -> Vec<String> {
         ));
     }
     problems
+}
+
+/// Returns the message of the Node's Ready condition, unless it is empty.
+fn not_ready_message(node: &Record) -> Option<String> {
+    let node = record::parse(node);
+    let message = crate::json::text(crate::json::condition(&node, "Ready")?, "message");
+    (!message.is_empty()).then(|| message.to_owned())
 }
 
 /// Returns one line for each reason for which pods wait for this node.
@@ -355,6 +364,15 @@ mod tests {
         let lines = problems(&world.root);
         assert!(lines[0].starts_with("node node-1 is ready but still") && lines[0].contains(UNTAINT), "{lines:?}");
         assert!(lines[1].starts_with("node node-2 announced a restart"), "{lines:?}");
+    }
+
+    #[test]
+    fn the_status_says_why_a_node_is_not_ready() {
+        let mut world = World::with_nodes(1);
+        let mut node = world.object(&Key::node("node-1"));
+        node["status"]["conditions"] = json!([{"type": "Ready", "status": "False", "message": "nft is missing"}]);
+        world.put(&node, &Key::node("node-1"));
+        assert_eq!(problems(&world.root), ["node node-1 is not ready: nft is missing"]);
     }
 
     #[test]

@@ -31,6 +31,7 @@ mod limits;
 mod naming;
 mod network;
 mod node;
+mod node_problems;
 mod outbox;
 mod ping;
 mod plan;

@@ -19,6 +19,7 @@ use rpc::pki::Said;
 use crate::Config;
 use crate::env::Allocatable;
 use crate::host::{Figures, Identity};
+use crate::node_problems::{ProblemConditions, ProblemEvent};
 use crate::pressure::Short;
 use crate::runtime::{Bridge, Image, Info};
 use crate::shared::Shared;
@@ -225,6 +226,7 @@ pub async fn run(
     let mut info = Info::default();
     let mut shutting_down = shared.shutting_down.subscribe();
     let mut disks = shared.disks.subscribe();
+    let (mut problems, mut problem_conditions) = (shared.problems.subscribe(), ProblemConditions::default());
     let (mut images, mut images_due) = (Vec::new(), tokio::time::Instant::now());
     let mut sent: Option<(Health, Info, String, Said, tokio::time::Instant)> = None;
     // A node that comes back is not announced as broken while its network is looked at.
@@ -244,6 +246,15 @@ pub async fn run(
             Ok(()) = pressures.changed() => {}
             Ok(()) = shutting_down.changed() => {}
             Ok(()) = disks.changed() => sent = None,
+            Ok(()) = problems.changed() => {}
+        }
+        let events = problem_conditions.update(&problems.borrow_and_update(), Timestamp::now());
+        for ProblemEvent { kind, reason, message } in &events {
+            match *kind {
+                "Warning" => tracing::warn!(reason, "node problem: {message}"),
+                _ => tracing::info!("{message}"),
+            }
+            shared.recorder.node(&config.node_uid, kind, reason, message);
         }
         let down = engine.borrow_and_update().clone();
         let network = bridge.borrow_and_update().clone();
@@ -266,11 +277,15 @@ pub async fn run(
         let same = sent.as_ref().is_some_and(|(old, known, ip, held, at)| {
             *old == health && *known == info && *ip == host_ip && *held == said && at.elapsed() < REFRESH
         });
-        if same {
+        if same && events.is_empty() {
             continue;
         }
         let mut node = object(&config, &machine, &info, &host_ip, &health, &said, &mut since);
         node["status"]["images"] = json!(images);
+        if let Some(conditions) = node["status"]["conditions"].as_array_mut() {
+            // Ready stays last, because scripts read `conditions[-1]`.
+            conditions.splice(0..0, problem_conditions.to_json(Timestamp::now()));
+        }
         let in_use = Vec::from_iter(disks.borrow_and_update().keys().map(|uid| objects::kinds::disk_in_use(uid)));
         if !in_use.is_empty() {
             node["status"]["volumesInUse"] = json!(in_use);

@@ -121,6 +121,9 @@ async fn run_known(
     });
     shared.tokens = Tokens::new(uplink.dialler());
     shared.proxy.0.clone_from(&config.proxy);
+    if let Some(link) = &config.proxy {
+        shared.problems = link.problems.clone();
+    }
     let shared = Arc::new(shared);
     crate::proxy::begin(&shared, uplink.dialler());
     let recorder = &shared.recorder;

@@ -60,6 +60,8 @@ pub struct Shared {
     pub streams: Places,
     pub tokens: Tokens,
     pub proxy: crate::proxy::Proxy,
+    /// The Node's problem conditions, shared with the proxy.
+    pub problems: rpc::node_problems::NodeProblems,
     /// What the node is short of.
     pub pressures: watch::Sender<BTreeSet<Short>>,
     /// The bridge once it stands, or why it does not.
@@ -132,6 +134,7 @@ impl Shared {
             streams: Places::default(),
             tokens: Tokens::default(),
             proxy: Default::default(),
+            problems: Default::default(),
             pressures: watch::Sender::new(BTreeSet::new()),
             bridge: parts.bridge,
             bridge_missed: Notify::new(),

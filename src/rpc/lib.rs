@@ -26,10 +26,12 @@ pub mod etcd {
 
 pub mod channel;
 pub mod client;
+pub mod clock;
 pub mod dial;
 pub mod identity;
 pub mod join;
 pub mod link;
+pub mod node_problems;
 pub mod peer;
 pub mod pki;
 pub mod streams;

@@ -27,6 +27,8 @@ pub struct Link {
     pub enforced: Sender<Enforced>,
     /// Traffic, in Prometheus' text format.
     pub metrics: Sender<String>,
+    /// The Node's problem conditions. Both sides write here, each its own types.
+    pub problems: crate::node_problems::NodeProblems,
 }
 
 impl std::fmt::Debug for Link {

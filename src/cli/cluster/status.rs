@@ -19,19 +19,24 @@ pub struct Show {
     /// `json` for scripts
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
+    /// Exit with 1 if anything is wrong, and not only if no master leads
+    #[arg(long)]
+    strict: bool,
     #[command(flatten)]
     access: Access,
 }
 
 impl Show {
     pub async fn run(self) -> Result<()> {
-        let status = self.settled().await?;
+        let mut status = self.settled().await?;
+        mark_unconfirmed_nodes(&mut status);
         if self.output.is_some() {
             println!("{}", serde_json::to_string_pretty(&document(&status))?);
         } else {
             print!("{}", render(&status, rpc::pki::unix_now()));
         }
         anyhow::ensure!(super::leader_name(&status).is_some(), "no master leads, so nothing can be changed now");
+        anyhow::ensure!(!self.strict || status.problems.is_empty(), "the cluster has problems");
         Ok(())
     }
 }
@@ -47,6 +52,13 @@ impl Show {
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
+    }
+}
+
+/// Without a leader nobody records that a node has failed, so the stored readiness proves nothing.
+fn mark_unconfirmed_nodes(status: &mut pb::ClusterStatusResponse) {
+    if super::leader_name(status).is_none() {
+        status.nodes.iter_mut().for_each(|node| node.ready = "unknown".to_owned());
     }
 }
 
@@ -163,10 +175,15 @@ fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
     } else {
         text.push_str(" What is wrong:\n");
         for problem in &status.problems {
-            text.push_str(&format!("- {problem}\n"));
+            text.push_str(&format!("- {}\n", printable(problem)));
         }
     }
     text
+}
+
+/// Replaces control characters, with which a node could forge lines or send commands to the terminal.
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
 }
 
 /// In the words of `kubectl get nodes`.
@@ -187,7 +204,7 @@ pub fn table(rows: &[Vec<String>]) -> String {
     let mut text = String::new();
     for row in rows {
         let line: String = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}   ")).collect();
-        text.push_str(line.trim_end());
+        text.push_str(printable(&line).trim_end());
         text.push('\n');
     }
     text
@@ -216,6 +233,30 @@ pub fn left(expires: i64, now: i64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn text_from_nodes_cannot_control_the_terminal() {
+        let status = pb::ClusterStatusResponse {
+            nodes: vec![pb::NodeSummary { version: "v1\x1b[2J".into(), ..Default::default() }],
+            problems: vec!["node a: \x1b[1A\u{9b}2K\nforged".into()],
+            ..Default::default()
+        };
+        let text = render(&status, 0);
+        assert!(!text.contains(['\x1b', '\u{9b}']) && !text.contains("\nforged"), "{text:?}");
+    }
+
+    #[test]
+    fn no_node_is_ready_without_a_leader() {
+        let member =
+            pb::MemberStatus { member: Some(pb::MemberInfo { id: 1, ..Default::default() }), ..Default::default() };
+        for (leader, expected) in [(1, "true"), (0, "unknown")] {
+            let nodes = vec![pb::NodeSummary { ready: "true".into(), ..Default::default() }];
+            let mut status =
+                pb::ClusterStatusResponse { leader, members: vec![member.clone()], nodes, ..Default::default() };
+            mark_unconfirmed_nodes(&mut status);
+            assert_eq!(status.nodes[0].ready, expected);
+        }
+    }
 
     #[test]
     fn who_leads_and_what_is_wrong() {

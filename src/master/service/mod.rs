@@ -5,6 +5,7 @@ pub mod bench;
 pub mod cluster;
 pub mod join;
 pub mod node;
+mod node_problems;
 pub mod peer;
 pub mod snapshots;
 pub mod status;

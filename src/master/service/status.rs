@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use rpc::clock::{self, ClockOffset};
 use rpc::pb;
 use rpc::peer::Lane;
 use state::State;
 use tonic::Request;
 
 use super::Shared;
+use super::node_problems::{NodeProblemSummary, truncated};
 use crate::{reachability, sessions};
 
 /// A member that does not answer within this and the round trips of a new connection is shown as unreachable.
@@ -73,6 +75,7 @@ pub async fn own(shared: &Shared) -> pb::MemberStatusResponse {
         node_round_trips_us,
         timing: Some(timing(shared.consensus.timing())),
         incarnation: shared.incarnation,
+        time_ms: shared.now().as_millisecond(),
         state_version: shared.replica.root().version(),
         supported_version: state::VERSION,
         wire_version: rpc::version::WIRE,
@@ -140,6 +143,7 @@ fn slow(status: &consensus::Status, limit: Duration) -> Option<String> {
 /// Of the cluster: every member is asked at once.
 pub async fn cluster(shared: &Shared) -> pb::ClusterStatusResponse {
     let known = shared.consensus.members();
+    let sent_ms = shared.now().as_millisecond();
     let asked = shared.members().into_iter().map(|member| async {
         let status = match member.id == shared.config.member_id {
             true => Ok(own(shared).await),
@@ -155,6 +159,7 @@ pub async fn cluster(shared: &Shared) -> pb::ClusterStatusResponse {
     let (mut members, refused): (Vec<pb::MemberStatus>, Vec<Option<String>>) =
         futures::future::join_all(asked).await.into_iter().unzip();
     let mut refused: Vec<String> = refused.into_iter().flatten().collect();
+    let clocks = skewed_clocks(&shared.config.name, &members, sent_ms, shared.now().as_millisecond());
     if !majority_answers(&members) {
         // Within its lease a leader that was cut off just now still believes that it leads.
         tokio::time::sleep(shared.consensus.timing().election_timeout.min(2 * ANSWER_LIMIT) / 2).await;
@@ -176,9 +181,8 @@ pub async fn cluster(shared: &Shared) -> pb::ClusterStatusResponse {
     let root = shared.replica.root();
     let nodes = nodes(&root);
     let mut problems = problems(&members, &nodes, leader, &refused, shared.unix());
-    let each = root.list("", "nodes", None);
-    problems.extend(each.filter_map(|(key, record)| pressed(&key.name, &control::record::parse(record))));
-    let outages = tokio::task::spawn_blocking(move || control::outage::problems(&root)).await;
+    problems.extend(clocks);
+    let outages = tokio::task::spawn_blocking(move || node_problems(&root)).await;
     problems.extend(outages.unwrap_or_else(|error| vec![format!("failed to check the nodes: {error}")]));
     pb::ClusterStatusResponse {
         cluster_id: shared.config.cluster_id.clone(),
@@ -188,6 +192,31 @@ pub async fn cluster(shared: &Shared) -> pb::ClusterStatusResponse {
         nodes,
         problems,
     }
+}
+
+/// Describes the masters whose clocks differ from that of this master, which asked them between the two times.
+fn skewed_clocks(own_name: &str, members: &[pb::MemberStatus], sent_ms: i64, received_ms: i64) -> Vec<String> {
+    let statuses = members.iter().filter_map(|member| member.status.as_ref()).filter(|status| status.time_ms != 0);
+    let describe = |status: &pb::MemberStatusResponse| {
+        let (offset, other) = (ClockOffset::of_local(sent_ms, status.time_ms, received_ms), &status.name);
+        offset
+            .is_excessive()
+            .then(|| format!("the clock of master {own_name} is {offset} that of master {other}: {}", clock::ADVICE))
+    };
+    statuses.filter_map(describe).collect()
+}
+
+/// Describes the nodes that are short of a resource, report a problem or are not Ready. Blocks.
+fn node_problems(root: &State) -> Vec<String> {
+    let (mut lines, mut summary) = (Vec::new(), NodeProblemSummary::default());
+    for (key, record) in root.list("", "nodes", None) {
+        let node = control::record::parse(record);
+        lines.extend(pressed(&key.name, &node));
+        summary.add(&key.name, &node);
+    }
+    lines.extend(control::outage::problems(root));
+    lines.extend(summary.lines());
+    lines.iter().map(|line| truncated(line)).collect()
 }
 
 /// Why this master sees no majority although one may be healthy. If there is a reason, recovery is not recommended.
@@ -262,7 +291,7 @@ pub fn nodes(root: &State) -> Vec<pb::NodeSummary> {
             pb::NodeSummary {
                 name: key.name.clone(),
                 ready: record.header.fields.get("ready").unwrap_or("Unknown").to_owned(),
-                version: objects::meta::text(&node, &["status", "nodeInfo", "kubeletVersion"]).to_owned(),
+                version: truncated(objects::meta::text(&node, &["status", "nodeInfo", "kubeletVersion"])),
                 pods: u32::try_from(root.on_node(&key.name).count()).unwrap_or(u32::MAX),
                 certificate_expires: certificate.as_ref().map_or(0, |certificate| certificate.not_after),
                 certificate,
@@ -404,6 +433,18 @@ mod tests {
         let said = pressed("n1", &node("True")).expect("a problem");
         assert_eq!(said, "node n1 is short of disk: it takes no new pods until there is more");
         assert_eq!(pressed("n1", &node("False")), None);
+    }
+
+    #[test]
+    fn masters_with_different_clocks_are_named() {
+        let member = |name: &str, time_ms| pb::MemberStatus {
+            status: Some(pb::MemberStatusResponse { name: name.into(), time_ms, ..Default::default() }),
+            ..Default::default()
+        };
+        let members = [member("a", 1_000_000), member("slow", 1_009_000), member("old", 0), member("b", 1_070_000)];
+        let lines = skewed_clocks("a", &members, 1_000_000, 1_010_000);
+        assert_eq!(lines.len(), 1, "{lines:?}");
+        assert!(lines[0].starts_with("the clock of master a is about 60 s behind that of master b"), "{lines:?}");
     }
 
     #[test]

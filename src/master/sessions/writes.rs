@@ -269,7 +269,10 @@ fn merge_conditions(present: &Value, reported: &Value) -> Value {
     let mut conditions = meta::list(reported, &["status", "conditions"]).to_vec();
     for old in meta::list(present, &["status", "conditions"]) {
         let kind = meta::text(old, &["type"]);
-        if !PASSING_CONDITIONS.contains(&kind) && !conditions.iter().any(|new| meta::text(new, &["type"]) == kind) {
+        // A restarted kubelet does not know which problems it had raised.
+        let is_own_problem = rpc::node_problems::ProblemType::ALL.iter().any(|own| own.condition() == kind);
+        let is_dropped = is_own_problem || PASSING_CONDITIONS.contains(&kind);
+        if !is_dropped && !conditions.iter().any(|new| meta::text(new, &["type"]) == kind) {
             conditions.push(old.clone());
         }
     }

@@ -1,0 +1,54 @@
+//! Compares the wall clocks of two machines by one request and its response.
+
+use std::fmt;
+
+/// Clocks that differ by more than this are reported.
+const MAX_OFFSET_MS: u64 = 5_000;
+
+/// The consequence and the cure, for a message about a wrong clock.
+pub const ADVICE: &str = "certificates, tokens and timestamps depend on the time. Synchronize the clocks of all machines \
+                          (`timedatectl set-ntp true`, and open UDP port 123 to the time servers)";
+
+/// The milliseconds by which one clock is at least ahead of another. It is negative if the clock is behind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClockOffset(pub i64);
+
+impl ClockOffset {
+    /// Returns the offset of the local clock, given its times of sending and receiving and the remote time in the response.
+    /// A slow link or machine can only make the result smaller.
+    pub fn of_local(sent_ms: i64, remote_ms: i64, received_ms: i64) -> Self {
+        Self(remote_ms.min(received_ms).max(sent_ms).saturating_sub(remote_ms))
+    }
+
+    /// Whether the operator should be told.
+    pub fn is_excessive(self) -> bool {
+        self.0.unsigned_abs() > MAX_OFFSET_MS
+    }
+}
+
+/// Prints, for example, "about 3 min ahead of".
+impl fmt::Display for ClockOffset {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let milliseconds = self.0.unsigned_abs();
+        let (unit_ms, unit) = match milliseconds / 1000 {
+            0..100 => (1000, "s"),
+            100..6000 => (60_000, "min"),
+            6000..172_800 => (3_600_000, "h"),
+            _ => (86_400_000, "d"),
+        };
+        let direction = if self.0 < 0 { "behind" } else { "ahead of" };
+        write!(f, "about {} {unit} {direction}", (milliseconds + unit_ms / 2) / unit_ms)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_response_is_no_offset() {
+        assert_eq!(ClockOffset::of_local(0, 29_000, 30_000), ClockOffset(0));
+        assert_eq!(ClockOffset::of_local(600_000, 10, 600_020).to_string(), "about 10 min ahead of");
+        assert_eq!(ClockOffset::of_local(0, 7_010, 20).to_string(), "about 7 s behind");
+    }
+}

@@ -1,0 +1,95 @@
+//! The problems that a node reports about itself. Each is a Node condition, as with Kubernetes' node-problem-detector.
+//!
+//! The kubelet and the proxy raise and clear them here. The kubelet writes the conditions and their Events, and
+//! `hactl cluster status` prints those that are True.
+//!
+//! **Invariant:** these conditions only inform. No taint, eviction or route depends on them.
+
+use std::collections::BTreeMap;
+
+use tokio::sync::watch;
+
+/// Longer messages are truncated, so that the Node object stays small.
+const MAX_MESSAGE_BYTES: usize = 1000;
+
+macro_rules! problem_types {
+    ($($(#[$doc:meta])* $name:ident,)*) => {
+        /// The type of a Node condition that hactl owns. One task raises and clears each type.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum ProblemType {
+            $($(#[$doc])* $name,)*
+        }
+
+        impl ProblemType {
+            /// All types.
+            pub const ALL: &[Self] = &[$(Self::$name,)*];
+
+            /// Returns the `type` of the condition, which ends in `Problem`.
+            pub fn condition(self) -> &'static str {
+                match self {
+                    $(Self::$name => concat!(stringify!($name), "Problem"),)*
+                }
+            }
+        }
+    };
+}
+
+problem_types! {
+    /// Pods do not reach the pods of other nodes.
+    PodNetwork,
+    /// Small packets pass between pods, but full-size ones do not.
+    MTU,
+    /// Pods do not reach the cluster's DNS.
+    DNS,
+    /// The upstream name servers do not answer the queries of pods.
+    UpstreamDNS,
+    /// Pods do not reach the API through the `kubernetes` Service.
+    APIAccess,
+    /// Pods do not reach other pods through a ClusterIP.
+    Service,
+    /// The node does not reach some of the masters.
+    MasterConnection,
+    /// The node's clock differs from the masters'.
+    Clock,
+    /// The kernel's connection tracking table is full.
+    Conntrack,
+    /// The probe that checks the pod network cannot run.
+    NetworkCheck,
+}
+
+/// The details of a raised problem.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeProblem {
+    /// The cause in CamelCase. It is the reason of the condition and of the Event.
+    pub reason: &'static str,
+    /// The cause and the cure.
+    pub message: String,
+}
+
+/// The problems that are raised now.
+pub type RaisedProblems = BTreeMap<ProblemType, NodeProblem>;
+
+/// A handle to the problems of one node. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct NodeProblems(watch::Sender<RaisedProblems>);
+
+impl NodeProblems {
+    /// Sets the condition to True. Repeating a call costs nothing, but every new message is a write of the Node and an Event,
+    /// so the message must not contain a counter or a time. It should not name this node: equal messages are grouped.
+    pub fn raise(&self, kind: ProblemType, reason: &'static str, message: impl Into<String>) {
+        let mut message = message.into();
+        message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
+        let problem = NodeProblem { reason, message };
+        self.0.send_if_modified(|raised| raised.insert(kind, problem.clone()) != Some(problem));
+    }
+
+    /// Sets the condition to False if it is True.
+    pub fn clear(&self, kind: ProblemType) {
+        self.0.send_if_modified(|raised| raised.remove(&kind).is_some());
+    }
+
+    /// Returns a receiver that is notified of every change.
+    pub fn subscribe(&self) -> watch::Receiver<RaisedProblems> {
+        self.0.subscribe()
+    }
+}
