@@ -29,6 +29,7 @@ mod images;
 mod lease_timeout;
 mod limits;
 mod naming;
+mod nested_mounts;
 mod network;
 mod node;
 mod node_problems;

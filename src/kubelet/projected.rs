@@ -127,7 +127,7 @@ pub fn projected(pod: &core::Pod, volume: &core::ProjectedVolumeSource, source: 
 
 /// The files of a volume: all keys, or the items that are named.
 fn select(
-    mut contents: BTreeMap<String, Vec<u8>>,
+    contents: BTreeMap<String, Vec<u8>>,
     items: Option<&[core::KeyToPath]>,
     of_all: Option<i32>,
     optional: bool,
@@ -138,7 +138,7 @@ fn select(
     let mut files = Files::new();
     for item in items {
         inside(Path::new(&item.path))?;
-        match contents.remove(&item.key) {
+        match contents.get(&item.key).cloned() {
             Some(bytes) => {
                 files.insert(item.path.clone(), File::new(bytes, mode(item.mode, of_all)));
             }
@@ -238,6 +238,8 @@ mod tests {
             |key: &str, path: &str| core::KeyToPath { key: key.to_owned(), path: path.to_owned(), mode: Some(0o400) };
         let picked = select(contents.clone(), Some(&[item("k", "x/y")]), None, false).expect("files");
         assert_eq!(picked, Files::from([("x/y".to_owned(), File::new(b"v".to_vec(), 0o400))]));
+        let twice = select(contents.clone(), Some(&[item("k", "a"), item("k", "b")]), None, false);
+        assert_eq!(twice.map(|files| files.len()), Ok(2), "one key may have several paths");
         assert!(select(contents.clone(), Some(&[item("none", "x")]), None, false).is_err());
         assert!(select(contents, Some(&[item("k", "../x")]), None, false).is_err());
     }

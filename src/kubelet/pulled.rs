@@ -145,8 +145,7 @@ mod tests {
     #[test]
     fn an_id_is_no_name() {
         let mut pulled = Pulled::default();
-        let mut found =
-            Image { id: "sha256:3f2a99".to_owned(), tags: vec![], digest: None, size: 0, user: String::new() };
+        let mut found = Image { id: "sha256:3f2a99".to_owned(), ..Image::default() };
         assert!(!pulled.is_guessed(&found, "3f2a"), "somebody else brought it");
         let pull =
             Pull { id: &found.id, name: "r/a:1", repository: "r/a", with: None, was_there: false, was_known: false };

@@ -12,7 +12,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 
 use nix::errno::Errno;
-use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
+use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat, openat2};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, mkdirat};
 
@@ -39,6 +39,52 @@ pub fn fix(base: &Path, sub: &str, place: &Path, make: bool) -> Result<(), Strin
         fs::write(place, b"").map_err(told)?;
     }
     bind(&source, place, MsFlags::empty())
+}
+
+/// Creates `sub` in the volume at `base` as an empty directory or file, unless it exists.
+///
+/// # Errors
+/// When the file system rejects it. A path that cannot be resolved inside the volume is left to the engine.
+pub fn create_mount_point(base: &Path, sub: &str, is_directory: bool) -> Result<(), String> {
+    let created = if is_directory {
+        find(base, sub, true).map(drop)
+    } else {
+        let (parent, name) = sub.rsplit_once('/').unwrap_or((".", sub));
+        let flags = OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY | OFlag::O_CLOEXEC;
+        let mode = Mode::from_bits_truncate(0o644);
+        find(base, parent, true).and_then(|parent| openat(parent.as_fd(), name, flags, mode)).map(drop)
+    };
+    match created {
+        Err(error) if error != Errno::EEXIST && !is_unresolvable(error) => Err(error.to_string()),
+        _ => Ok(()),
+    }
+}
+
+/// Binds the directory `sub` of the volume at `base` to `place`, with the mounts below it. With an `owner`, a missing directory is
+/// created for that user. Returns false if the volume has no such directory, for example because a link leads out of it.
+///
+/// # Errors
+/// When the directory cannot be created or mounted.
+pub fn bind_directory(base: &Path, sub: &str, place: &Path, owner: Option<u32>) -> Result<bool, String> {
+    let found = match find_as(base, sub, owner.is_some(), owner) {
+        Ok(found) => found,
+        Err(error) if is_unresolvable(error) => {
+            tracing::warn!(volume = %base.display(), path = sub, %error, "the volume has no directory for a VOLUME of the image");
+            return Ok(false);
+        }
+        Err(error) => return Err(error.to_string()),
+    };
+    let source = PathBuf::from(format!("/proc/self/fd/{}", found.as_raw_fd()));
+    if !source.is_dir() {
+        return Ok(false);
+    }
+    unmount_below(place)?;
+    fs::create_dir_all(place).map_err(|error| format!("making {}: {error}", place.display()))?;
+    bind(&source, place, MsFlags::MS_REC).map(|()| true)
+}
+
+fn is_unresolvable(error: Errno) -> bool {
+    matches!(error, Errno::EXDEV | Errno::ELOOP | Errno::ENOENT | Errno::ENOTDIR | Errno::EROFS | Errno::ENOSYS)
 }
 
 /// Binds a directory with all that is mounted in it to `place`, and lets nothing of it be written to.
@@ -78,6 +124,11 @@ fn change(point: &Path, flags: MsFlags) -> Result<(), String> {
 }
 
 fn find(base: &Path, sub: &str, make: bool) -> nix::Result<OwnedFd> {
+    find_as(base, sub, make, None)
+}
+
+/// Like `find`; the directories that it creates belong to `owner`.
+fn find_as(base: &Path, sub: &str, make: bool, owner: Option<u32>) -> nix::Result<OwnedFd> {
     let root = open(base, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
     let beneath = |path: &Path| {
         let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC);
@@ -100,12 +151,24 @@ fn find(base: &Path, sub: &str, make: bool) -> nix::Result<OwnedFd> {
         at = match beneath(&path) {
             Err(Errno::ENOENT) => {
                 match mkdirat(at.as_fd(), name, Mode::from_bits_truncate(0o755)) {
-                    // A link to nothing is in the way, or somebody was quicker.
-                    Ok(()) | Err(Errno::EEXIST) => {}
+                    Ok(()) => {}
+                    // A dangling link is in the way, or somebody was quicker. Their file keeps its owner and mode.
+                    Err(Errno::EEXIST) => {
+                        at = beneath(&path)?;
+                        continue;
+                    }
                     Err(error) => return Err(error),
                 }
-                let made = beneath(&path)?;
+                // A pod may have replaced the directory with a link or a file, which must not get this owner and mode.
+                let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+                let made = openat(at.as_fd(), name, flags, Mode::empty())?;
                 let own = format!("/proc/self/fd/{}", made.as_raw_fd());
+                if owner.is_some()
+                    && let Err(error) = std::os::unix::fs::chown(&own, owner, None)
+                {
+                    // Some file systems, such as NFS with root_squash, do not allow it; the mode may still be enough.
+                    tracing::warn!(path = %base.join(&path).display(), %error, "failed to set the owner of a new directory");
+                }
                 fs::set_permissions(own, fs::Permissions::from_mode(mode)).map_err(|_| Errno::EPERM)?;
                 made
             }

@@ -26,7 +26,7 @@ use crate::env::{self, Source};
 use crate::podspec::uid;
 use crate::projected::{self, Files, inside};
 use crate::runtime::Mount;
-use crate::{security, subpath};
+use crate::{nested_mounts, security, subpath};
 
 /// The end of a termination message that is kept.
 pub const MESSAGE_BYTES_MAX: u64 = 4096;
@@ -48,7 +48,8 @@ impl Home {
     fn file(&self, name: &str) -> PathBuf {
         self.0.join("files").join(name)
     }
-    fn sub_paths(&self, container: &str) -> PathBuf {
+    /// The directory of the bind mounts that are prepared for a container.
+    pub fn sub_paths(&self, container: &str) -> PathBuf {
         self.0.join("subpaths").join(container)
     }
     fn message(&self, container: &str, attempt: u32) -> PathBuf {
@@ -118,7 +119,8 @@ fn one(pod: &core::Pod, volume: &core::Volume, home: &Home, source: &dyn Source)
     if is_propagated(pod, &volume.name) { subpath::share(&dir) } else { Ok(()) }
 }
 
-fn is_linked(volume: &core::Volume) -> bool {
+/// Returns whether the files of the volume lie outside the pod's directory, which only has a link to them.
+pub fn is_linked(volume: &core::Volume) -> bool {
     volume.image.is_some() || volume.persistent_volume_claim.is_some()
 }
 
@@ -261,14 +263,15 @@ fn publish(dir: &Path, files: &Files, group: Option<u32>) -> Result<(), String> 
         files.keys().filter_map(|name| name.split('/').find(|p| !p.is_empty() && *p != ".")).collect();
     for top in &tops {
         let link = dir.join(top);
-        if fs::read_link(&link).is_err() {
+        // The mount point of a nested mount may have this name. Replacing it would detach that mount.
+        if fs::symlink_metadata(&link).is_err() {
             symlink(Path::new("..data").join(top), &link).map_err(told("linking", &link))?;
         }
     }
     for name in names(dir).map_err(told("reading", dir))? {
         let path = dir.join(&name);
         let name = name.to_string_lossy();
-        if !name.starts_with("..") && !tops.contains(name.as_ref()) {
+        if !name.starts_with("..") && !tops.contains(name.as_ref()) && path.is_symlink() {
             fs::remove_file(&path).map_err(told("removing", &path))?;
         }
     }
@@ -317,7 +320,7 @@ pub fn mounts(
         })?;
         out.push(Mount {
             source: source.to_string_lossy().into_owned(),
-            target: wanted.mount_path.clone(),
+            target: nested_mounts::normalize(&wanted.mount_path),
             read_only: is_fixed(volume) || wanted.read_only.unwrap_or(false),
             propagation: propagation(wanted).map(str::to_owned),
         });
@@ -332,10 +335,11 @@ pub fn mounts(
         }
     }
     let message_path = container.termination_message_path.as_deref().unwrap_or("/dev/termination-log");
-    if !message_path.is_empty() && !taken(&out, message_path) {
+    let message_target = nested_mounts::normalize(message_path);
+    if !message_path.is_empty() && !taken(&out, &message_target) {
         let path = home.message(&container.name, attempt);
         write_file(&path, b"", 0o666)?;
-        out.push(bind(&path, message_path));
+        out.push(bind(&path, &message_target));
     }
     Ok(out)
 }
@@ -380,8 +384,8 @@ fn place_of(
     Ok(base)
 }
 
-/// What the kubelet writes is not the pod's to write.
-fn is_fixed(volume: &core::Volume) -> bool {
+/// Returns whether the kubelet writes the volume's files, which makes it read-only for the pod.
+pub fn is_fixed(volume: &core::Volume) -> bool {
     let core::Volume { config_map, secret, downward_api, projected, image, .. } = volume;
     config_map.is_some() || secret.is_some() || downward_api.is_some() || projected.is_some() || image.is_some()
 }

@@ -137,6 +137,11 @@ impl Docker {
     }
 }
 
+fn sorted(mut values: Vec<String>) -> Vec<String> {
+    values.sort_unstable();
+    values
+}
+
 fn down(host: &str, cause: &dyn std::fmt::Display) -> Error {
     Error::Down(format!(
         "no Docker Engine answers at {host} ({cause}): install Docker (apt-get install docker.io) or start it (systemctl start docker), or name its socket with --docker-host"
@@ -433,6 +438,7 @@ impl Runtime for Docker {
                 tags: image.repo_tags.unwrap_or_default(),
                 digest: image.repo_digests.and_then(|digests| digests.into_iter().next()),
                 size: image.size.and_then(|size| u64::try_from(size).ok()).unwrap_or(0),
+                volumes: sorted(image.config.as_ref().and_then(|config| config.volumes.clone()).unwrap_or_default()),
                 user: image.config.and_then(|config| config.user).unwrap_or_default(),
             })),
             Err(Error::NotFound(_)) => Ok(None),
@@ -450,7 +456,7 @@ impl Runtime for Docker {
             tags: named(image.repo_tags).collect(),
             digest: named(image.repo_digests).next(),
             size: u64::try_from(image.size).unwrap_or(0),
-            user: String::new(),
+            ..Image::default()
         });
         Ok(images.collect())
     }

@@ -338,7 +338,7 @@ impl Runtime for Hollow {
             tags: vec![name.to_owned()],
             digest: Some(format!("{name}@sha256:0")),
             size: 1,
-            user: String::new(),
+            ..Image::default()
         };
         inside.images.insert(name.to_owned(), image);
         Ok(())
@@ -370,7 +370,7 @@ impl Runtime for Hollow {
                 tags: vec![name.clone()],
                 digest: None,
                 size: tar.len() as u64,
-                user: String::new(),
+                ..Image::default()
             };
             self.lock().images.insert(name, image);
             return Ok(());

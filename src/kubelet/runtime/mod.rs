@@ -282,7 +282,7 @@ pub struct Bridge {
     pub mtu: Option<u32>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Image {
     pub id: String,
     /// Names with tags that it has.
@@ -292,6 +292,8 @@ pub struct Image {
     pub size: u64,
     /// `USER` of the image.
     pub user: String,
+    /// The image's `VOLUME` paths, sorted.
+    pub volumes: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

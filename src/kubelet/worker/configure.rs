@@ -10,8 +10,9 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::Worker;
 use super::make::{Begun, Refusal};
+use crate::nested_mounts::{self, ImageVolumes};
 use crate::podspec::{self, Place};
-use crate::runtime::{Mount, Spec};
+use crate::runtime::{Image, Mount, Spec};
 use crate::security::{self, Known};
 use crate::{blocking, claims, env, naming, unpack, volumes};
 
@@ -24,6 +25,30 @@ struct FromDisk {
 }
 
 impl Worker {
+    /// Returns the image's `VOLUME` paths if any of them would hide a part of a pod volume.
+    async fn image_volumes(
+        &self,
+        pod: &core::Pod,
+        wanted: &core::Container,
+        image: &Image,
+    ) -> Result<ImageVolumes, String> {
+        if !nested_mounts::has_nested_image_volume(wanted, &image.volumes) {
+            return Ok(ImageVolumes::default());
+        }
+        let user = security::user(pod, wanted, &image.user);
+        let owner = match user.parse::<u32>() {
+            Ok(id) => id,
+            Err(_) if user.is_empty() => 0,
+            Err(_) => {
+                let passwd = unpack::passwd(&self.shared, pod, &image.id).await.map_err(|error| error.to_string())?;
+                let entry = passwd.lines().find(|line| line.split(':').next() == Some(user.as_str()));
+                // The engine rejects a user that the image does not have.
+                entry.and_then(|line| line.split(':').nth(2)?.parse().ok()).unwrap_or(0)
+            }
+        };
+        Ok(ImageVolumes { paths: image.volumes.clone(), owner })
+    }
+
     pub(super) async fn configure(
         &mut self,
         pod: &Arc<core::Pod>,
@@ -44,6 +69,7 @@ impl Worker {
         for mount in wanted_in.volume_mounts.iter_mut().flatten().filter(|mount| read_only.contains(&mount.name)) {
             mount.read_only = Some(true);
         }
+        let image_volumes = self.image_volumes(pod, wanted, &image).await.map_err(config)?;
         let address = self.record.address;
         let read = blocking::call(move || {
             let source = shared.source(podspec::namespace(&pod_in));
@@ -57,6 +83,8 @@ impl Worker {
             own.extend(resolver.map(|text| ("resolv.conf", text)));
             let home = volumes::home(&shared.data_dir, &pod_in);
             let mounts = volumes::mounts(&pod_in, &wanted_in, &home, attempt, &own, &variables).map_err(config)?;
+            let mounts =
+                nested_mounts::prepare(&pod_in, &wanted_in, &home, attempt, &image_volumes, mounts).map_err(config)?;
             let seccomp = security::local_seccomp(&pod_in, &wanted_in).map(|name| {
                 let path = shared.data_dir.join("kubelet/seccomp").join(name);
                 let failed = |error: std::io::Error| {
