@@ -64,15 +64,26 @@ pub async fn load(runtime: &dyn Runtime, image: &str) -> Result<()> {
     let Some((name, bytes, serves)) = program(image) else {
         return Err(Error::NotFound(format!("no image {image} in this binary")));
     };
-    let (tar, id) = archive(image, name, bytes, serves).map_err(|e| Error::Refused(format!("packing {image}: {e}")))?;
-    if runtime.image(image).await?.is_some_and(|present| present.id == id) {
+    let Archive { tar, id, layer } =
+        archive(image, name, bytes, serves).map_err(|e| Error::Refused(format!("packing {image}: {e}")))?;
+    // The containerd image store identifies an image by a manifest that it generates itself.
+    if runtime.image(image).await?.is_some_and(|present| present.id == id || present.layers == [layer]) {
         return Ok(());
     }
     runtime.load(tar).await
 }
 
-/// A `docker save` archive of one layer with one file, and the image's id.
-fn archive(image: &str, name: &str, bytes: &[u8], serves: bool) -> std::io::Result<(Bytes, String)> {
+/// An image in the format of `docker save`.
+struct Archive {
+    tar: Bytes,
+    /// The digest of the image's configuration.
+    id: String,
+    /// The digest of its only layer.
+    layer: String,
+}
+
+/// Builds an image of one layer with one file.
+fn archive(image: &str, name: &str, bytes: &[u8], serves: bool) -> std::io::Result<Archive> {
     let layer = tar_of(&[(name, bytes, 0o755)])?;
     let mut config = serde_json::json!({
         "Entrypoint": [format!("/{name}")],
@@ -101,7 +112,7 @@ fn archive(image: &str, name: &str, bytes: &[u8], serves: bool) -> std::io::Resu
         ("layer.tar", &layer, 0o644),
         ("manifest.json", manifest.as_bytes(), 0o644),
     ])?;
-    Ok((Bytes::from(whole), format!("sha256:{id}")))
+    Ok(Archive { tar: Bytes::from(whole), id: format!("sha256:{id}"), layer: format!("sha256:{}", digest(&layer)) })
 }
 
 fn tar_of(files: &[(&str, &[u8], u32)]) -> std::io::Result<Vec<u8>> {

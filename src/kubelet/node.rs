@@ -262,6 +262,11 @@ pub async fn run(
             && (info.version.is_empty() || sent.as_ref().is_some_and(|(old, ..)| !old.engine.is_empty()))
             && let Ok(found) = shared.runtime.info().await
         {
+            let kind = rpc::node_problems::ProblemType::DockerConfiguration;
+            match &found.unsupported {
+                Some(message) => shared.problems.raise(kind, "UnsupportedDockerEngine", message),
+                None => shared.problems.clear(kind),
+            }
             info = found;
         }
         if down.is_empty() && images_due <= tokio::time::Instant::now() {

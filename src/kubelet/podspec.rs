@@ -224,6 +224,7 @@ pub fn container(
             None => Processes::Own,
         },
         host_ipc: flag(pod, |spec| spec.host_ipc),
+        host_uts: host_network(pod),
         resources: resources(wanted),
         oom_score_adj: Some(oom_score(qos_class(pod), memory_request, place.facts.node.memory_bytes)),
         tty: wanted.tty.unwrap_or(false),

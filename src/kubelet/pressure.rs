@@ -174,6 +174,7 @@ pub async fn run(shared: Arc<Shared>, thresholds: Thresholds, shutdown: Cancella
             && let Ok(info) = in_time(shared.runtime.info()).await
         {
             disks.push(info.root_dir.into());
+            disks.extend(info.data_dir.map(Into::into));
         }
         let short = look(&shared, &disks, thresholds);
         seen.extend(short.keys().map(|short| (*short, Instant::now())));

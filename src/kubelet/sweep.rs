@@ -144,7 +144,8 @@ fn idle(pulled: &Pulled, age: Duration, now: i64) -> Vec<String> {
 /// Takes our names from the image; the bytes that this freed, layers that others share included.
 async fn remove(shared: &Shared, id: &str) -> Result<u64> {
     let runtime = &shared.runtime;
-    let Some(image) = runtime.image(id).await? else { return Ok(0) };
+    // With the containerd image store only the list includes the unpacked layers in an image's size.
+    let Some(image) = runtime.images().await?.into_iter().find(|image| image.id == id) else { return Ok(0) };
     let names = shared.saved(|saved| saved.images.0.get(id).map(|own| own.names.clone())).unwrap_or_default();
     if names.is_empty() {
         return Ok(0);

@@ -55,6 +55,8 @@ problem_types! {
     Conntrack,
     /// The probe that checks the pod network cannot run.
     NetworkCheck,
+    /// Pods do not work correctly with the configuration of the node's Docker Engine.
+    DockerConfiguration,
 }
 
 /// The details of a raised problem.

@@ -5,6 +5,7 @@ mod claims;
 mod compose;
 mod day;
 mod disasters;
+mod engine;
 mod failures;
 mod hostile;
 mod lives;

@@ -1,7 +1,9 @@
 //! Images of a registry that asks who one is: whoever has no credentials gets none of them, not even when the node has them.
 
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use crate::machine::Lan;
 use crate::support::tools::{IMAGE, Tools};
 use crate::support::{Local, eventually, run, text};
 
@@ -17,11 +19,16 @@ struct Registry {
 
 impl Registry {
     fn start() -> Self {
+        Self::start_on("127.0.0.1", "")
+    }
+
+    /// `http` holds further keys of the configuration's `http` section, each with a leading comma.
+    fn start_on(address: &str, http: &str) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let at = |name: &str| dir.path().join(name).display().to_string();
         std::fs::write(at("users"), USERS).expect("written");
         let config = format!(
-            "version: 0.1\nstorage: {{filesystem: {{rootdirectory: {}}}}}\nhttp: {{addr: \"127.0.0.1:0\"}}\n\
+            "version: 0.1\nstorage: {{filesystem: {{rootdirectory: {}}}}}\nhttp: {{addr: \"{address}:0\"{http}}}\n\
              auth: {{htpasswd: {{realm: test, path: {}}}}}\n",
             at("data"),
             at("users")
@@ -33,7 +40,7 @@ impl Registry {
         let process = command.stdout(Stdio::null()).stderr(log).spawn().expect("setpriv is installed");
         let host = eventually("the registry listens; `make setup` installs it", || {
             let log = std::fs::read_to_string(at("log")).expect("the log");
-            let address = log.split_once("listening on ").map(|(_, rest)| rest.split(['"', ' ', '\n']).next());
+            let address = log.split_once("listening on ").map(|(_, rest)| rest.split(['"', ' ', ',', '\n']).next());
             address.flatten().map(str::to_owned).ok_or(log)
         });
         Self { dir, process, host }
@@ -131,4 +138,52 @@ fn private_images_are_for_those_with_credentials() {
     assert!(id.ends_with(&digest), "{id}");
     waits(&local, "thief", "no basic auth credentials");
     assert!(!text(local.log("node-1").as_bytes()).contains("swordfish"), "no password in a log");
+}
+
+/// A CA certificate that Docker trusts for one registry until this is dropped.
+struct TrustedCa(PathBuf);
+
+impl TrustedCa {
+    fn install(host: &str, certificate: &Path) -> Self {
+        let dir = Path::new("/etc/docker/certs.d").join(host);
+        std::fs::create_dir_all(&dir).expect("a directory");
+        std::fs::copy(certificate, dir.join("ca.crt")).expect("copied");
+        Self(dir)
+    }
+}
+
+impl Drop for TrustedCa {
+    fn drop(&mut self) {
+        // A leftover directory only concerns a port that nothing uses any more.
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+#[test]
+fn a_registry_with_its_own_ca_works_once_the_node_trusts_it() {
+    let _tools = Tools::load();
+    // Docker does not verify certificates on loopback, so the registry listens on a bridge that has no ports.
+    let lan = Lan::new();
+    let (address, keys) = (lan.address(1), tempfile::tempdir().expect("a directory"));
+    let script = "set -e; cd \"$0\"; new='req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2'; \
+        openssl $new -subj /CN=ca -keyout ca.key -out ca.crt; \
+        openssl $new -subj /CN=registry -CA ca.crt -CAkey ca.key -addext subjectAltName=IP:$1 -keyout tls.key -out tls.crt";
+    let dir = keys.path().display().to_string();
+    run("sh", &["-c", script, &dir, &address]);
+    let registry = Registry::start_on(&address, &format!(", tls: {{certificate: {dir}/tls.crt, key: {dir}/tls.key}}"));
+    let image = format!("{}/team/tools:1", registry.host);
+    let trust = || TrustedCa::install(&registry.host, &keys.path().join("ca.crt"));
+    {
+        let _trusted = trust();
+        registry.push(IMAGE, &image);
+    }
+    let local = Local::calm(1, 1);
+    secret(&local, "puller", &registry.host, "swordfish");
+    let private = |name: &str| pod(name, &image, "imagePullSecrets: [{name: puller}]");
+    apply(&local, &private("before"));
+    waits(&local, "before", &format!("/etc/docker/certs.d/{}/ca.crt", registry.host));
+
+    let _trusted = trust();
+    apply(&local, &private("after"));
+    local.kubectl(&["wait", "--for=condition=Ready", "pod/after", "--timeout=180s"]);
 }

@@ -1,8 +1,10 @@
 //! What the kernel counts for a container, read from its control group: no question to the engine.
 //!
-//! Both versions of control groups, and both ways in which Docker names a container's group. Not here: whether it runs.
+//! It also sets `memory.oom.group`, for which Docker has no option. Both versions of control groups, and both ways in which Docker names a container's group. Not here: whether it runs.
 
+use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use super::Usage;
@@ -10,6 +12,55 @@ use super::Usage;
 const ROOT: &str = "/sys/fs/cgroup";
 /// Docker's own numbers for ids: 64 hexadecimal digits.
 const ID_LENGTH: usize = 64;
+
+/// The search for a container's group below a custom `cgroup-parent` goes this many levels deep.
+const SEARCH_DEPTH: usize = 4;
+const OOM_GROUP: &str = "memory.oom.group";
+
+/// Returns whether the machine uses cgroup v2 alone.
+pub fn is_unified() -> bool {
+    static UNIFIED: LazyLock<bool> = LazyLock::new(|| Path::new(ROOT).join("cgroup.controllers").exists());
+    *UNIFIED
+}
+
+/// Makes the OOM killer end all processes of the container together, as the kubelet does on cgroup v2 since Kubernetes 1.28.
+/// It does nothing if the container has ended or its group has no memory controller. Blocking.
+///
+/// # Errors
+/// When the group cannot be written, as in a container with a read-only `/sys/fs/cgroup`.
+pub fn enable_oom_group(id: &str) -> io::Result<()> {
+    enable_oom_group_below(Path::new(ROOT), id, SEARCH_DEPTH)
+}
+
+/// Like [`enable_oom_group`], but cheap enough to repeat: it looks only at Docker's default groups. systemd resets the value
+/// whenever it applies the settings of a container's scope again, for example on `daemon-reload`.
+pub fn restore_oom_group(id: &str) -> io::Result<()> {
+    enable_oom_group_below(Path::new(ROOT), id, 0)
+}
+
+fn enable_oom_group_below(root: &Path, id: &str, depth: usize) -> io::Result<()> {
+    let known = default_groups(id).into_iter().map(|name| root.join(name)).find(|group| group.is_dir());
+    let Some(group) = known.or_else(|| search(root, id, depth)) else { return Ok(()) };
+    if read(&group, OOM_GROUP).is_none_or(|value| value.trim() == "1") {
+        return Ok(());
+    }
+    std::fs::write(group.join(OOM_GROUP), "1")
+}
+
+fn search(dir: &Path, id: &str, depth: usize) -> Option<PathBuf> {
+    let below = depth.checked_sub(1)?;
+    let entries = std::fs::read_dir(dir).ok()?.flatten();
+    entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).find_map(|entry| {
+        let name = entry.file_name();
+        let is_own = name == id || name == format!("docker-{id}.scope").as_str();
+        if is_own { Some(entry.path()) } else { search(&entry.path(), id, below) }
+    })
+}
+
+/// The container's group with the cgroupfs driver and with the systemd driver.
+fn default_groups(id: &str) -> [String; 2] {
+    [format!("docker/{id}"), format!("system.slice/docker-{id}.scope")]
+}
 
 /// `None` where the group is not seen from here, or is gone.
 pub fn usage(id: &str) -> Option<Usage> {
@@ -20,9 +71,7 @@ fn usage_below(root: &Path, id: &str) -> Option<Usage> {
     if id.len() != ID_LENGTH || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
     }
-    // The driver is cgroupfs or systemd.
-    let names = [format!("docker/{id}"), format!("system.slice/docker-{id}.scope")];
-    names.iter().find_map(|name| unified(&root.join(name)).or_else(|| split(root, name)))
+    default_groups(id).iter().find_map(|name| unified(&root.join(name)).or_else(|| split(root, name)))
 }
 
 /// Version 2: one tree.
@@ -68,6 +117,21 @@ fn entry(text: &str, name: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_oom_group_is_enabled_for_the_container_only() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let groups = ["docker/a", "system.slice/docker-b.scope", "my.slice/my-pods.slice/docker-c.scope", "docker/d"];
+        for group in groups.map(|group| dir.path().join(group)) {
+            std::fs::create_dir_all(&group).expect("a group");
+            std::fs::write(group.join(OOM_GROUP), "0\n").expect("written");
+        }
+        for id in ["a", "b", "c", "ended"] {
+            enable_oom_group_below(dir.path(), id, SEARCH_DEPTH).expect("enabled");
+        }
+        let values = groups.map(|group| read(&dir.path().join(group), OOM_GROUP).expect("a value"));
+        assert_eq!(values, ["1", "1", "1", "0\n"]);
+    }
 
     #[test]
     fn both_versions_and_both_drivers() {

@@ -1,9 +1,11 @@
 //! Docker Engine over its socket: the only place that knows bollard.
 //!
 //! Every listing filters by both own labels and every mutation acts on an id that came from such a listing or creation.
-//! Log output goes through Docker's json-file driver with a bounded size.
+//! Log output goes through Docker's `local` driver with a bounded size.
 
 mod bodies;
+mod engine;
+mod logs;
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::Ipv4Addr;
@@ -32,12 +34,14 @@ use super::looks::Looks;
 use super::netns;
 use super::orphans::{is_of, kill_tree};
 use super::{
-    Attached, Bridge, Container, Credentials, EXEC_OUTPUT_MAX, Error, Event, Exec, Image, Info, LogQuery, Output, Pipe,
-    Progress, Resources, Result, Runtime, Spec, State, Stdio, Terminal, Usage, Written, cgroup, label,
+    Attached, Bridge, Container, Credentials, EXEC_OUTPUT_MAX, Error, Event, Exec, Image, Info, LogQuery, Network,
+    Pipe, Progress, Resources, Result, Runtime, Spec, State, Stdio, Terminal, Usage, Written, cgroup, label,
 };
 
 pub const DEFAULT_HOST: &str = "unix:///var/run/docker.sock";
 
+/// The prefix of all labels that the kubelet sets.
+const LABEL_PREFIX: &str = "hactl.io/";
 /// Bound of one ordinary call; pulls, logs and events are streams and bound by their silence.
 const CALL_SECONDS_MAX: u64 = 120;
 /// A pull that says nothing for so long hangs, and would keep others waiting.
@@ -129,11 +133,38 @@ impl Docker {
         }))
     }
 
+    /// Returns the limit of open files for the containers of a sandbox, or `None` if it cannot be determined.
+    async fn open_files_limit(&self, client: &Client, sandbox: &str) -> Result<Option<i64>> {
+        let inspect = client.inspect_container(sandbox, None).await.map_err(|e| self.error(e))?;
+        let pid = inspect.state.and_then(|state| state.pid).and_then(|pid| i32::try_from(pid).ok()).unwrap_or(0);
+        let id = inspect.id.unwrap_or_default();
+        let limit = blocking::call(move || engine::open_files_limit(pid, &id)).await.ok().flatten();
+        if limit.is_none() && pid > 0 {
+            tracing::warn!(
+                sandbox,
+                "cannot see the sandbox's process; the container gets Docker's limit of open files"
+            );
+        }
+        Ok(limit)
+    }
+
     fn own_labels(&self) -> HashMap<String, String> {
         HashMap::from([
             (label::CLUSTER.to_owned(), self.cluster_id.clone()),
             (label::NODE.to_owned(), self.node_uid.clone()),
         ])
+    }
+}
+
+/// Sets `memory.oom.group` on cgroup v2. A failure is only logged, because the container is already running.
+async fn enable_oom_group(id: &str) {
+    if !cgroup::is_unified() {
+        return;
+    }
+    let container = id.to_owned();
+    let result = blocking::call(move || cgroup::enable_oom_group(&container)).await;
+    if let Err(error) = result.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
+        tracing::warn!(id, %error, "failed to set memory.oom.group; an OOM kill will end only one process of the container");
     }
 }
 
@@ -176,6 +207,23 @@ fn written(
         Err(error) => Err(told(&host, error)),
     });
     written.boxed()
+}
+
+/// Adds the cure to a pull error that the node's Docker configuration causes.
+fn with_pull_advice(image: &str, error: Error) -> Error {
+    let (Error::Refused(message) | Error::NotFound(message)) = &error else { return error };
+    let repository = crate::registry::repository(image);
+    let registry = repository.split('/').next().unwrap_or_default();
+    let advice = if message.contains("certificate signed by unknown authority") {
+        format!("put the registry's CA certificate at /etc/docker/certs.d/{registry}/ca.crt on every node")
+    } else if message.contains("server gave HTTP response to HTTPS client") {
+        format!(
+            "serve the registry with TLS, or add {registry:?} to insecure-registries in /etc/docker/daemon.json on every node"
+        )
+    } else {
+        return error;
+    };
+    Error::Refused(format!("{message}: {advice}"))
 }
 
 fn timestamp(text: Option<&str>) -> Option<Timestamp> {
@@ -284,12 +332,18 @@ impl Runtime for Docker {
     async fn info(&self) -> Result<Info> {
         let client = self.client().await?;
         let info = client.info().await.map_err(|e| self.error(e))?;
+        let unsupported = engine::unsupported(&info);
+        let (root_dir, info) = blocking::call(move || (engine::storage_dir(&info), info))
+            .await
+            .map_err(|error| Error::Refused(format!("failed to find the engine's storage: {error}")))?;
         Ok(Info {
             version: info.server_version.unwrap_or_default(),
             api_version: client.client_version().to_string(),
             os_image: info.operating_system.unwrap_or_default(),
             kernel: info.kernel_version.unwrap_or_default(),
-            root_dir: info.docker_root_dir.unwrap_or_default(),
+            data_dir: info.docker_root_dir.filter(|dir| *dir != root_dir),
+            root_dir,
+            unsupported,
         })
     }
 
@@ -336,8 +390,19 @@ impl Runtime for Docker {
         let mut spec = spec.clone();
         spec.labels.insert(label::CLUSTER.to_owned(), self.cluster_id.clone());
         spec.labels.insert(label::NODE.to_owned(), self.node_uid.clone());
+        // A container inherits its image's labels, and an image that was committed from a pod has ours.
+        let image = client.inspect_image(&spec.image).await.map_err(|e| self.error(e))?;
+        let inherited = image.config.and_then(|config| config.labels).unwrap_or_default();
+        for name in inherited.into_keys().filter(|name| name.starts_with(LABEL_PREFIX)) {
+            spec.labels.entry(name).or_default();
+        }
+        let open_files = match &spec.network {
+            Network::Of(sandbox) => self.open_files_limit(client, sandbox).await?,
+            _ => None,
+        };
+        let body = bodies::create(&spec, bodies::NodeProperties { open_files, cgroup_v2: cgroup::is_unified() });
         let options = query::CreateContainerOptions { name: Some(spec.name.clone()), ..Default::default() };
-        let made = client.create_container(Some(options), bodies::create(&spec)).await.map_err(|e| self.error(e))?;
+        let made = client.create_container(Some(options), body).await.map_err(|e| self.error(e))?;
         Ok(made.id)
     }
 
@@ -346,11 +411,15 @@ impl Runtime for Docker {
         let started = client.start_container(id, None).await.map_err(|e| self.error(e));
         // No event tells of a start that failed.
         self.looks.forget(id);
-        started
+        started?;
+        enable_oom_group(id).await;
+        Ok(())
     }
 
     async fn update(&self, id: &str, resources: Resources) -> Result<()> {
-        self.client().await?.update_container(id, bodies::update(resources)).await.map(drop).map_err(|e| self.error(e))
+        self.client().await?.update_container(id, bodies::update(resources)).await.map_err(|e| self.error(e))?;
+        enable_oom_group(id).await;
+        Ok(())
     }
 
     async fn volume_path(&self, name: &str) -> Result<PathBuf> {
@@ -409,6 +478,11 @@ impl Runtime for Docker {
     async fn usage(&self, ids: &[String]) -> Result<BTreeMap<String, Usage>> {
         let wanted = ids.to_vec();
         let read = blocking::call(move || {
+            for id in wanted.iter().filter(|_| cgroup::is_unified()) {
+                if let Err(error) = cgroup::restore_oom_group(id) {
+                    tracing::debug!(id, %error, "failed to restore memory.oom.group");
+                }
+            }
             wanted.into_iter().filter_map(|id| cgroup::usage(&id).map(|used| (id, used))).collect::<BTreeMap<_, _>>()
         });
         let mut found = read.await.unwrap_or_default();
@@ -438,6 +512,7 @@ impl Runtime for Docker {
                 tags: image.repo_tags.unwrap_or_default(),
                 digest: image.repo_digests.and_then(|digests| digests.into_iter().next()),
                 size: image.size.and_then(|size| u64::try_from(size).ok()).unwrap_or(0),
+                layers: image.root_fs.and_then(|root| root.layers).unwrap_or_default(),
                 volumes: sorted(image.config.as_ref().and_then(|config| config.volumes.clone()).unwrap_or_default()),
                 user: image.config.and_then(|config| config.user).unwrap_or_default(),
             })),
@@ -481,7 +556,7 @@ impl Runtime for Docker {
         loop {
             match tokio::time::timeout(PULL_SILENCE_MAX, progress.next()).await {
                 Ok(Some(step)) => {
-                    let step = step.map_err(|e| self.error(e))?;
+                    let step = step.map_err(|e| with_pull_advice(name, self.error(e)))?;
                     let layer = layers.entry(step.id.unwrap_or_default()).or_default();
                     *layer = match step.progress_detail.filter(|_| step.status.as_deref() == Some("Downloading")) {
                         Some(detail) => [detail.current, detail.total].map(|bytes| bytes.unwrap_or(0).unsigned_abs()),
@@ -681,27 +756,9 @@ impl Runtime for Docker {
     }
 
     async fn logs(&self, id: &str, query: &LogQuery) -> Result<BoxStream<'static, Result<Bytes>>> {
-        let client = self.client().await?.clone();
-        let options = query::LogsOptions {
-            follow: query.follow,
-            stdout: query.only != Some(Output::Stderr),
-            stderr: query.only != Some(Output::Stdout),
-            since: i32::try_from(query.since).unwrap_or(i32::MAX),
-            timestamps: query.timestamps,
-            tail: query.tail.map_or_else(|| "all".to_owned(), |lines| lines.to_string()),
-            ..Default::default()
-        };
+        let chunks = logs::read(self.client().await?, id, query).await;
         let host = self.host.clone();
-        let stream = client.logs(id, Some(options)).map(move |part| match part {
-            Ok(
-                LogOutput::StdOut { message }
-                | LogOutput::StdErr { message }
-                | LogOutput::Console { message }
-                | LogOutput::StdIn { message },
-            ) => Ok(message),
-            Err(error) => Err(told(&host, error)),
-        });
-        Ok(stream.boxed())
+        Ok(chunks.map(move |chunk| chunk.map_err(|error| told(&host, error))).boxed())
     }
 
     async fn events(&self) -> Result<BoxStream<'static, Event>> {

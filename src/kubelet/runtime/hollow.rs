@@ -168,6 +168,7 @@ impl Runtime for Hollow {
             os_image: "hollow".to_owned(),
             kernel: "hollow".to_owned(),
             root_dir: "/".to_owned(),
+            ..Info::default()
         })
     }
 

@@ -247,6 +247,8 @@ pub struct Spec {
     pub network: Network,
     pub processes: Processes,
     pub host_ipc: bool,
+    /// The container shares the node's UTS namespace, and so its hostname.
+    pub host_uts: bool,
     pub resources: Resources,
     pub oom_score_adj: Option<i64>,
     pub privileged: bool,
@@ -294,6 +296,8 @@ pub struct Image {
     pub user: String,
     /// The image's `VOLUME` paths, sorted.
     pub volumes: Vec<String>,
+    /// The digests of its uncompressed layers. Unlike the id, they do not depend on the engine's image store.
+    pub layers: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -302,7 +306,12 @@ pub struct Info {
     pub api_version: String,
     pub os_image: String,
     pub kernel: String,
+    /// The directory that holds the images and the containers' writable layers.
     pub root_dir: String,
+    /// The directory that holds the logs and the engine's volumes, if it is another one.
+    pub data_dir: Option<String>,
+    /// Why pods do not work correctly with this engine's configuration, and the cure.
+    pub unsupported: Option<String>,
 }
 
 /// What a container has used of the machine.

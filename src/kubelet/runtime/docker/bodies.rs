@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bollard::models::{
-    ContainerCreateBody, ContainerUpdateBody, EndpointIpamConfig, EndpointSettings, HostConfig, HostConfigLogConfig,
-    Mount as DockerMount, MountBindOptions, MountBindOptionsPropagationEnum, MountType, MountVolumeOptions,
-    MountVolumeOptionsDriverConfig, NetworkingConfig, PortBinding,
+    ContainerCreateBody, ContainerUpdateBody, EndpointIpamConfig, EndpointSettings, HealthConfig, HostConfig,
+    HostConfigCgroupnsModeEnum, HostConfigLogConfig, Mount as DockerMount, MountBindOptions,
+    MountBindOptionsPropagationEnum, MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig, NetworkingConfig,
+    PortBinding, ResourcesUlimits,
 };
 
 use crate::runtime::{Mount, Network, Port, Processes, Profile, Resources, Spec, Volume};
@@ -14,6 +15,24 @@ use crate::runtime::{Mount, Network, Port, Processes, Profile, Resources, Spec, 
 const LOG_SIZE_MAX: &str = "10m";
 const LOG_FILES_MAX: &str = "2";
 const CPU_PERIOD_MICROS: i64 = 100_000;
+/// Docker rejects a lower memory limit, which Kubernetes accepts.
+const MEMORY_BYTES_MIN: i64 = 6 << 20;
+/// The size of a pod's `/dev/shm` with containerd.
+const SHM_BYTES: i64 = 64 << 20;
+
+/// The capabilities of Linux, from capabilities(7).
+const CAPABILITIES: &str = "AUDIT_CONTROL AUDIT_READ AUDIT_WRITE BLOCK_SUSPEND BPF CHECKPOINT_RESTORE CHOWN DAC_OVERRIDE \
+    DAC_READ_SEARCH FOWNER FSETID IPC_LOCK IPC_OWNER KILL LEASE LINUX_IMMUTABLE MAC_ADMIN MAC_OVERRIDE MKNOD NET_ADMIN \
+    NET_BIND_SERVICE NET_BROADCAST NET_RAW PERFMON SETFCAP SETGID SETPCAP SETUID SYS_ADMIN SYS_BOOT SYS_CHROOT SYS_MODULE \
+    SYS_NICE SYS_PACCT SYS_PTRACE SYS_RAWIO SYS_RESOURCE SYS_TIME SYS_TTY_CONFIG SYSLOG WAKE_ALARM";
+
+/// The properties of the node that a container's options depend on.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct NodeProperties {
+    /// The soft and hard limit of open files; `None` leaves the engine's default.
+    pub open_files: Option<i64>,
+    pub cgroup_v2: bool,
+}
 
 fn mount(mount: &Mount) -> DockerMount {
     DockerMount {
@@ -21,8 +40,10 @@ fn mount(mount: &Mount) -> DockerMount {
         source: Some(mount.source.clone()),
         typ: Some(MountType::BIND),
         read_only: Some(mount.read_only),
-        bind_options: mount.propagation.as_deref().map(|mode| MountBindOptions {
-            propagation: Some(match mode {
+        bind_options: Some(MountBindOptions {
+            // Docker 25 and later would make the mounts below it read-only too. In Kubernetes only `recursiveReadOnly` does that.
+            read_only_non_recursive: mount.read_only.then_some(true),
+            propagation: mount.propagation.as_deref().map(|mode| match mode {
                 "rshared" => MountBindOptionsPropagationEnum::RSHARED,
                 "rslave" => MountBindOptionsPropagationEnum::RSLAVE,
                 _ => MountBindOptionsPropagationEnum::RPRIVATE,
@@ -53,6 +74,7 @@ fn volume((number, volume): (usize, &Volume)) -> DockerMount {
 
 pub fn update(Resources { cpu_shares, cpu_quota, memory }: Resources) -> ContainerUpdateBody {
     let cpu_period = cpu_quota.map(|_| CPU_PERIOD_MICROS);
+    let memory = memory.map(|bytes| bytes.max(MEMORY_BYTES_MIN));
     ContainerUpdateBody { cpu_shares, cpu_period, cpu_quota, memory, memory_swap: memory, ..Default::default() }
 }
 
@@ -60,11 +82,21 @@ fn list(values: &[String]) -> Option<Vec<String>> {
     (!values.is_empty()).then(|| values.to_vec())
 }
 
+/// Returns the capabilities to add and to drop so that the result is the same as with containerd, where unknown names are ignored
+/// and `drop` wins. Docker rejects unknown names and lets `add` win.
+fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
+    let known = |names: &[String]| -> Vec<String> {
+        let names = names.iter().map(|name| name.to_uppercase().trim_start_matches("CAP_").to_owned());
+        names.filter(|name| name == "ALL" || CAPABILITIES.split_whitespace().any(|known| known == name)).collect()
+    };
+    let (mut add, drop) = (known(add), known(drop));
+    add.retain(|name| !drop.contains(name));
+    (add, drop)
+}
+
 fn security_options(spec: &Spec) -> Vec<String> {
     let mut options: Vec<String> = spec.selinux.iter().map(|option| format!("label={option}")).collect();
-    if spec.no_new_privileges {
-        options.push("no-new-privileges".to_owned());
-    }
+    options.push(format!("no-new-privileges={}", spec.no_new_privileges));
     for (name, profile) in [("seccomp", &spec.seccomp), ("apparmor", &spec.apparmor)] {
         match profile {
             Profile::Engine => {}
@@ -75,7 +107,18 @@ fn security_options(spec: &Spec) -> Vec<String> {
     options
 }
 
-pub fn create(spec: &Spec) -> ContainerCreateBody {
+/// Returns the request that creates the container. It sets the options for which the image or `daemon.json` could otherwise supply
+/// a value that a Kubernetes node does not have.
+pub fn create(spec: &Spec, node: NodeProperties) -> ContainerCreateBody {
+    let memory = spec.resources.memory.map(|bytes| bytes.max(MEMORY_BYTES_MIN));
+    let open_files =
+        |limit| vec![ResourcesUlimits { name: Some("nofile".to_owned()), soft: Some(limit), hard: Some(limit) }];
+    // containerd gives a container its own cgroup namespace under the same condition.
+    let cgroup_namespace = match node.cgroup_v2 && !spec.privileged {
+        true => HostConfigCgroupnsModeEnum::PRIVATE,
+        false => HostConfigCgroupnsModeEnum::HOST,
+    };
+    let (cap_add, cap_drop) = capabilities(&spec.cap_add, &spec.cap_drop);
     let sandbox = !matches!(spec.network, Network::Of(_));
     let (network_mode, ipc_mode, endpoints) = match &spec.network {
         Network::Bridge { name, address } => (
@@ -124,30 +167,38 @@ pub fn create(spec: &Spec) -> ContainerCreateBody {
         open_stdin: Some(spec.stdin),
         stdin_once: Some(spec.stdin_once),
         stop_signal: spec.stop_signal.clone(),
+        healthcheck: Some(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..Default::default() }),
         exposed_ports: (!ports.is_empty()).then(|| ports.into_keys().collect()),
         host_config: Some(HostConfig {
             network_mode: Some(network_mode),
             ipc_mode: Some(ipc_mode),
             pid_mode,
+            uts_mode: spec.host_uts.then(|| "host".to_owned()),
             port_bindings: (!bindings.is_empty()).then_some(bindings),
             mounts: Some(spec.mounts.iter().map(mount).chain(spec.volumes.iter().enumerate().map(volume)).collect()),
             cpu_shares: spec.resources.cpu_shares,
             cpu_period: spec.resources.cpu_quota.map(|_| CPU_PERIOD_MICROS),
             cpu_quota: spec.resources.cpu_quota,
-            memory: spec.resources.memory,
-            memory_swap: spec.resources.memory,
+            memory,
+            memory_swap: memory,
+            ulimits: node.open_files.map(open_files),
+            cgroupns_mode: Some(cgroup_namespace),
+            init: Some(false),
+            shm_size: Some(SHM_BYTES),
             oom_score_adj: spec.oom_score_adj,
             privileged: Some(spec.privileged),
             readonly_rootfs: Some(spec.read_only_root),
             security_opt: list(&security_options(spec)),
             sysctls: (!spec.sysctls.is_empty()).then(|| spec.sysctls.clone().into_iter().collect()),
             runtime: (!spec.runtime.is_empty()).then(|| spec.runtime.clone()),
-            cap_add: list(&spec.cap_add),
-            cap_drop: list(&spec.cap_drop),
+            cap_add: list(&cap_add),
+            cap_drop: list(&cap_drop),
             group_add: list(&spec.groups),
             log_config: Some(HostConfigLogConfig {
-                typ: Some("json-file".to_owned()),
+                // The json-file driver replaces bytes that are not UTF-8, including characters that it splits itself.
+                typ: Some("local".to_owned()),
                 config: Some(HashMap::from([
+                    ("compress".to_owned(), "false".to_owned()),
                     ("max-size".to_owned(), LOG_SIZE_MAX.to_owned()),
                     ("max-file".to_owned(), LOG_FILES_MAX.to_owned()),
                 ])),
@@ -156,5 +207,44 @@ pub fn create(spec: &Spec) -> ContainerCreateBody {
         }),
         networking_config: endpoints.map(|endpoints| NetworkingConfig { endpoints_config: Some(endpoints) }),
         ..Default::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn capabilities_combine_as_with_containerd() {
+        let names = |text: &str| Vec::from_iter(text.split_whitespace().map(str::to_owned));
+        for (add, drop, added, dropped) in [
+            ("net_admin CAP_CHOWN TYPO", "all", "NET_ADMIN CHOWN", "ALL"),
+            ("NET_RAW KILL", "NET_RAW", "KILL", "NET_RAW"),
+            ("ALL", "ALL", "", "ALL"),
+            ("ALL", "KILL", "ALL", "KILL"),
+        ] {
+            assert_eq!(capabilities(&names(add), &names(drop)), (names(added), names(dropped)), "{add} without {drop}");
+        }
+    }
+
+    #[test]
+    fn daemon_defaults_do_not_reach_a_container() {
+        let mount = Mount { source: "/a:b,c".into(), target: "/d".into(), read_only: true, propagation: None };
+        let resources = Resources { memory: Some(4 << 20), ..Resources::default() };
+        let spec = Spec { mounts: vec![mount], resources, host_uts: true, ..Spec::default() };
+        let body = json!(create(&spec, NodeProperties { open_files: Some(4096), cgroup_v2: true }));
+        for (option, expected) in [
+            ("/Init", json!(false)),
+            ("/UTSMode", json!("host")),
+            ("/CgroupnsMode", json!("private")),
+            ("/SecurityOpt", json!(["no-new-privileges=false"])),
+            ("/Ulimits/0/Soft", json!(4096)),
+            ("/Memory", json!(MEMORY_BYTES_MIN)),
+            ("/Mounts/0/BindOptions", json!({"ReadOnlyNonRecursive": true})),
+        ] {
+            assert_eq!(body["HostConfig"].pointer(option), Some(&expected), "{option}");
+        }
     }
 }
