@@ -23,6 +23,7 @@ mod endpoint;
 mod env;
 mod grants;
 pub mod guard;
+mod history;
 mod hook;
 mod host;
 mod images;

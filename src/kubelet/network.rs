@@ -33,6 +33,26 @@ pub fn bridge(cluster_id: &str, hash: &str, subnet: Ipv4Net) -> Bridge {
     }
 }
 
+/// Completes when the interface is removed, as `docker network prune` does to the bridge of a node without pods. It never completes
+/// for an interface that does not exist in this network namespace, such as the bridge of a hollow node.
+pub async fn interface_removed(interface: &str) {
+    const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
+    // Unlike /sys/class/net, this directory follows the network namespace of the reader. Reading it does not block.
+    let path = std::path::Path::new("/proc/sys/net/ipv4/conf").join(interface);
+    if !path.exists() {
+        return std::future::pending().await;
+    }
+    while path.exists() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns how many pods a subnet has addresses for: all but the network, gateway and broadcast addresses and the last host
+/// address, which the node's network probe uses.
+pub fn pod_addresses(subnet: Ipv4Net) -> u32 {
+    1_u32.checked_shl(u32::from(32 - subnet.prefix_len())).unwrap_or(u32::MAX).saturating_sub(4)
+}
+
 /// Which pod has which address.
 #[derive(Debug, Default)]
 pub struct Addresses {
@@ -54,10 +74,8 @@ impl Addresses {
             return Some(*address);
         }
         self.held.retain(|_, owner| owner != uid);
-        let size = 1_u32.checked_shl(u32::from(32 - subnet.prefix_len())).unwrap_or(u32::MAX);
         let first = u32::from(subnet.network());
-        // The network, the host's and the broadcast address are no pod's.
-        let usable = size.checked_sub(3).filter(|usable| *usable > 0)?;
+        let usable = pod_addresses(subnet);
         for _ in 0..usable {
             let address = Ipv4Addr::from(first + 2 + self.next % usable);
             self.next = self.next.wrapping_add(1);
@@ -66,10 +84,12 @@ impl Addresses {
                 return Some(address);
             }
         }
+        // The avoided addresses may be free by now. The next attempt tries them.
+        self.held.retain(|_, owner| !owner.is_empty());
         None
     }
 
-    /// Gives the address to nobody any more, until the kubelet starts anew.
+    /// Skips the address until no other is free.
     pub fn avoid(&mut self, address: Ipv4Addr) {
         self.held.insert(address, String::new());
     }
@@ -126,7 +146,7 @@ mod tests {
         assert!(!addresses.hold(Ipv4Addr::new(10, 1, 0, 3), "other"));
         let taken: Vec<_> = ["a", "b", "c", "d"].map(|uid| addresses.take(subnet, uid)).to_vec();
         let at = |last| Some(Ipv4Addr::new(10, 1, 0, last));
-        assert_eq!(taken, [at(2), at(4), at(5), at(6)]);
+        assert_eq!(taken, [at(2), at(4), at(5), None]);
         assert_eq!(addresses.take(subnet, "a"), at(2));
         assert_eq!(addresses.take(subnet, "kept"), at(3));
         assert_eq!(addresses.take(subnet, "e"), None);
@@ -134,6 +154,7 @@ mod tests {
         assert_eq!(addresses.take(subnet, "e"), at(4));
         addresses.avoid(Ipv4Addr::new(10, 1, 0, 4));
         assert_eq!(addresses.take(subnet, "e"), None, "its address is another's, and no other is free");
+        assert_eq!(addresses.take(subnet, "e"), at(4), "an avoided address is tried again as the last resort");
         assert_eq!(addresses.take("10.2.0.0/31".parse().expect("a network"), "x"), None);
     }
 

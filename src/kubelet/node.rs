@@ -63,6 +63,12 @@ impl Machine {
         Machine { identity, capacity: amounts([0; 3]), allocatable: amounts(kept), pods: given.pods.unwrap_or(PODS) }
     }
 
+    /// Limits the pod capacity to the addresses of the node's pod CIDR, once that is known.
+    fn limited_to(&self, pod_cidr: Option<ipnet::Ipv4Net>) -> Machine {
+        let addresses = pod_cidr.map_or(u32::MAX, crate::network::pod_addresses);
+        Machine { pods: self.pods.min(addresses), ..self.clone() }
+    }
+
     fn resources(&self, amounts: Allocatable) -> Value {
         json!({
             "cpu": Quantity::from_milli(amounts.cpu_millis.into()).to_string(),
@@ -285,6 +291,8 @@ pub async fn run(
         if same && events.is_empty() {
             continue;
         }
+        let pod_cidr = shared.saved(|saved| saved.pod_cidr.parse().ok());
+        let machine = machine.limited_to(pod_cidr);
         let mut node = object(&config, &machine, &info, &host_ip, &health, &said, &mut since);
         node["status"]["images"] = json!(images);
         if let Some(conditions) = node["status"]["conditions"].as_array_mut() {

@@ -22,10 +22,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 
-use crate::runtime::{Container, State, label};
+use crate::runtime::{Container, Role, State, label};
 use crate::{podspec, roles};
 
-pub use back_off::{after, back_off, pull_at, retry_at};
+pub use back_off::{BACK_OFF_STEP_MAX, after, back_off, pull_at, retry_at};
 pub use ending::{Ending, Hook, Why};
 pub use init::is_through;
 pub use restart::{restarts, restarts_after};
@@ -95,6 +95,8 @@ pub struct Memory {
     pub exceeded: bool,
     /// Kept on disk: the newest attempt of each container that was ever seen, by name.
     pub attempts: BTreeMap<String, u32>,
+    /// The newest sandbox was restarted from outside, which has cut its containers off the network.
+    pub sandbox_restarted: bool,
 }
 
 impl Memory {
@@ -255,7 +257,7 @@ fn run(given: &Given<'_>, pod: &core::Pod, plan: &mut Plan) {
     }
     remove_old(given, &newest, plan);
     match newest.get(label::SANDBOX) {
-        Some(sandbox) if sandbox.state == State::Running => {
+        Some(sandbox) if sandbox.state == State::Running && !given.memory.sandbox_restarted => {
             for wanted in podspec::ephemeral(pod) {
                 once(given, &wanted.name, newest.get(wanted.name.as_str()).copied(), plan);
             }
@@ -277,7 +279,7 @@ fn run(given: &Given<'_>, pod: &core::Pod, plan: &mut Plan) {
 fn is_over(pod: &core::Pod, memory: &Memory, newest: &BTreeMap<&str, &Container>) -> bool {
     let ended = |wanted: &core::Container| {
         let present = newest.get(wanted.name.as_str()).filter(|present| present.state == State::Exited)?;
-        (!restarts(pod, present, wanted) && !is_replaced(memory, wanted, present)).then_some(present.code())
+        (!runs_again(memory, pod, wanted, present)).then_some(present.code())
     };
     roles::mains(pod).iter().all(|main| ended(main).is_some())
         || roles::inits(pod).iter().any(|init| ended(init).is_some_and(|code| code != 0))
@@ -285,7 +287,17 @@ fn is_over(pod: &core::Pod, memory: &Memory, newest: &BTreeMap<&str, &Container>
 
 /// Whether the container was stopped for another to be made of what its pod says now: then how it ended says nothing.
 pub fn is_replaced(memory: &Memory, wanted: &core::Container, ended: &Container) -> bool {
-    memory.endings.contains_key(&ended.id) && resize::needs_restart(memory, wanted, ended)
+    memory.endings.contains_key(&ended.id)
+        && (ended.label(label::SPEC_HASH) != spec_hash(wanted) || resize::needs_restart(memory, wanted, ended))
+}
+
+/// Whether an exited container is started again. One that the kubelet stopped, for a failed probe or a new sandbox, has not
+/// completed, whatever its exit code.
+pub fn runs_again(memory: &Memory, pod: &core::Pod, wanted: &core::Container, ended: &Container) -> bool {
+    let was_stopped = ended.role() == Role::Main && memory.endings.contains_key(&ended.id);
+    restarts(pod, ended, wanted)
+        || is_replaced(memory, wanted, ended)
+        || (was_stopped && restart::restarts_when_ill(pod, wanted))
 }
 
 /// The pod has a deadline, and that is past.
@@ -317,6 +329,11 @@ fn remove_old(given: &Given<'_>, newest: &BTreeMap<&str, &Container>, plan: &mut
     for container in given.containers {
         if !kept.contains(&(container.label(label::CONTAINER), container.attempt())) {
             plan.act(Action::Remove { id: container.id.clone() });
+        } else if container.state == State::Running
+            && newest.get(container.label(label::CONTAINER)).is_some_and(|newest| newest.id != container.id)
+        {
+            // `docker restart` or `docker start` has revived a container that was replaced.
+            plan.act(Action::Kill { id: container.id.clone() });
         }
     }
 }
@@ -364,8 +381,8 @@ fn keep(
         // A kubelet died between creation and start.
         State::Created => plan.act(Action::Remove { id: present.id.clone() }),
         State::Running => return run_on(given, pod, wanted, present, changed, plan),
+        State::Exited if !runs_again(given.memory, pod, wanted, present) => return false,
         State::Exited if changed => return start(given, &wanted.name, present.attempt() + 1, 0, held, plan),
-        State::Exited if !restarts(pod, present, wanted) => return false,
         State::Exited if given.memory.fenced.contains(&present.id) => {
             return start(given, &wanted.name, present.attempt() + 1, 0, held, plan);
         }

@@ -267,3 +267,19 @@ fn a_pod_has_its_time() {
     let done = json!({"activeDeadlineSeconds": 1, "restartPolicy": "Never"});
     Case::up(vec![ended("web", 0, 0)]).spec(done).check("kill S0, finished");
 }
+
+#[test]
+fn a_replaced_container_that_was_started_from_outside_is_killed() {
+    Case::up(vec![container("web", 0, Running), container("web", 1, Running)]).check("kill web0");
+}
+
+#[test]
+fn a_container_that_the_kubelet_stopped_for_a_restart_has_not_completed() {
+    let stopped = |memory: &mut Memory| {
+        memory.endings.insert("web0".to_owned(), Ending::new(at(NOW - 6), 30));
+    };
+    let old_image = labelled(ended("web", 0, 0), label::SPEC_HASH, "old");
+    Case::up(vec![old_image]).policy("Never").image(ImageState::Ready).memory(stopped).check("run web1/0");
+    let case = Case::up(vec![ended("web", 0, 0)]).policy("OnFailure").image(ImageState::Ready);
+    case.memory(stopped).check("run web1/1");
+}

@@ -50,6 +50,18 @@ impl Proxy {
         Some(told)
     }
 
+    /// Announces a pod that is still terminating although its object is gone. Its host ports may be another pod's by now.
+    fn announce_orphan(&self, uid: &str, record: &PodRecord) {
+        let (Some(link), Some(address), Some(identity)) = (&self.0, record.address, &record.policy_identity) else {
+            return;
+        };
+        let (namespace, labels) = (identity.namespace.clone(), identity.labels.clone());
+        let pod = Arc::new(Pod { namespace, labels, address: address.into(), host_ports: Vec::new() });
+        link.pods.send_modify(|pods| {
+            pods.entry(uid.into()).or_insert(pod);
+        });
+    }
+
     pub fn withdraw(&self, uid: &str) {
         if let Some(link) = &self.0 {
             link.pods.send_if_modified(|pods| pods.remove(uid).is_some());
@@ -82,6 +94,7 @@ pub fn begin(shared: &Shared, masters: Option<rpc::client::Masters>) {
             shared.proxy.announce(&pod, &shared.record(&object.uid));
         }
     }
+    shared.saved(|saved| saved.pods.iter().for_each(|(uid, record)| shared.proxy.announce_orphan(uid, record)));
     link.site.send_replace(Some(rpc::link::Site { masters, address }));
 }
 
@@ -92,4 +105,27 @@ pub fn is_behind_service(shared: &Shared, pod: &core::Pod) -> bool {
         shared.source(podspec::namespace(pod)).services().into_iter().filter_map(|service| service.spec?.selector);
     selectors
         .any(|selector| !selector.is_empty() && selector.iter().all(|(name, value)| labels.get(name) == Some(value)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::saved::PolicyIdentity;
+
+    #[test]
+    fn a_pod_without_an_object_is_announced_from_its_record() {
+        let link = Arc::new(Link::default());
+        let proxy = Proxy(Some(link.clone()));
+        let identity = PolicyIdentity { namespace: "shop".into(), labels: [("app".into(), "db".into())].into() };
+        let mut record = PodRecord { policy_identity: Some(identity.clone()), ..PodRecord::default() };
+        proxy.announce_orphan("finished", &record);
+        record.address = Some([10, 0, 0, 2].into());
+        proxy.announce_orphan("terminating", &record);
+        let pods = link.pods.borrow();
+        assert_eq!(Vec::from_iter(pods.keys()), ["terminating"]);
+        assert_eq!(
+            (&pods["terminating"].namespace, &pods["terminating"].labels),
+            (&identity.namespace, &identity.labels)
+        );
+    }
 }

@@ -27,6 +27,9 @@ use crate::uplink::Uplink;
 use crate::{Config, Error, blocking, limits, network, node, podspec, pressure, statics, sweep, usage, volumes};
 
 const NETWORK_RETRY: Duration = Duration::from_secs(5);
+/// Every new node briefly lacks a pod CIDR. After this time, that is logged and reported with advice.
+const CIDR_ADVICE_DELAY: Duration = Duration::from_secs(15);
+const CIDR_PENDING: &str = "the masters have not assigned a pod CIDR to this node yet";
 /// Assignments waiting while one is taken over.
 const ASSIGNMENTS_MAX: usize = 16;
 
@@ -238,23 +241,32 @@ async fn keep_network(
     shutdown: CancellationToken,
 ) {
     let mut offers = shared.proxy.offers();
+    let advise_at = tokio::time::Instant::now() + CIDR_ADVICE_DELAY;
     loop {
         let wanted = cidr.borrow_and_update().clone();
+        let is_cidr_pending = wanted.is_empty() && tokio::time::Instant::now() < advise_at;
         let offer = offers.borrow_and_update().clone().unwrap_or_else(|| Err(BRIDGE_STARTING.to_owned()));
         let up = engine.borrow_and_update().is_empty();
-        let result = if wanted.is_empty() {
-            Err("the masters have not allotted a pod network to this node yet".to_owned())
+        let result = if is_cidr_pending {
+            Err(CIDR_PENDING.to_owned())
+        } else if wanted.is_empty() {
+            Err(format!(
+                "{CIDR_PENDING}. If they are reachable, the cluster's --cluster-cidr has no free /24 left: delete an unused \
+                 Node, or create the cluster with a wider range"
+            ))
         } else if !up {
             Err("no Docker Engine answers".to_owned())
         } else {
             make_network(&config, &shared, &wanted, offer).await
         };
         let retry = !wanted.is_empty() && up && result.is_err();
+        let interface = result.as_ref().ok().map(|bridge| bridge.interface.clone());
         made.send_if_modified(|present| {
             let changed = *present != result;
             if changed
                 && let Err(why) = &result
                 && why != BRIDGE_STARTING
+                && !is_cidr_pending
             {
                 tracing::warn!("pod network: {why}");
             }
@@ -264,6 +276,10 @@ async fn keep_network(
         let pause = async {
             if retry {
                 tokio::time::sleep(NETWORK_RETRY).await;
+            } else if is_cidr_pending {
+                tokio::time::sleep_until(advise_at).await;
+            } else if let Some(interface) = &interface {
+                network::interface_removed(interface).await;
             } else {
                 std::future::pending::<()>().await;
             }

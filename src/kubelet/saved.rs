@@ -13,6 +13,7 @@ use rpc::pki::seal::SealKey;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
+use crate::history::ContainerHistory;
 use crate::plan::Ending;
 use crate::pulled::Pulled;
 use crate::tokens::Held;
@@ -30,6 +31,13 @@ pub struct Object {
     pub json: Arc<serde_json::value::RawValue>,
 }
 
+/// The properties by which NetworkPolicies select a pod.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyIdentity {
+    pub namespace: String,
+    pub labels: BTreeMap<String, String>,
+}
+
 /// What the node must remember of one pod.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct PodRecord {
@@ -37,6 +45,11 @@ pub struct PodRecord {
     /// The policies that are older than it have been enforced here.
     #[serde(default)]
     pub policed: bool,
+    /// Keeps the policies of a pod that still terminates after its object is gone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy_identity: Option<PolicyIdentity>,
+    #[serde(default)]
+    pub containers: ContainerHistory,
     /// It has ended for good and never starts again.
     pub finished: bool,
     /// It did so because its time was over.

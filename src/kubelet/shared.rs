@@ -268,7 +268,13 @@ impl Shared {
         self.state().addresses.take(subnet, uid)
     }
 
-    /// Never gives this address out again: something that is not ours uses it.
+    /// Frees the address of a finished pod. Its record stays.
+    pub fn release_address(&self, uid: &str) {
+        self.proxy.withdraw(uid);
+        self.state().addresses.release(uid);
+    }
+
+    /// Skips this address until no other is free: something that is not ours uses it.
     pub fn avoid_address(&self, address: Ipv4Addr) {
         self.state().addresses.avoid(address);
     }

@@ -53,7 +53,9 @@ pub fn status(seen: &Seen<'_>) -> core::PodStatus {
     let is_through = sandbox.is_some_and(|sandbox| plan::is_through(seen.pod, sandbox, &newest));
     let (phase, told) = phase(seen, &inits, &mains, is_through);
     let sandbox_runs = sandbox.is_some_and(|sandbox| sandbox.state == State::Running);
-    let ip = seen.pod_ip.clone().filter(|_| sandbox.is_some());
+    // A finished pod still shows the address that it has released.
+    let released_ip = || seen.previous.filter(|_| seen.memory.finished)?.pod_ip.clone();
+    let ip = seen.pod_ip.clone().filter(|_| sandbox.is_some()).or_else(released_ip);
     let start = seen.previous.and_then(|old| old.start_time.clone()).unwrap_or_else(|| Time(whole_seconds(seen.now)));
     let facts = conditions::Facts { phase: &phase, sandbox_runs, inits: &inits, mains: &mains };
     let (reason, message) = told.unzip();
@@ -97,7 +99,8 @@ fn stand(seen: &Seen<'_>, wanted: &core::Container, status: &core::ContainerStat
     let last = status.last_state.clone().unwrap_or_default();
     let own = seen.containers.iter().filter(|container| container.label(label::CONTAINER) == wanted.name);
     let present = own.max_by_key(|container| container.attempt());
-    let replaced = present.is_some_and(|present| plan::is_replaced(seen.memory, wanted, present));
+    let exited = present.filter(|present| present.state == State::Exited);
+    let restarts = exited.is_some_and(|present| plan::runs_again(seen.memory, seen.pod, wanted, present));
     let vanished = present.is_none() && seen.memory.attempts.contains_key(&wanted.name);
     let code = match (state.running, state.terminated, last.terminated) {
         (Some(_), ..) => return Stand::Runs,
@@ -105,7 +108,7 @@ fn stand(seen: &Seen<'_>, wanted: &core::Container, status: &core::ContainerStat
         _ => vanished.then_some(VANISHED),
     };
     let Some(code) = code else { return Stand::Ahead };
-    let again = seen.order == Order::Run && (replaced || plan::restarts_after(seen.pod, wanted, code));
+    let again = seen.order == Order::Run && (restarts || plan::restarts_after(seen.pod, wanted, code));
     Stand::Ended { well: code == 0, again }
 }
 

@@ -131,9 +131,19 @@ async fn logs(
     frames: &mpsc::Sender<pb::StreamFrame>,
 ) -> Result<(), pb::StreamError> {
     let options = open.logs.clone().unwrap_or_default();
-    let containers = shared.runtime.list(Some(&open.uid)).await.map_err(|e| failed(&e))?;
+    let mut containers = shared.runtime.list(Some(&open.uid)).await.map_err(|e| failed(&e))?;
+    let removed = shared.record(&open.uid).containers.removed(&containers);
+    containers.extend(removed.iter().cloned());
     let waiting = waiting_for(shared, open);
-    let container = pick(&containers, open, options.previous, &waiting)?;
+    // During a back-off, the newest container is the one that `lastState` names.
+    let container = pick(&containers, open, options.previous && waiting != "CrashLoopBackOff", &waiting)?;
+    if removed.contains(container) {
+        // A kubelet sends this text in place of the log.
+        let data = format!("unable to retrieve container logs for docker://{}", container.id).into();
+        // The reader may have gone.
+        let _ = frames.send(pb::StreamFrame { data, ..Default::default() }).await;
+        return Ok(());
+    }
     let query = query(&options, Timestamp::now());
     let mut parts = shared.runtime.logs(&container.id, &query).await.map_err(|e| failed(&e))?;
     let mut left = options.limit_bytes.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(usize::MAX);

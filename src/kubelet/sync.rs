@@ -410,6 +410,8 @@ impl Pods {
         let assigned = self.assigned();
         let mut orphans: BTreeMap<String, i64> =
             crate::volumes::homes(&self.shared.data_dir).into_iter().map(|uid| (uid, ORPHAN_GRACE_SECONDS)).collect();
+        // A record holds an address even if the pod has neither files nor containers.
+        self.shared.saved(|saved| orphans.extend(saved.pods.keys().map(|uid| (uid.clone(), ORPHAN_GRACE_SECONDS))));
         for container in containers {
             let grace = container.label(label::GRACE).parse().unwrap_or(ORPHAN_GRACE_SECONDS);
             orphans.insert(container.label(label::POD_UID).to_owned(), grace);
@@ -479,12 +481,14 @@ pub fn adopt(shared: &Shared, containers: &[Container]) -> BTreeSet<String> {
     let mut alive = BTreeSet::new();
     for sandbox in containers.iter().filter(|container| container.is_sandbox()) {
         let uid = sandbox.label(label::POD_UID);
+        // The address of a stopped sandbox may belong to another pod by now.
+        if sandbox.state != State::Running {
+            continue;
+        }
         if let Ok(address) = sandbox.label(label::ADDRESS).parse::<Ipv4Addr>() {
             shared.hold_address(uid, address);
         }
-        if sandbox.state == State::Running {
-            alive.insert(uid.to_owned());
-        }
+        alive.insert(uid.to_owned());
     }
     alive
 }

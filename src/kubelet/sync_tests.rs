@@ -14,6 +14,8 @@ use crate::runtime::{Bridge, Runtime, State};
 use crate::saved::Saved;
 use crate::shared::Parts;
 
+#[path = "sync_history_tests.rs"]
+mod history;
 #[path = "sync_life_tests.rs"]
 mod life;
 

@@ -26,7 +26,7 @@ use crate::hook;
 use crate::plan::{self, Action, Failure, Given, ImageState, Memory, Order, Plan};
 use crate::probe::{self, Kind, Report};
 use crate::runtime::{Container, Error, State, label};
-use crate::saved::PodRecord;
+use crate::saved::{PodRecord, PolicyIdentity};
 use crate::shared::Shared;
 use crate::status::DEADLINE_EXCEEDED;
 use crate::volumes::{self, Home};
@@ -72,6 +72,8 @@ pub struct Worker {
     ends: BTreeMap<String, Timestamp>,
     /// Of `wanted`, as of the last refresh.
     generation: u64,
+    /// The container history has been completed from the pod's status.
+    recovered: bool,
 }
 
 impl Worker {
@@ -95,6 +97,7 @@ impl Worker {
             guarded: false,
             ends: BTreeMap::new(),
             generation: 0,
+            recovered: false,
             shared,
         }
     }
@@ -150,6 +153,8 @@ impl Worker {
             // Before the container runtime is asked, which may take longer than the lease lasts.
             self.release_unneeded_lease(pod).await;
             self.shared.proxy.announce(pod, &self.record);
+            let labels = pod.metadata.labels.clone().unwrap_or_default();
+            self.record.policy_identity = Some(PolicyIdentity { namespace: podspec::namespace(pod).into(), labels });
             if wanted.order != Order::Run && self.memory.drains.is_none() {
                 self.memory.drains = Some(crate::proxy::is_behind_service(&self.shared, pod));
             }
@@ -162,6 +167,7 @@ impl Worker {
             }
         };
         let now = Timestamp::now();
+        self.merge_history(wanted.pod.as_deref(), &mut containers, now).await;
         self.forget_old(&containers);
         self.rewind(&mut containers, now);
         if let Some(pod) = &wanted.pod {
@@ -182,6 +188,7 @@ impl Worker {
         });
         self.memory.finished |= plan.finished;
         self.record.finished |= plan.finished;
+        self.release_unused_address(&containers);
         if let Some(pod) = wanted.pod.as_ref().filter(|_| plan.exceeded) {
             self.memory.exceeded = true;
             self.record.exceeded = true;
@@ -251,10 +258,15 @@ impl Worker {
                     retry = true;
                     self.shared.runtime.signal(id, "SIGKILL").await
                 }
+                Action::Remove { id } if find(id).is_some_and(crate::history::is_record) => {
+                    look_again = true;
+                    self.record.containers.forget(id);
+                    Ok(())
+                }
                 Action::Remove { id } => {
                     look_again = true;
                     let _slot = self.shared.operations.acquire().await;
-                    self.shared.runtime.remove(id).await
+                    self.shared.runtime.remove(id).await.map(|()| self.record.containers.forget(id))
                 }
                 Action::Release => self.release(wanted, containers.is_empty()).await,
             };

@@ -9,6 +9,8 @@ use crate::runtime::{Container, label};
 const BACK_OFF_SECONDS: i64 = 10;
 const BACK_OFF_SECONDS_MAX: i64 = 300;
 const BACK_OFF_RESET_SECONDS: i64 = 600;
+/// The highest back-off step that a container records.
+pub const BACK_OFF_STEP_MAX: u32 = 16;
 /// Between attempts at something that failed on this node: doubles from one second.
 const RETRY_SECONDS_MAX: i64 = 20;
 
@@ -30,7 +32,7 @@ pub fn back_off(ended: &Container) -> (Timestamp, i64, u32) {
             .saturating_mul(1_i64.checked_shl(step - 1).unwrap_or(i64::MAX))
             .clamp(0, BACK_OFF_SECONDS_MAX),
     };
-    (after(finished, wait), wait, (step + 1).min(16))
+    (after(finished, wait), wait, (step + 1).min(BACK_OFF_STEP_MAX))
 }
 
 /// When something that failed may be tried again.

@@ -5,6 +5,7 @@
 
 mod bodies;
 mod engine;
+mod exits;
 mod logs;
 
 use std::collections::{BTreeMap, HashMap};
@@ -787,6 +788,10 @@ impl Runtime for Docker {
             .take_while(|event| futures::future::ready(event.is_ok()))
             .filter_map(move |event| futures::future::ready(event.ok().and_then(&told)));
         Ok(stream.boxed())
+    }
+
+    async fn last_exit(&self, id: &str) -> Result<Option<(i32, Timestamp)>> {
+        exits::last(self.client().await?, id).await.map_err(|e| self.error(e))
     }
 
     async fn ensure_bridge(&self, bridge: &Bridge) -> Result<()> {

@@ -452,6 +452,10 @@ pub trait Runtime: Send + Sync + 'static {
     async fn logs(&self, id: &str, query: &LogQuery) -> Result<BoxStream<'static, Result<Bytes>>>;
     /// Ends when the connection to the engine breaks.
     async fn events(&self) -> Result<BoxStream<'static, Event>>;
+    /// Returns the exit code and the time of a removed container's last exit, if the engine still remembers them.
+    async fn last_exit(&self, _id: &str) -> Result<Option<(i32, Timestamp)>> {
+        Ok(None)
+    }
     /// Makes the bridge if it is not there as described, open to the other bridges of the cluster on this engine; one of ours
     /// that differs is replaced when nothing uses it.
     async fn ensure_bridge(&self, bridge: &Bridge) -> Result<()>;

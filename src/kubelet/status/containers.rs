@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use super::{Seen, whole_seconds};
 use crate::plan::{self, ImageState, Order};
 use crate::runtime::{Container, Role, State, label};
-use crate::{podspec, roles};
+use crate::{history, podspec, roles};
 
 /// What the messages of a pod's ended containers may take together.
 const MESSAGES_BYTES_MAX: usize = 12 * 1024;
@@ -99,7 +99,8 @@ fn why_not_running(
     ended: &Container,
     waiting: Option<(String, String)>,
 ) -> Option<(String, String)> {
-    let again = seen.order == Order::Run && !seen.memory.finished && plan::restarts(seen.pod, ended, wanted);
+    let is_active = seen.order == Order::Run && !seen.memory.finished;
+    let again = is_active && plan::runs_again(seen.memory, seen.pod, wanted, ended);
     let (at, wait, _) = plan::back_off(ended);
     // The reason stays until the next one runs, unless something else is in its way by then.
     if again && wait > 0 && !seen.memory.fenced.contains(&ended.id) && (at > seen.now || waiting.is_none()) {
@@ -163,7 +164,8 @@ fn waiting_state(reason: &str, message: &str) -> core::ContainerState {
 fn terminated(seen: &Seen<'_>, container: &Container) -> core::ContainerState {
     let reason = match container {
         c if c.oom_killed => "OOMKilled",
-        c if !c.error.is_empty() => "ContainerCannotRun",
+        c if c.error == history::NOT_LOCATED => history::STATUS_UNKNOWN,
+        c if !c.error.is_empty() => "StartError",
         c if c.exit_code == 0 => "Completed",
         _ => "Error",
     };

@@ -119,8 +119,9 @@ impl Worker {
         let grants = &self.shared.grants;
         let was_granted = self.guarded && !self.memory.ungranted;
         self.guarded = !self.memory.finished || containers.iter().any(|one| one.state == State::Running);
+        let existing = Vec::from_iter(containers.iter().filter(|one| !crate::history::is_record(one)).cloned());
         let told = match self.guarded {
-            true => grants.watch(&self.uid, containers).await,
+            true => grants.watch(&self.uid, &existing).await,
             false => grants.forget(&self.uid).await,
         };
         if let Err(why) = told {

@@ -39,10 +39,12 @@ impl Worker {
             if let Some(had) = self.record.address.filter(|had| bridge.subnet.contains(had)) {
                 self.shared.hold_address(&self.uid, had);
             }
-            let address = self
-                .shared
-                .take_address(&self.uid, bridge.subnet)
-                .ok_or_else(|| failed(format!("no address is free in the node's pod network {}", bridge.subnet)))?;
+            let address = self.shared.take_address(&self.uid, bridge.subnet).ok_or_else(|| {
+                failed(format!(
+                    "Failed to create pod sandbox: no IP addresses available in the node's pod CIDR {}; the pod starts when another pod on this node ends",
+                    bridge.subnet
+                ))
+            })?;
             (bridge.name, Some(address))
         };
         if self.record.address != address {
@@ -88,7 +90,7 @@ impl Worker {
         match self.shared.runtime.free_address(bridge, address).await {
             Ok(true) => tracing::info!(%address, "a stale endpoint held the address; freed"),
             Ok(false) => {
-                tracing::warn!(%address, "the address is used by something else; this node gives it out no more");
+                tracing::warn!(%address, "the address is used by something else; this node skips it");
                 self.shared.avoid_address(address);
                 self.record.address = None;
                 self.shared.set_record(&self.uid, self.record.clone());

@@ -83,14 +83,53 @@ impl Worker {
         self.messages.retain(|id, _| known(id));
         self.memory.resized.retain(|id, _| known(id));
         self.ends.retain(|id, _| known(id));
-        if self.record.address.is_none() {
-            let sandbox = plan::latest(containers)
-                .get(label::SANDBOX)
-                .and_then(|sandbox| sandbox.label(label::ADDRESS).parse().ok());
-            if let Some(address) = sandbox {
-                self.shared.hold_address(&self.uid, address);
-                self.record.address = Some(address);
+        if self.record.address.is_none()
+            && let Some(sandbox) = plan::latest(containers).get(label::SANDBOX)
+            && (sandbox.state == State::Running || !self.memory.finished)
+            && let Ok(address) = sandbox.label(label::ADDRESS).parse()
+            && self.shared.hold_address(&self.uid, address)
+        {
+            self.record.address = Some(address);
+        }
+    }
+
+    /// Adds the containers that were removed from outside to those that the runtime lists.
+    pub(super) async fn merge_history(
+        &mut self,
+        pod: Option<&core::Pod>,
+        containers: &mut Vec<Container>,
+        now: Timestamp,
+    ) {
+        let history = &mut self.record.containers;
+        if let Some(pod) = pod.filter(|_| !self.recovered) {
+            self.recovered = true;
+            // The manifest of a static pod may have been exported with the status of another pod.
+            let assigned = pod.status.as_ref().filter(|_| !crate::statics::is_static(pod));
+            for status in self.record.status.iter().chain(assigned) {
+                history.recover(pod, status, containers);
             }
+            self.messages.extend(history.messages());
+            self.digests.extend(history.digests());
+        }
+        for id in history.vanished(containers) {
+            match self.shared.runtime.last_exit(&id).await {
+                Ok(Some((exit_code, at))) => history.record_exit(&id, exit_code, at),
+                Ok(None) => {}
+                Err(error) => tracing::warn!(pod = %self.uid, %error, "failed to find a removed container's exit"),
+            }
+        }
+        history.observe(containers, now);
+        self.memory.sandbox_restarted =
+            plan::latest(containers).get(label::SANDBOX).is_some_and(|sandbox| history.is_restarted(sandbox));
+    }
+
+    /// Releases the address of a pod that has finished and stopped.
+    pub(super) fn release_unused_address(&mut self, containers: &[Container]) {
+        if self.memory.finished && containers.iter().all(|container| container.state != State::Running) {
+            self.record.address = None;
+            // The record goes first, so that no checkpoint has two pods with one address.
+            self.remember();
+            self.shared.release_address(&self.uid);
         }
     }
 }

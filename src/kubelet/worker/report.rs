@@ -123,8 +123,9 @@ impl Worker {
             .filter(|(_, digest)| digest.contains('@'))
             .map(|(id, digest)| (id.clone(), digest.clone()))
             .collect();
-        let pod_ip = self.pod_ip(pod);
+        self.record.containers.record_details(&self.messages, &self.digests);
         let previous = self.record.status.clone().or_else(|| pod.status.clone());
+        let pod_ip = self.pod_ip(pod);
         let status = status::status(&Seen {
             pod,
             order,
@@ -170,7 +171,7 @@ impl Worker {
         let home = volumes::home(&self.shared.data_dir, pod);
         let text = volumes::message(&home, name, ended.attempt());
         let policy = podspec::find(pod, name).and_then(|container| container.termination_message_policy);
-        let falls_back = policy.as_deref() == Some("FallbackToLogsOnError");
+        let falls_back = policy.as_deref() == Some("FallbackToLogsOnError") && !crate::history::is_record(ended);
         if !text.is_empty() || !falls_back || ended.exit_code == 0 || !ended.error.is_empty() {
             return text;
         }
