@@ -70,7 +70,7 @@ mod lease;
 pub mod network;
 pub mod nodelife;
 pub mod outage;
-mod placement;
+pub mod placement;
 pub mod rbac;
 pub mod record;
 pub mod scheduler;

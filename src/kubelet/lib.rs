@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+mod admission;
 mod allocation;
 pub mod bench;
 mod blocking;

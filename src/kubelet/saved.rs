@@ -13,6 +13,7 @@ use rpc::pki::seal::SealKey;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
+use crate::admission::NodeFit;
 use crate::history::ContainerHistory;
 use crate::plan::Ending;
 use crate::pulled::Pulled;
@@ -29,6 +30,9 @@ pub struct Object {
     pub revision: u64,
     /// Shared with every snapshot of the state, which is taken at each change.
     pub json: Arc<serde_json::value::RawValue>,
+    /// Set for a pending pod.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_fit: Option<NodeFit>,
 }
 
 /// The properties by which NetworkPolicies select a pod.
@@ -161,6 +165,7 @@ mod tests {
             uid: "u".to_owned(),
             revision: 3,
             json: Arc::from(json),
+            node_fit: None,
         };
         let saved = Saved { revision: 7, objects: vec![object], ..Saved::default() };
         store.save(&saved).expect("saved");

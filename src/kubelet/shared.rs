@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use tokio::sync::{Notify, Semaphore, watch};
 
+use crate::admission::RejectionBackOff;
 use crate::allocation::{Allocation, Lack};
 use crate::endpoint::Sources;
 use crate::env::{Allocatable, Source};
@@ -69,6 +70,7 @@ pub struct Shared {
     /// The engine has lost the bridge: somebody removed it.
     pub bridge_missed: Notify,
     state: Mutex<State>,
+    admissions: Mutex<RejectionBackOff>,
     /// Something that is kept on disk has changed.
     pub unsaved: Notify,
     /// There is word for the worker of a pod that was ended.
@@ -139,6 +141,7 @@ impl Shared {
             bridge: parts.bridge,
             bridge_missed: Notify::new(),
             state: Mutex::new(State { saved, objects, addresses, ended: BTreeMap::new() }),
+            admissions: Mutex::default(),
             unsaved: Notify::new(),
             pod_ended: Notify::new(),
             volumes_changed: Notify::new(),
@@ -161,6 +164,11 @@ impl Shared {
 
     pub fn host_ip(&self) -> String {
         self.host_ip.clone()
+    }
+
+    /// Locks admission: pods are admitted one at a time.
+    pub fn admissions(&self) -> MutexGuard<'_, RejectionBackOff> {
+        self.admissions.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
     /// Everything to be written to disk.

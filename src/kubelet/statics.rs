@@ -146,7 +146,8 @@ fn pod(file: &str, text: &str, config: &Config) -> Result<Object, String> {
         return Err(objects::aggregate(&errors));
     }
     let json = serde_json::value::to_raw_value(&pod).map_err(|error| error.to_string())?.into();
-    Ok(Object { resource: RESOURCE.into(), namespace: meta::namespace(&pod).into(), name, uid, revision: 0, json })
+    let namespace = meta::namespace(&pod).into();
+    Ok(Object { resource: RESOURCE.into(), namespace, name, uid, revision: 0, json, node_fit: None })
 }
 
 fn parse(object: &Object) -> Value {

@@ -369,6 +369,7 @@ impl Pods {
             pod: Some(Arc::new(pod)),
             order: stopping.map_or(Order::Run, |since| Order::Stop { grace_seconds: grace, since }),
             assigned: true,
+            node_fit: object.node_fit.clone().unwrap_or_default(),
             generation: self.generation,
         };
         match self.workers.get_mut(&object.uid).filter(|handle| !handle.task.is_finished()) {
@@ -425,7 +426,8 @@ impl Pods {
 
     fn stop_orphan(&mut self, uid: &str, grace_seconds: i64) {
         let since = Timestamp::now();
-        let wanted = Wanted { pod: None, order: Order::Stop { grace_seconds, since }, assigned: false, generation: 0 };
+        let order = Order::Stop { grace_seconds, since };
+        let wanted = Wanted { pod: None, order, assigned: false, node_fit: Default::default(), generation: 0 };
         self.spawn(uid, "", Seen::default(), Some(since), wanted);
     }
 }
@@ -459,6 +461,7 @@ fn take_over(objects: &mut Objects, assignment: pb::Assignment) -> (Vec<Object>,
             uid: name.uid,
             revision: assigned.revision,
             json: Arc::from(json),
+            node_fit: assigned.node_fit.map(Into::into),
         };
         named.insert(key(&object));
         match objects.insert(key(&object), object.clone()) {

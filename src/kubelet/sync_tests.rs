@@ -14,6 +14,8 @@ use crate::runtime::{Bridge, Runtime, State};
 use crate::saved::Saved;
 use crate::shared::Parts;
 
+#[path = "sync_admission_tests.rs"]
+mod admission;
 #[path = "sync_history_tests.rs"]
 mod history;
 #[path = "sync_life_tests.rs"]
@@ -76,6 +78,7 @@ fn assigned(resource: &str, revision: u64, object: &Value) -> pb::AssignedObject
         }),
         revision,
         json: object.to_string().into(),
+        node_fit: None,
     }
 }
 

@@ -21,6 +21,7 @@ use rpc::pb;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 
+use crate::admission::NodeFit;
 use crate::env::Facts;
 use crate::hook;
 use crate::plan::{self, Action, Failure, Given, ImageState, Memory, Order, Plan};
@@ -40,6 +41,8 @@ pub struct Wanted {
     pub order: Order,
     /// The masters still know the pod: its end must be reported.
     pub assigned: bool,
+    /// The result of the master's admission checks.
+    pub node_fit: NodeFit,
     /// Raised when an object that the pod uses may have changed.
     pub generation: u64,
 }
@@ -74,6 +77,9 @@ pub struct Worker {
     generation: u64,
     /// The container history has been completed from the pod's status.
     recovered: bool,
+    created: tokio::time::Instant,
+    /// An Event has reported that the pod waits for admission.
+    reported_wait: bool,
 }
 
 impl Worker {
@@ -98,6 +104,8 @@ impl Worker {
             ends: BTreeMap::new(),
             generation: 0,
             recovered: false,
+            created: tokio::time::Instant::now(),
+            reported_wait: false,
             shared,
         }
     }
@@ -172,8 +180,10 @@ impl Worker {
         self.rewind(&mut containers, now);
         if let Some(pod) = &wanted.pod {
             self.watch_probes(pod, &containers, wanted.order, now);
-            if wanted.order == Order::Run {
-                self.judge(pod, &containers);
+            if wanted.order == Order::Run
+                && let Some(requeue_after) = self.judge(pod, &wanted.node_fit, &containers)
+            {
+                return Some(requeue_after);
             }
             self.guard(pod, &containers).await;
         }

@@ -14,6 +14,7 @@ mod machines;
 mod network;
 mod node;
 mod once;
+mod pod_interference;
 mod pods;
 mod registry;
 mod resources;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 
 use super::Worker;
+use crate::admission::{self, Decision, NodeFit};
 use crate::allocation::Allocation;
 use crate::runtime::{Container, State, label};
 use crate::verdict::End;
@@ -13,24 +14,55 @@ use crate::{grants, podspec, pressure, security, statics};
 
 /// How often a pod that waits for more of its node asks for it.
 pub const DEFERRED_AGAIN: Duration = Duration::from_secs(5);
+/// How often a pod that waits for terminating pods is checked again.
+const ADMISSION_RETRY: Duration = Duration::from_millis(500);
 
 impl Worker {
-    /// Ends the pod for good when this node cannot run it, or can bear it no longer.
-    pub(super) fn judge(&mut self, pod: &core::Pod, containers: &[Container]) {
+    /// Admits a new pod, and ends a pod for good when this node rejects or evicts it. Returns when to check again if the
+    /// decision is still open; nothing of the pod may start until then.
+    pub(super) fn judge(&mut self, pod: &core::Pod, fit: &NodeFit, containers: &[Container]) -> Option<Duration> {
         if self.memory.finished {
-            return;
+            return None;
         }
         let unbegun = containers.is_empty() && self.memory.attempts.is_empty();
         // Nobody makes a static pod anew, and what runs is not rejected for what a restarted kubelet has forgotten.
         let is_new = unbegun && !statics::is_static(pod);
-        self.allocate(pod, !is_new && self.record.allocation.is_none());
-        let end = self.shared.end_of(&self.uid).or_else(|| {
-            if unbegun && let Err((reason, why)) = security::admit(pod, self.shared.sources.host.has_apparmor()) {
-                return Some(End::rejected(reason, &why));
+        let mut rejection = None;
+        if unbegun && let Err((reason, why)) = security::admit(pod, self.shared.sources.host.has_apparmor()) {
+            rejection = Some(End::rejected(reason, &why));
+        } else if is_new && self.record.allocation.is_none() {
+            match admission::admit(&self.shared, pod, fit) {
+                Decision::Admit(allocation) => self.record.allocation = Some(allocation),
+                Decision::Reject(end) => rejection = Some(end),
+                Decision::Wait => {
+                    self.report_wait(pod, "Waiting for terminating pods to release their host ports or resources");
+                    return Some(ADMISSION_RETRY);
+                }
             }
-            is_new.then(|| self.no_room(pod)).flatten()
-        });
-        let Some(end) = end else { return };
+        } else {
+            self.allocate(pod, self.record.allocation.is_none());
+        }
+        if let Some(end) = &rejection {
+            let delay = self.shared.admissions().delay(pod, self.created, tokio::time::Instant::now());
+            if let Some(delay) = delay {
+                self.report_wait(pod, &format!("Back-off rejecting another pod of this controller: {}", end.event()));
+                return Some(delay.min(DEFERRED_AGAIN));
+            }
+        }
+        let end = self.shared.end_of(&self.uid).or(rejection).or_else(|| is_new.then(|| self.no_room(pod)).flatten());
+        if let Some(end) = end {
+            self.end(pod, end);
+        }
+        None
+    }
+
+    fn report_wait(&mut self, pod: &core::Pod, message: &str) {
+        if !std::mem::replace(&mut self.reported_wait, true) {
+            self.shared.recorder.pod(pod, None, "Warning", "AdmissionDelayed", message);
+        }
+    }
+
+    fn end(&mut self, pod: &core::Pod, end: End) {
         self.shared.recorder.pod(pod, None, "Warning", &end.reason, end.event());
         self.memory.finished = true;
         self.memory.lack = None;
@@ -43,9 +75,6 @@ impl Worker {
     fn no_room(&self, pod: &core::Pod) -> Option<End> {
         if *self.shared.shutting_down.borrow() {
             return Some(End::rejected("NodeShutdown", "the node is shutting down."));
-        }
-        if let Some(lack) = self.memory.lack.as_ref().filter(|_| self.record.allocation.is_none()) {
-            return Some(End::rejected(&format!("OutOf{}", lack.resource), &lack.message));
         }
         pressure::admit(pod, &self.shared.pressures.borrow()).err().map(|why| End::rejected("Evicted", &why))
     }

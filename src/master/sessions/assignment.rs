@@ -10,7 +10,9 @@ use std::sync::Arc;
 use control::seal::{self, Sealer};
 use control::storage;
 use rpc::pb;
-use state::{Key, Record, Revision, State};
+use state::{Key, Pairs, Record, Revision, State};
+
+use super::node_fit;
 
 /// What the node was sent, and what its pods refer to.
 #[derive(Default)]
@@ -22,6 +24,8 @@ pub struct Assigned {
     volumes: BTreeSet<Key>,
     pod_cidr: String,
     sealer: Option<Arc<dyn Sealer>>,
+    /// The labels that the kubelet reported when it opened the session.
+    pub reported_labels: Pairs,
 }
 
 struct Sent {
@@ -37,7 +41,7 @@ impl Assigned {
 
     /// The complete assignment of `node` at this root.
     pub fn full(&mut self, root: &State, node: &str, epoch: u64) -> pb::Assignment {
-        *self = Self::new(self.sealer.take());
+        *self = Self { reported_labels: std::mem::take(&mut self.reported_labels), ..Self::new(self.sealer.take()) };
         let mut assignment = self.difference(root, node);
         assignment.epoch = epoch;
         assignment.full = true;
@@ -102,7 +106,9 @@ impl Assigned {
                     continue;
                 }
             };
+            let node_of_pod = if key.resource == "pods" { root.get(&Key::node(node)) } else { None };
             assignment.objects.push(pb::AssignedObject {
+                node_fit: node_of_pod.and_then(|own| node_fit::check(record, node, own, &self.reported_labels)),
                 name: Some(name_of(key, record)),
                 revision: record.revision,
                 json: opened.json().into(),
@@ -226,6 +232,39 @@ mod tests {
             names(&changes),
             (vec![], vec!["configmaps/settings".into(), "pods/a".into(), "secrets/key".into()])
         );
+    }
+
+    #[test]
+    fn a_pending_pod_is_checked_against_the_labels_and_taints_of_its_node() {
+        let mut root = base();
+        let taint = |key: &str, effect: &str| json!({"key": key, "effect": effect});
+        let taints = [
+            taint("dedicated", "NoExecute"),
+            taint("cordoned", "NoSchedule"),
+            taint("node.kubernetes.io/unreachable", "NoExecute"),
+        ];
+        let metadata = json!({"name": "n3", "uid": "n3", "labels": {"disk": "ssd"}});
+        put(&mut root, "nodes", json!({"metadata": metadata, "spec": {"taints": taints}}));
+        let cases = [
+            ("a", json!({"disk": "ssd"}), "dedicated", "Pending", Some("")),
+            ("b", json!({"disk": "hdd"}), "dedicated", "Pending", Some("NodeAffinity")),
+            ("c", json!({"disk": "ssd", "kubernetes.io/arch": "arm64"}), "dedicated", "Pending", Some("")),
+            ("d", json!({}), "other", "Pending", Some("TaintToleration")),
+            ("e", json!({"disk": "hdd"}), "other", "Running", None),
+        ];
+        for (name, selector, tolerated, phase, _) in &cases {
+            let mut pod = pod(name, name, "n3");
+            pod["spec"]["nodeSelector"] = selector.clone();
+            pod["spec"]["tolerations"] = json!([{"key": tolerated, "operator": "Exists"}]);
+            pod["status"] = json!({"phase": phase});
+            put(&mut root, "pods", pod);
+        }
+        let hello = json!({"metadata": {"labels": {"kubernetes.io/arch": "arm64"}}}).to_string();
+        let mut assigned =
+            Assigned { reported_labels: node_fit::reported_labels(hello.as_bytes()), ..Assigned::default() };
+        let full = assigned.full(&root, "n3", 1);
+        let reasons = full.objects.iter().map(|object| object.node_fit.as_ref().map(|fit| fit.reason.as_str()));
+        assert_eq!(Vec::from_iter(reasons), cases.map(|case| case.4));
     }
 
     #[test]

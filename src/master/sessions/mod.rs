@@ -15,6 +15,7 @@
 mod assignment;
 mod links;
 mod mirrors;
+mod node_fit;
 mod pings;
 mod streams;
 mod usage;
@@ -294,6 +295,7 @@ impl Session<'_> {
         let mut masters = parts.masters.clone();
         let mut trust = parts.trust.clone();
         let mut assigned = Assigned::new(Some(parts.sealer.clone()));
+        assigned.reported_labels = node_fit::reported_labels(&hello.node_json);
         let mut watched = Watched::new(self.sessions.replica(), self.name, root.revision());
         let full = assigned.full(&root, self.name, parts.epoch);
         watched.follow(self.sessions.replica(), assigned.referred(), root.revision());
