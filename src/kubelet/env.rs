@@ -250,8 +250,10 @@ pub fn resource(
     let (kind, name) =
         reference.resource.split_once('.').ok_or_else(|| format!("unsupported resource {}", reference.resource))?;
     let stated = if kind == "limits" { resources.limits } else { resources.requests };
-    let milli = match (stated.and_then(|all| all.get(name).map(|q| Quantity::parse(&q.0))), kind, name) {
-        (Some(parsed), ..) => parsed?.milli(),
+    let stated = stated.and_then(|all| all.get(name).map(|q| Quantity::parse(&q.0))).transpose()?;
+    // A limit of zero means no limit.
+    let milli = match (stated.filter(|amount| !amount.is_zero()), kind, name) {
+        (Some(amount), ..) => amount.milli(),
         (None, "limits", "cpu") => i128::from(node.cpu_millis),
         (None, "limits", "memory") => i128::from(node.memory_bytes) * 1000,
         (None, "limits", "ephemeral-storage") => i128::from(node.disk_bytes) * 1000,

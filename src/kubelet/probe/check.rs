@@ -52,7 +52,10 @@ impl Check {
     pub fn of(container: &core::Container, probe: &core::Probe, pod_ip: &str) -> Check {
         let port = |port: &IntOrString| port_of(container, port);
         let made = if let Some(exec) = &probe.exec {
-            Ok(Check::Exec(exec.command.clone().unwrap_or_default()))
+            // A kubelet expands only the variables that have a literal value.
+            let variables = container.env.iter().flatten();
+            let variables = variables.map(|one| (one.name.clone(), one.value.clone().unwrap_or_default())).collect();
+            Ok(Check::Exec(exec.command.iter().flatten().map(|word| crate::env::expand(word, &variables)).collect()))
         } else if let Some(get) = &probe.http_get {
             port(&get.port).map(|port| Check::Http(Get::of(get, port, pod_ip)))
         } else if let Some(tcp) = &probe.tcp_socket {
@@ -105,7 +108,7 @@ async fn ask(get: &Get, timeout: Duration) -> Outcome {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -123,5 +126,25 @@ mod tests {
         ] {
             assert_eq!(port_of(&container, &port), expect.map_err(str::to_owned));
         }
+    }
+
+    fn check(probe: Value) -> Check {
+        let container = json!({"name": "c", "env": [{"name": "PORT", "value": "80"}]});
+        let container: core::Container = serde_json::from_value(container).expect("a container");
+        Check::of(&container, &serde_json::from_value(probe).expect("a probe"), "10.0.0.2")
+    }
+
+    #[test]
+    fn an_exec_probe_expands_variables() {
+        let expected = ["80", "$(PORT)", "$(date)"].map(str::to_owned).to_vec();
+        assert_eq!(check(json!({"exec": {"command": ["$(PORT)", "$$(PORT)", "$(date)"]}})), Check::Exec(expected));
+    }
+
+    #[test]
+    fn the_path_of_an_http_probe_is_escaped() {
+        let Check::Http(get) = check(json!({"httpGet": {"port": 80, "path": "a b/%41/é?x=1&y=2"}})) else {
+            panic!("not an HTTP probe");
+        };
+        assert_eq!(get.place.path, "/a%20b/%41/%C3%A9?x=1&y=2");
     }
 }

@@ -75,7 +75,7 @@ impl Get {
     /// `port`: the action's, as a number.
     pub fn of(action: &core::HTTPGetAction, port: u16, pod_ip: &str) -> Get {
         let host = action.host.clone().filter(|host| !host.is_empty()).unwrap_or_else(|| pod_ip.to_owned());
-        let path = action.path.clone().unwrap_or_default();
+        let path = escape(action.path.as_deref().unwrap_or_default());
         let path = if path.starts_with('/') { path } else { format!("/{path}") };
         let headers = action.http_headers.iter().flatten().map(|h| (h.name.clone(), h.value.clone())).collect();
         Get { place: Place { tls: action.scheme.as_deref() == Some("HTTPS"), host, port, path }, headers }
@@ -95,6 +95,15 @@ impl Get {
         }
         Err(format!("Get \"{place}\": stopped after {REDIRECTS_MAX} redirects"))
     }
+}
+
+/// Percent-encodes the bytes that a request line cannot contain, as Go's `net/url` does. Existing escapes stay.
+fn escape(path: &str) -> String {
+    let escape_byte = |byte: u8| match byte.is_ascii_graphic() && !b"\"<>`".contains(&byte) {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    path.bytes().map(escape_byte).collect()
 }
 
 /// A connection to a pod, or why there is none.
@@ -144,12 +153,16 @@ where
     let mut request = hyper::Request::get(&place.path);
     let stated = |name: &str| headers.iter().any(|(stated, _)| stated.eq_ignore_ascii_case(name));
     let host = format!("{}:{}", place.host, place.port);
-    for (name, value) in [("Host", host.as_str()), ("User-Agent", agent), ("Accept", "*/*")] {
+    for (name, value) in [("Host", host.as_str()), ("User-Agent", agent), ("Accept", "*/*"), ("Connection", "close")] {
         if !stated(name) {
             request = request.header(name, value);
         }
     }
     for (name, value) in headers {
+        // An empty value removes one of these default headers.
+        if value.is_empty() && ["Accept", "User-Agent"].iter().any(|default| name.eq_ignore_ascii_case(default)) {
+            continue;
+        }
         request = request.header(name, value);
     }
     let request = request.body(Empty::<Bytes>::new()).map_err(|error| error.to_string())?;
