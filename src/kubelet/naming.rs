@@ -1,7 +1,7 @@
 //! How a pod is called, and how its programs find others by name: hostname, /etc/hosts and /etc/resolv.conf. Pure.
 //!
-//! `Default` means the node's resolver. In a network of its own a pod asks it through the engine, so that one on the node's
-//! loopback answers too.
+//! `Default` means the node's name servers. A pod in its own network cannot reach those with a loopback or an IPv6 address, so it
+//! asks the engine's resolver in their place.
 
 use std::net::Ipv4Addr;
 
@@ -15,6 +15,10 @@ const LABEL_MAX: usize = 63;
 const HOSTNAME_MAX: usize = 64;
 /// Resolvers read no more of them.
 const NAMESERVERS_MAX: usize = 3;
+/// The kubelet's limits for the search list: its entries, and its length with a space between two.
+const MAX_SEARCHES: usize = 32;
+const MAX_SEARCH_LIST_BYTES: usize = 2048;
+const MAX_DOMAIN_BYTES: usize = 253;
 /// Where the engine answers in networks that it made.
 const ENGINE_RESOLVER: &str = "127.0.0.11";
 
@@ -85,36 +89,67 @@ struct Resolver {
 }
 
 impl Resolver {
-    /// resolv.conf(5): of several `search` or `options` lines the last one counts.
+    /// resolv.conf(5): the last `search` or `domain` line counts, and `options` lines add up.
     fn read(text: &str) -> Self {
         let mut found = Self::default();
         for line in text.lines() {
-            let mut words = line.split_whitespace().map(str::to_owned);
-            match words.next().as_deref() {
-                Some("nameserver") => found.servers.extend(words.next()),
-                Some("search") => found.searches = words.collect(),
-                Some("options") => found.options = words.collect(),
+            let mut words = line.split(['#', ';']).next().unwrap_or_default().split_whitespace();
+            match words.next() {
+                Some("nameserver") => found.servers.extend(words.next().map(str::to_owned)),
+                Some("search" | "domain") => {
+                    // glibc ignores a leading dot. musl fails every lookup that reaches an invalid domain.
+                    let is_valid =
+                        |domain: &&str| domain.split('.').all(|label| (1..=LABEL_MAX).contains(&label.len()));
+                    found.searches =
+                        words.map(|word| word.trim_matches('.')).filter(is_valid).map(str::to_owned).collect();
+                }
+                Some("options") => words.for_each(|option| found.set_option(option.to_owned())),
                 _ => {}
             }
         }
         found
     }
 
+    fn set_option(&mut self, option: String) {
+        self.options.retain(|known| known.split(':').next() != option.split(':').next());
+        self.options.push(option);
+    }
+
+    /// Removes duplicates and applies the kubelet's limits. Returns the messages of its `DNSConfigForming` Event.
+    fn limit(&mut self) -> Vec<String> {
+        for list in [&mut self.servers, &mut self.searches] {
+            let mut seen = std::collections::BTreeSet::new();
+            list.retain(|one| seen.insert(one.clone()));
+        }
+        let (mut messages, searches) = (Vec::new(), self.searches.len());
+        if self.servers.len() > NAMESERVERS_MAX {
+            self.servers.truncate(NAMESERVERS_MAX);
+            messages.push(format!(
+                "Nameserver limits were exceeded, some nameservers have been omitted, the applied nameserver line is: {}",
+                self.servers.join(" ")
+            ));
+        }
+        self.searches.truncate(MAX_SEARCHES);
+        self.searches.retain(|search| search.len() <= MAX_DOMAIN_BYTES);
+        while self.searches.join(" ").len() > MAX_SEARCH_LIST_BYTES {
+            self.searches.pop();
+        }
+        if self.searches.len() < searches {
+            messages.push(format!(
+                "Search Line limits were exceeded, some search paths have been omitted, the applied search line is: {}",
+                self.searches.join(" ")
+            ));
+        }
+        messages
+    }
+
     fn add(&mut self, config: &core::PodDNSConfig) {
-        let add = |to: &mut Vec<String>, more: &Option<Vec<String>>| {
-            for one in more.iter().flatten() {
-                if !to.contains(one) {
-                    to.push(one.clone());
-                }
-            }
-        };
-        add(&mut self.servers, &config.nameservers);
-        add(&mut self.searches, &config.searches);
+        self.servers.extend(config.nameservers.iter().flatten().cloned());
+        self.searches.extend(config.searches.iter().flatten().cloned());
         for option in config.options.iter().flatten() {
             let name = option.name.clone().unwrap_or_default();
-            self.options.retain(|known| known.split(':').next() != Some(&name));
             let value = option.value.as_deref().filter(|value| !value.is_empty());
-            self.options.push(value.map_or_else(|| name.clone(), |value| format!("{name}:{value}")));
+            self.set_option(value.map_or_else(|| name.clone(), |value| format!("{name}:{value}")));
         }
     }
 
@@ -138,27 +173,28 @@ pub fn resolver(pod: &core::Pod, of_node: &str, cluster: Option<std::net::IpAddr
         Some("ClusterFirst") | None => !host_network(pod),
         Some(other) => other == "ClusterFirstWithHostNet",
     });
-    if !alone && !says && cluster.is_none() {
+    // The engine's own file would name its resolver and set `ndots:0`.
+    let inherits = spec.dns_policy.as_deref() == Some("Default") && !host_network(pod);
+    if !alone && !says && !inherits && cluster.is_none() {
         return None;
     }
     let mut resolver = if alone { Resolver::default() } else { Resolver::read(of_node) };
     if let Some(server) = cluster {
         let own = [&format!("{}.svc.", namespace(pod)), "svc.", ""].map(|below| format!("{below}{CLUSTER_DOMAIN}"));
-        resolver.searches.retain(|search| search != "." && !own.contains(search));
         resolver.searches.splice(..0, own);
         (resolver.servers, resolver.options) = (vec![server.to_string()], vec!["ndots:5".to_owned()]);
     } else if !alone && !host_network(pod) {
-        resolver.servers = vec![ENGINE_RESOLVER.to_owned()];
+        let is_reachable =
+            |server: &str| server.parse::<Ipv4Addr>().is_ok_and(|ip| !ip.is_loopback() && !ip.is_unspecified());
+        for server in resolver.servers.iter_mut().filter(|server| !is_reachable(server.as_str())) {
+            ENGINE_RESOLVER.clone_into(server);
+        }
+        if resolver.servers.is_empty() {
+            resolver.servers.push(ENGINE_RESOLVER.to_owned());
+        }
     }
     resolver.add(&stated.unwrap_or_default());
-    let much = resolver.servers.len() > NAMESERVERS_MAX;
-    resolver.servers.truncate(NAMESERVERS_MAX);
-    let left_out = much.then(|| {
-        format!(
-            "Nameserver limits were exceeded, some nameservers have been omitted, the applied nameserver line is: {}",
-            resolver.servers.join(" ")
-        )
-    });
+    let left_out = Some(resolver.limit().join("; ")).filter(|message| !message.is_empty());
     Some((resolver.write(), left_out))
 }
 
@@ -239,7 +275,7 @@ mod tests {
             (
                 json!({"dnsPolicy": "Default", "dnsConfig": config}),
                 Some(
-                    "search example.com shop.example\nnameserver 127.0.0.11\nnameserver 192.0.2.1\noptions rotate ndots:5 edns0\n",
+                    "search example.com shop.example\nnameserver 10.0.0.53\nnameserver 192.0.2.1\noptions rotate ndots:5 edns0\n",
                 ),
             ),
             (
@@ -254,8 +290,32 @@ mod tests {
         let many = json!({"dnsConfig": {"nameservers": ["192.0.2.1", "192.0.2.2", "192.0.2.3"]}});
         let (text, left_out) = resolver(&pod(many), node, None).expect("a file");
         assert!(
-            !text.contains("192.0.2.3")
-                && left_out.is_some_and(|said| said.ends_with("127.0.0.11 192.0.2.1 192.0.2.2"))
+            !text.contains("192.0.2.3") && left_out.is_some_and(|said| said.ends_with("10.0.0.53 192.0.2.1 192.0.2.2"))
         );
+    }
+
+    #[test]
+    fn odd_files_of_the_node_give_pods_a_valid_one() {
+        let default = pod(json!({"dnsPolicy": "Default"}));
+        for (node, expected) in [
+            (
+                "nameserver 127.0.0.53\nsearch .\noptions edns0\noptions use-vc",
+                "nameserver 127.0.0.11\noptions edns0 use-vc\n",
+            ),
+            (
+                "nameserver fe80::1%eth0\nnameserver ::1\nnameserver 192.0.2.1",
+                "nameserver 127.0.0.11\nnameserver 192.0.2.1\n",
+            ),
+            ("search .corp.example a..b my_lan. my_lan # note", "search corp.example my_lan\nnameserver 127.0.0.11\n"),
+            ("search a\ndomain b\nnameserver 192.0.2.1;note", "search b\nnameserver 192.0.2.1\n"),
+        ] {
+            assert_eq!(resolver(&default, node, None), Some((expected.to_owned(), None)), "{node}");
+        }
+        for (label, kept) in [("a".to_owned(), 32), (format!("{0}.{0}", "a".repeat(60)), 18)] {
+            let node = format!("search {}", Vec::from_iter((10..50).map(|n| format!("{n}.{label}"))).join(" "));
+            let (text, event) = resolver(&pod(json!({})), &node, Some([10, 96, 0, 10].into())).expect("a file");
+            assert_eq!(text.lines().next().map(|line| line.split(' ').count() - 1), Some(kept));
+            assert!(event.is_some_and(|message| message.starts_with("Search Line limits were exceeded")));
+        }
     }
 }

@@ -76,7 +76,9 @@ impl Worker {
             let variables: BTreeMap<String, String> =
                 env::variables(&pod_in, &wanted_in, &facts_in, &source).map_err(config)?.into_iter().collect();
             let mut own = Vec::new();
-            let of_host = |name: &str| std::fs::read_to_string(Path::new("/etc").join(name)).unwrap_or_default();
+            let of_host = |name: &str| {
+                String::from_utf8_lossy(&std::fs::read(Path::new("/etc").join(name)).unwrap_or_default()).into_owned()
+            };
             own.extend(naming::hosts_file(&pod_in, address, &of_host("hosts")).map(|text| ("hosts", text)));
             let resolver = naming::resolver(&pod_in, &of_host("resolv.conf"), shared.proxy.dns());
             let (resolver, left_out) = resolver.map_or((None, None), |(text, left_out)| (Some(text), left_out));

@@ -1,7 +1,11 @@
-//! The name server of this node's pods. The protocol and the resolver are hickory's.
+//! The name server of this node's pods. The wire format is hickory's.
 //!
 //! **Invariant:** a name of the cluster is answered from the view at once, whatever masters and other name servers do.
 
+mod forwarder;
+#[cfg(test)]
+mod forwarder_tests;
+mod resolv_conf;
 #[cfg(test)]
 mod tests;
 mod upstream;
@@ -26,6 +30,8 @@ use zone::{Found, TTL_S};
 
 /// Passes every tunnel in one piece.
 const DATAGRAM_MAX: u16 = 1232;
+/// A compressed name, the type, the class, the TTL and the length.
+const MIN_RECORD_BYTES: usize = 12;
 const FORWARDED_MAX: usize = 1000;
 const CONNECTIONS_MAX: usize = 512;
 const IDLE_MAX: Duration = Duration::from_secs(10);
@@ -107,14 +113,20 @@ impl Draft {
 
     /// With as many records as fit: some resolvers never come back by TCP.
     fn datagram(mut self) -> Vec<u8> {
-        loop {
-            let bytes = self.message.to_vec().unwrap_or_default();
-            if bytes.len() <= self.datagram_max.into() || self.message.answers.is_empty() {
-                return bytes;
-            }
-            self.message.metadata.truncation = true;
-            self.message.answers.truncate(self.message.answers.len() * usize::from(self.datagram_max) / bytes.len());
+        let (bytes, limit) = (self.message.to_vec().unwrap_or_default(), usize::from(self.datagram_max));
+        if bytes.len() <= limit {
+            return bytes;
         }
+        self.message.metadata.truncation = true;
+        let answers = std::mem::take(&mut self.message.answers);
+        let mut encode = |count: usize| {
+            self.message.answers = answers[..count].to_vec();
+            self.message.to_vec().unwrap_or_default()
+        };
+        // Sizes are not proportional to the count, because only the first names are compressed.
+        let counts = Vec::from_iter(1..answers.len().min(limit / MIN_RECORD_BYTES));
+        let fitting = counts.partition_point(|count| encode(*count).len() <= limit);
+        encode(fitting)
     }
 }
 

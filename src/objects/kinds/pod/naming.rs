@@ -69,13 +69,22 @@ fn dns(spec: &At<'_>, errors: &mut Errors) {
     }
     for search in searches.items().filter(|search| search.text() != ".") {
         let name = search.text();
-        each(&search, names::subdomain(name.strip_suffix('.').unwrap_or(name)), errors);
+        let name = name.strip_suffix('.').unwrap_or(name);
+        if !is_search_domain(name) {
+            each(&search, names::subdomain(name), errors);
+        }
     }
     for option in config.field("options").items() {
         if option.field("name").is_empty() {
             errors.push(option.required("must not be empty"));
         }
     }
+}
+
+/// Kubernetes' `IsDNS1123SubdomainWithUnderscore`: a label may also begin with one underscore, and have more inside.
+fn is_search_domain(name: &str) -> bool {
+    let plain = name.split('.').map(|label| label.strip_prefix('_').unwrap_or(label).replace('_', "-"));
+    names::subdomain(&Vec::from_iter(plain).join(".")).is_empty()
 }
 
 #[cfg(test)]
@@ -89,7 +98,7 @@ mod tests {
         for (spec, expected) in [
             (json!({"subdomain": "db", "hostAliases": [{"ip": "10.0.0.1", "hostnames": ["a.example"]}]}), ""),
             (
-                json!({"dnsPolicy": "None", "dnsConfig": {"nameservers": ["192.0.2.1"], "searches": ["x.example.", "."], "options": [{"name": "edns0"}]}}),
+                json!({"dnsPolicy": "None", "dnsConfig": {"nameservers": ["192.0.2.1"], "searches": ["x.example.", ".", "_sip.my_lan"], "options": [{"name": "edns0"}]}}),
                 "",
             ),
             (json!({"hostnameOverride": "a.b.example"}), ""),
