@@ -1,6 +1,7 @@
 # make cluster   build hactl, start a highly available cluster on this machine, deploy the sample application
 # make test      every test of the workspace
 # make test-stability   restart, kill and stop hactl under a database for 12 minutes, then power a machine off (chaos/README.md)
+# make test-hosts   run hactl behind ufw, firewalld and nftables, and upgrade Docker under it (docs/network.md)
 # make fuzz      look for inputs that break the decoder TARGET, for MINUTES (docs/fuzzing.md)
 # make setup     only install what the two need (Debian, Ubuntu; as root or with sudo)
 # make image     the image `hactl` for docker-compose.yml, of the program built here
@@ -20,7 +21,7 @@ ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 # The tests make network namespaces and mounts, besides; what is compiled stays its user's.
 AS_ROOT = $(shell [ "$$(id -u)" = 0 ] || echo "--config 'target.\"cfg(unix)\".runner=\"sudo -E\"'")
 
-.PHONY: setup cluster test test-stability fuzz image clean
+.PHONY: setup cluster test test-stability test-hosts fuzz image clean
 
 setup:
 	@sh deploy/setup
@@ -37,6 +38,9 @@ test: setup
 test-stability: setup
 	cargo build --workspace --all-targets --locked
 	$(ROOT) $(CARGO_TARGET_DIR)/debug/chaos run --scenario stability --target systemd
+
+test-hosts: setup
+	cargo test --workspace --locked $(AS_ROOT) --test e2e -- --ignored --test-threads 1 hosts::
 
 TARGET ?= json
 MINUTES ?= 10

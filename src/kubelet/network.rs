@@ -109,7 +109,9 @@ pub fn overlap(routes: &str, own_prefix: &str, subnet: Ipv4Net) -> Option<(Strin
         let (interface, network, mask) = (*words.first()?, address(1)?, address(7)?);
         let network = Ipv4Net::with_netmask(network, mask).ok()?;
         let ours = interface.starts_with(own_prefix);
-        let wide = network.prefix_len() == 0;
+        // A default route, which VPNs split in two, and a wider route through a gateway yield to the bridge's own.
+        let is_wider_via_gateway = network.prefix_len() < subnet.prefix_len() && !address(2)?.is_unspecified();
+        let wide = network.prefix_len() <= 1 || is_wider_via_gateway;
         let meets = network.contains(&subnet) || subnet.contains(&network);
         (!ours && !wide && meets).then(|| (interface.to_owned(), network))
     })
@@ -163,6 +165,8 @@ mod tests {
         let routes = "Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
             eth0\t00000000\t0100000A\t0003\t0\t0\t0\t00000000\t0\t0\t0\n\
             eth0\t0000000A\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n\
+            eth0\t0000000A\t0100000A\t0003\t0\t0\t0\t000000FF\t0\t0\t0\n\
+            tun0\t00000080\t00000000\t0001\t0\t0\t0\t00000080\t0\t0\t0\n\
             h123456n1\t0001010A\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n";
         for (subnet, expect) in [
             ("10.0.0.0/16", Some("eth0")),

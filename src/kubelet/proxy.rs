@@ -37,12 +37,17 @@ impl Proxy {
     /// The pod has this address, these labels and these ports now.
     pub fn announce(&self, pod: &core::Pod, record: &PodRecord) -> Option<Arc<Pod>> {
         let (link, labels) = (self.0.as_ref()?, pod.metadata.labels.clone().unwrap_or_default());
+        let is_bound = record.status.as_ref().is_some_and(|status| {
+            let mut containers = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
+            containers.any(|container| container.state.as_ref().is_some_and(|state| state.running.is_some()))
+        });
         // Those of one that has finished may be another's.
         let host_ports = podspec::host_ports(pod).filter(|_| !record.finished).map(|port| HostPort {
             address: port.host_ip.parse().ok().filter(|address: &IpAddr| !address.is_unspecified()),
             protocol: port.protocol,
             host: port.host,
             container: port.container,
+            is_bound,
         });
         let (address, host_ports) = (record.address?.into(), host_ports.collect());
         let told = Arc::new(Pod { namespace: podspec::namespace(pod).into(), labels, address, host_ports });

@@ -211,6 +211,8 @@ impl Worker {
             && containers.iter().any(|one| one.state == State::Running && !one.is_sandbox());
         if let Some(pod) = wanted.pod.as_ref().filter(|_| !all_said && !stops) {
             self.publish(pod, wanted.order, &containers, now).await;
+            // The proxy serves the host ports once the status shows a running container.
+            self.shared.proxy.announce(pod, &self.record);
         }
         let deferred = self.memory.lack.as_ref().filter(|lack| !lack.is_final).map(|_| admit::DEFERRED_AGAIN);
         let lease_grace_left = self.memory.lease_grace_left;

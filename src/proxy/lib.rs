@@ -16,6 +16,7 @@ pub mod bench;
 pub mod dataplane;
 mod dns;
 mod feed;
+pub mod firewall;
 mod floating;
 pub mod forward;
 mod ingress;

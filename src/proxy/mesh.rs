@@ -106,11 +106,44 @@ pub fn plan(place: &Place, view: &View, own: IpAddr, networks: &[IpNet]) -> Plan
     plan
 }
 
+/// Describes the first of the machine's other routes, given as interface and destination, that lies in a range of the cluster.
+/// A Docker network or a VPN may add one at any time. A wider route does no harm, because the cluster's own take precedence.
+pub fn overlap<'a>(place: &Place, mut routes: impl Iterator<Item = (&'a str, IpNet)>) -> Option<String> {
+    routes.find_map(|(interface, network)| {
+        let (setting, range) = if place.services.contains(&network) {
+            ("service-cidr", place.services)
+        } else if place.mode != Mode::None && place.pods.contains(&network) {
+            ("cluster-cidr", place.pods)
+        } else {
+            return None;
+        };
+        Some(format!(
+            "{network} on the interface {interface} lies in {setting} {range}, so traffic for those addresses may go to the wrong \
+             place: remove that network or route, or move it to another range"
+        ))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use rpc::pb::{self, feed_item::Item};
 
     use super::*;
+
+    #[test]
+    fn only_routes_within_a_range_of_the_cluster_overlap() {
+        let range = |text: &str| text.parse::<IpNet>().expect("a network");
+        for (mode, network, expected) in [
+            (Mode::Auto, "10.96.3.0/24", true),
+            (Mode::Auto, "10.244.9.0/24", true),
+            (Mode::None, "10.244.9.0/24", false),
+            (Mode::Auto, "10.0.0.0/8", false),
+        ] {
+            let (pods, services) = (range("10.244.0.0/16"), range("10.96.0.0/16"));
+            let place = Place { mode, pods, services, ..crate::bench::place() };
+            assert_eq!(overlap(&place, [("eth1", range(network))].into_iter()).is_some(), expected, "{network}");
+        }
+    }
 
     #[test]
     fn each_mode_has_its_ways_and_none_shadows_a_network_of_the_machine() {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rpc::link::{Link, Offer, interface_prefix};
+use rpc::node_problems::ProblemType;
 use rpc::pb;
 use tokio::sync::watch::{Receiver, Sender};
 use tokio::task::JoinSet;
@@ -254,6 +255,10 @@ async fn keep_mesh(shared: Arc<Shared>, mut mesh: Mesh, mut changes: Changes) {
         for why in &unreachable {
             shared.problems.say("", "PodNetworkIncomplete", why);
         }
+        match &mesh.overlap {
+            Some(message) => shared.link.problems.raise(ProblemType::NetworkOverlap, "RangeInUse", message.clone()),
+            None => shared.link.problems.clear(ProblemType::NetworkOverlap),
+        }
         publish(&shared.wireguard_key, mesh.wireguard_key.clone());
         tokio::time::sleep(MESH_PAUSE).await;
         tokio::select! {
@@ -275,6 +280,9 @@ pub async fn teardown(config: &Config, pods: ipnet::IpNet) -> Result<(), Error> 
     if nft.run(&format!("add table ip {table}")).await.is_ok() {
         nft.run(&format!("delete table ip {table}")).await?;
     }
-    kernel::docker::close(&table).await;
+    // The node must be able to leave even if the firewall rejects a change.
+    if let Err(error) = crate::firewall::remove(&config.bridge).await {
+        tracing::warn!(%error, "failed to remove an exception from the host firewall");
+    }
     Netlink::open()?.clear(&interface_prefix(&config.cluster_id), pods).await
 }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::Error;
 use crate::floating::Standing;
 use crate::kernel::netfilter::{self, Monitor};
-use crate::kernel::{self, docker, nft::Nft};
+use crate::kernel::{self, nft::Nft};
 use crate::ports::Ports;
 use crate::run::{Shared, blocking, publish};
 use crate::tables::services::{Frontend, Taken};
@@ -22,7 +22,9 @@ use crate::tables::{Given, OwnPorts, Place, Rules, dns_fallback, table_name};
 
 /// After a failure, for ports that are taken, and between two repairs: whoever undoes them gets no race.
 const RETRY: Duration = Duration::from_secs(1);
-/// Of Docker's rules, where they are kept by the older iptables, nothing is told.
+/// The time between two checks of the kernel's settings, which `sysctl --system` may reset.
+const SYSCTL_INTERVAL: Duration = Duration::from_secs(2);
+/// The least time between two repairs that are made only because notifications were lost.
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 
 pub struct Sync {
@@ -112,37 +114,42 @@ impl Sync {
     pub fn verify(&self, mut monitor: Monitor) -> impl Future<Output = ()> + use<> {
         let (shared, nft, touched, table) =
             (self.shared.clone(), self.nft.clone(), self.touched.clone(), table_name(&self.place.bridge));
+        let place = self.place.clone();
         async move {
-            let dockers = Notify::new();
+            let firewall_changed = Notify::new();
             let listen = async {
                 // Our own large transaction may be what was too much to hear.
                 let mut doubt_from = Instant::now() + LOOK_EVERY;
                 loop {
                     match monitor.next().await {
                         Ok(changes) => changes.for_each(|(changed, by)| match changed {
-                            b"filter" => dockers.notify_one(),
+                            foreign if !foreign.starts_with(b"hactl-") => firewall_changed.notify_one(),
                             ours if ours == table.as_bytes() && !nft.ran_as(by) => touched.notify_one(),
                             _ => {}
                         }),
                         Err(_) if doubt_from <= Instant::now() => {
                             doubt_from = Instant::now() + LOOK_EVERY;
                             touched.notify_one();
+                            firewall_changed.notify_one();
                         }
-                        Err(_) => {}
+                        Err(_) => firewall_changed.notify_one(),
                     }
                 }
             };
-            let open = async {
+            let sysctls = async {
+                let tunnel = kernel::links::tunnel_name(&place.prefix);
                 loop {
-                    if let Err(error) = docker::open(&table).await.and(kernel::prepare().await) {
+                    let mut result = kernel::prepare().await;
+                    for interface in [&place.bridge, &tunnel] {
+                        result = result.and(kernel::enable_forwarding(interface).await);
+                    }
+                    if let Err(error) = result {
                         shared.problems.say("", "RulesNotApplied", error);
                     }
-                    tokio::time::sleep(RETRY).await;
-                    // Either way it is looked at.
-                    let _ = tokio::time::timeout(LOOK_EVERY, dockers.notified()).await;
+                    tokio::time::sleep(SYSCTL_INTERVAL).await;
                 }
             };
-            tokio::join!(listen, open);
+            tokio::join!(listen, sysctls, crate::firewall::run(&place, &firewall_changed, &shared.link.problems));
         }
     }
 }

@@ -64,6 +64,8 @@ pub struct HostPort {
     pub address: Option<IpAddr>,
     pub host: u16,
     pub container: u16,
+    /// The pod runs, so the container runtime has bound the port and no program of the host has it.
+    pub is_bound: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -57,6 +57,10 @@ problem_types! {
     NetworkCheck,
     /// Pods do not work correctly with the configuration of the node's Docker Engine.
     DockerConfiguration,
+    /// hactl cannot add the exception for pod traffic to the host's firewall.
+    Firewall,
+    /// Another network of the machine lies in the range of the pods or of the Services.
+    NetworkOverlap,
 }
 
 /// The details of a raised problem.

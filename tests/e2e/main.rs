@@ -8,6 +8,7 @@ mod disasters;
 mod engine;
 mod failures;
 mod hostile;
+mod hosts;
 mod lives;
 mod machine;
 mod machines;

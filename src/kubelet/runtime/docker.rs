@@ -4,6 +4,7 @@
 //! Log output goes through Docker's `local` driver with a bounded size.
 
 mod bodies;
+mod chains;
 mod engine;
 mod exits;
 mod logs;
@@ -264,6 +265,19 @@ fn observed(inspect: ContainerInspectResponse) -> Container {
 
 impl Docker {
     async fn make_bridge(&self, client: &Client, bridge: &Bridge) -> Result<()> {
+        let options = [
+            ("bridge.name", Some(bridge.interface.clone())),
+            ("driver.mtu", bridge.mtu.map(|mtu| mtu.to_string())),
+            // From 28 on, the engine drops what is routed to a container from outside of its bridge.
+            (
+                "bridge.gateway_mode_ipv4",
+                (client.client_version().minor_version >= 48).then(|| "nat-unprotected".into()),
+            ),
+        ];
+        let options: HashMap<String, String> = options
+            .into_iter()
+            .filter_map(|(name, value)| Some((format!("com.docker.network.{name}"), value?)))
+            .collect();
         match client.inspect_network(&bridge.name, None).await.map_err(|e| self.error(e)) {
             Ok(present) => {
                 let labels = present.labels.clone().unwrap_or_default();
@@ -274,10 +288,22 @@ impl Docker {
                     )));
                 }
                 let config = present.ipam.and_then(|ipam| ipam.config).and_then(|all| all.into_iter().next());
-                if config.and_then(|config| config.subnet).as_deref() == Some(&bridge.subnet.to_string()) {
+                let has_subnet = config.and_then(|config| config.subnet).as_deref() == Some(&bridge.subnet.to_string());
+                let present_options = present.options.unwrap_or_default();
+                let has_options = options.iter().all(|(name, value)| present_options.get(name) == Some(value));
+                // Options cannot be changed, and are not worth a restart of pods. They are updated when none runs, as after a reboot.
+                let is_in_use = present.containers.is_some_and(|attached| !attached.is_empty());
+                let is_replaceable = || !is_in_use && network::check_overlap(&self.cluster_id, bridge.subnet).is_ok();
+                if has_subnet && (has_options || !is_replaceable()) {
                     return Ok(());
                 }
-                client.remove_network(&bridge.name).await.map_err(|e| self.error(e))?;
+                match client.remove_network(&bridge.name).await.map_err(|e| self.error(e)) {
+                    Err(error) if has_subnet => {
+                        tracing::info!(%error, "keeping the pod network with its old options");
+                        return Ok(());
+                    }
+                    removed => removed?,
+                }
             }
             Err(Error::NotFound(_)) => {}
             Err(error) => return Err(error),
@@ -288,22 +314,11 @@ impl Docker {
             gateway: Some(bridge.gateway.to_string()),
             ..Default::default()
         };
-        let options = [
-            ("bridge.name", Some(bridge.interface.clone())),
-            ("driver.mtu", bridge.mtu.map(|mtu| mtu.to_string())),
-            // From 28 on, the engine drops what is routed to a container from outside of its bridge.
-            (
-                "bridge.gateway_mode_ipv4",
-                (client.client_version().minor_version >= 48).then(|| "nat-unprotected".into()),
-            ),
-        ];
-        let options =
-            options.into_iter().filter_map(|(name, value)| Some((format!("com.docker.network.{name}"), value?)));
         let request = NetworkCreateRequest {
             name: bridge.name.clone(),
             driver: Some("bridge".to_owned()),
             ipam: Some(Ipam { config: Some(vec![config]), ..Default::default() }),
-            options: Some(options.collect()),
+            options: Some(options),
             labels: Some(self.own_labels()),
             ..Default::default()
         };
@@ -313,7 +328,10 @@ impl Docker {
                 "the pod network {} overlaps with another network of this Docker Engine ({message}): remove that network, or create the cluster with another --cluster-cidr",
                 bridge.subnet
             ))),
-            Err(error) => Err(error),
+            Err(error) => {
+                chains::restore(&error).await;
+                Err(error)
+            }
         }
     }
 }
@@ -412,6 +430,9 @@ impl Runtime for Docker {
         let started = client.start_container(id, None).await.map_err(|e| self.error(e));
         // No event tells of a start that failed.
         self.looks.forget(id);
+        if let Err(error) = &started {
+            chains::restore(error).await;
+        }
         started?;
         enable_oom_group(id).await;
         Ok(())

@@ -53,7 +53,8 @@ fn is_ours(route: &RouteMessage, pods: IpNet) -> bool {
     u8::from(route.header.protocol) == PROTOCOL && destination(route).is_some_and(|to| pods.contains(&to))
 }
 
-fn tunnel_name(prefix: &str) -> String {
+/// Returns the name of the cluster's VXLAN or WireGuard interface.
+pub fn tunnel_name(prefix: &str) -> String {
     format!("{prefix}t")
 }
 
@@ -163,6 +164,8 @@ pub struct Mesh {
     /// The tunnel's index, and the peers that it was told of.
     told: (u32, BTreeMap<IpNet, Peer>),
     pub wireguard_key: String,
+    /// The result of [`mesh::overlap`] at the last `reconcile`.
+    pub overlap: Option<String>,
 }
 
 impl Mesh {
@@ -174,6 +177,7 @@ impl Mesh {
             key_file,
             told: Default::default(),
             wireguard_key: String::new(),
+            overlap: None,
         })
     }
 
@@ -187,6 +191,14 @@ impl Mesh {
         let is_foreign = |index| seen.link(index).is_some_and(|link| !name(link).starts_with(&self.place.prefix));
         let networks =
             Vec::from_iter(seen.addresses.iter().filter(|(index, _)| is_foreign(*index)).map(|(_, network)| *network));
+        let foreign_routes = seen.routes.iter().filter_map(|route| {
+            let index = interface(route).filter(|index| is_foreign(*index) && !is_ours(route, self.place.pods))?;
+            let to = destination(route).filter(|_| route.header.table == libc::RT_TABLE_MAIN)?;
+            // A route for the whole range of the Services is a common substitute for a default route.
+            let is_attached = networks.iter().any(|network| network.trunc() == to);
+            (is_attached || to != self.place.services).then_some((name(seen.link(index)?), to))
+        });
+        self.overlap = mesh::overlap(&self.place, foreign_routes);
         let mesh::Plan { peers, mut unreachable } = mesh::plan(&self.place, view, self.own, &networks);
         let uplink = seen.uplink(self.own);
         let mtu = uplink.and_then(mtu).unwrap_or(ETHERNET_MTU).saturating_sub(self.place.mode.overhead());

@@ -1,6 +1,5 @@
 //! Everything that changes or asks the kernel's network. Nothing is decided here.
 
-pub mod docker;
 pub mod links;
 pub mod netfilter;
 pub mod nft;
@@ -20,6 +19,16 @@ pub async fn prepare() -> Result<(), Error> {
         if !tokio::fs::read(path).await.is_ok_and(|value| value.starts_with(b"1")) {
             tokio::fs::write(path, "1").await.map_err(Error::of(format!("{path} must be 1 ({cure})")))?;
         }
+    }
+    Ok(())
+}
+
+/// Enables forwarding on an interface of the cluster, which inherits `net.ipv4.conf.default.forwarding` whatever `ip_forward` is.
+/// An interface that does not exist is no error.
+pub async fn enable_forwarding(interface: &str) -> Result<(), Error> {
+    let path = format!("/proc/sys/net/ipv4/conf/{interface}/forwarding");
+    if tokio::fs::read(&path).await.is_ok_and(|value| value.starts_with(b"0")) {
+        tokio::fs::write(&path, "1").await.map_err(Error::of(format!("{path} must be 1")))?;
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use super::table::Fragment;
 use super::{Place, gateway};
 use crate::mesh::{self, Mode, VXLAN_PORT};
 
-/// Marks of a connection: it is the cluster's, and Docker's rules must let it pass.
+/// Marks of a connection: it is the cluster's, and Docker's rules and the host's firewall must let it pass.
 pub const ADMITTED: &str = "0x1000";
 /// It is made to a Service.
 pub const SERVICE: &str = "0x2000";
@@ -65,6 +65,13 @@ fn translate(place: &Place, earliness: usize, out: &mut Fragment) {
            iifname != "{prefix}n*" goto outside"#
     );
     out.chain("nat-prerouting", &prerouting);
+    // This follows Docker's translation of host ports, and stands in for it where Docker has no rules or has lost them.
+    out.set("bound-host-ports", "type inet_proto . inet_service : verdict");
+    let host_ports = format!(
+        r#"type nat hook prerouting priority -95
+           iifname != "{prefix}n*" {ip} daddr != {loopback} fib daddr type local meta l4proto . th dport vmap @bound-host-ports"#
+    );
+    out.chain("nat-host-ports", &host_ports);
     out.chain("nat-output", &format!("type nat hook output priority -{earliness}\ngoto inside"));
     // A connection is translated once: to itself here, so that Docker does not masquerade it.
     let postrouting = format!(
@@ -101,6 +108,7 @@ fn filter(place: &Place, out: &mut Fragment) {
     let admit = format!(
         r#"ct mark & {SERVICE} != 0 ct mark set ct mark | {ADMITTED}
            oifname "{prefix}*" {ip} saddr {pods} ct mark set ct mark | {ADMITTED}
+           oifname "{bridge}" {ip} saddr @node-addresses ct mark set ct mark | {ADMITTED}
            iifname "{bridge}" oifname != "docker*" oifname != "br-*" ct mark set ct mark | {ADMITTED}
            oifname "{bridge}" iifname != "docker*" iifname != "br-*" ct mark set ct mark | {ADMITTED}"#
     );
@@ -111,10 +119,14 @@ fn filter(place: &Place, out: &mut Fragment) {
     } else {
         "ff00::/8 meta l4proto udp".into()
     };
+    // The priority puts the marks before the chains of any firewall. A pod with raw sockets can have a packet from or to the host
+    // bridged to another pod; its connection would be marked here, and then pass the firewall's input chain.
     let forward = format!(
-        r#"type filter hook forward priority -1
+        r#"type filter hook forward priority -160
            oifname "{bridge}" {ip} daddr {many} drop
            iifname "{bridge}" {ip} saddr != {subnet} drop
+           iifname "{bridge}" oifname "{bridge}" ct state new fib daddr type local drop
+           iifname "{bridge}" oifname "{bridge}" ct state new fib saddr type local drop
            iifname "{bridge}" jump police
            oifname "{bridge}" iifname != "{bridge}" jump police
            ct mark & {SERVICE} != 0 jump tally
@@ -174,7 +186,8 @@ fn guard(place: &Place, out: &mut Fragment) {
     out.chain("guard-in", &format!("{}\n{rules}", hook("prerouting")));
 }
 
-/// For the node's own pods, whom Docker would relay as the node itself, past every policy.
+/// For the node's own pods, whom Docker would relay as the node itself, past every policy; and for other clients
+/// where Docker's rules are missing.
 pub fn host_ports(place: &Place, pods: &Pods) -> Fragment {
     let (mut out, mut chains, (ip, _)) = (Fragment::default(), BTreeMap::<_, String>::new(), place.words());
     for pod in pods.values().filter(|pod| place.speaks(pod.address)) {
@@ -185,12 +198,14 @@ pub fn host_ports(place: &Place, pods: &Pods) -> Fragment {
                 port.protocol,
                 SocketAddr::new(pod.address, port.container)
             );
-            chains.entry(format!("{} . {}", port.protocol, port.host)).or_default().push_str(&rule);
+            for map in std::iter::once("host-ports").chain(port.is_bound.then_some("bound-host-ports")) {
+                chains.entry((map, format!("{} . {}", port.protocol, port.host))).or_default().push_str(&rule);
+            }
         }
     }
-    for (port, rules) in chains {
+    for ((map, port), rules) in chains {
         let chain = out.shared_chain("host-port", &rules);
-        out.entry("host-ports", port, format!("jump {chain}"));
+        out.entry(map, port, format!("jump {chain}"));
     }
     out
 }

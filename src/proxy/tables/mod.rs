@@ -5,6 +5,7 @@
 //!
 //! **Invariant:** the transactions one after the other leave what one for the last view alone would.
 
+mod admission;
 mod base;
 pub mod dns_fallback;
 mod policies;
@@ -172,6 +173,7 @@ impl Rules {
             view.nodes("").filter(|(name, node)| !node.ready && name != own && view.share_machine(name, own)).count();
         if self.dead_beside.replace(dead) != Some(dead) {
             self.table.want("base", base::fragment(&self.place, dead));
+            self.table.want("admission", admission::fragment(&self.place, self.own));
             self.table.distrust();
         }
     }

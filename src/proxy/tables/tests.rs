@@ -101,6 +101,7 @@ fn change(given: &mut Given, random: &mut StdRng, begin: &str) {
                 address: random.random::<bool>().then_some(address),
                 host: 8000,
                 container: 80,
+                is_bound: random.random(),
             };
             let pod = rpc::link::Pod { namespace: "a".into(), labels, address, host_ports: vec![port] };
             given.pods.insert(name.to_string(), Arc::new(pod));

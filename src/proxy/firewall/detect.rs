@@ -1,0 +1,81 @@
+//! Finds out which program manages the host's firewall, so that messages can name the command that opens a port.
+
+use std::fmt;
+
+use super::plan;
+use super::ruleset::{self, Backend, Hook, Table};
+
+/// A host firewall that filters incoming connections.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Firewall {
+    /// The Uncomplicated Firewall of Debian and Ubuntu.
+    Ufw,
+    /// firewalld, with either of its backends.
+    Firewalld,
+    /// Rules in this input chain, such as those that `nftables.service` loads.
+    Nftables { family: String, table: String, chain: String },
+    /// Rules in the INPUT chain of this variant of iptables.
+    Iptables { program: &'static str },
+}
+
+impl Firewall {
+    /// Returns the shell command that opens a port. `protocol` is `tcp` or `udp`, in either case.
+    ///
+    /// The commands for nftables and iptables last until the rules are loaded again.
+    pub fn open_port_command(&self, port: u16, protocol: &str) -> String {
+        let protocol = protocol.to_ascii_lowercase();
+        match self {
+            Self::Ufw => format!("ufw allow {port}/{protocol}"),
+            Self::Firewalld => {
+                format!("firewall-cmd --permanent --add-port={port}/{protocol} && firewall-cmd --reload")
+            }
+            Self::Nftables { family, table, chain } => {
+                format!("nft insert rule {family} {table} {chain} {protocol} dport {port} accept")
+            }
+            Self::Iptables { program } => format!("{program} -I INPUT -p {protocol} --dport {port} -j ACCEPT"),
+        }
+    }
+}
+
+impl fmt::Display for Firewall {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::Ufw => "ufw",
+            Self::Firewalld => "firewalld",
+            Self::Nftables { .. } => "nftables",
+            Self::Iptables { .. } => "iptables",
+        })
+    }
+}
+
+/// Returns the firewall that filters this host's incoming connections, judging by the rules in the kernel.
+///
+/// Returns `None` if there is none, or if the rules cannot be read, which needs root. Runs a few short processes.
+pub async fn detect() -> Option<Firewall> {
+    let (tables, listed) = ruleset::read().await;
+    if let Err(error) = listed {
+        tracing::debug!(%error, "failed to read a table of the host firewall");
+    }
+    identify(&tables)
+}
+
+pub(super) fn identify(tables: &[Table]) -> Option<Firewall> {
+    let has_chain = |name: &str| tables.iter().any(|table| table.chain(name).is_some());
+    if tables.iter().any(|table| table.name == "firewalld") || has_chain("INPUT_direct") {
+        return Some(Firewall::Firewalld);
+    }
+    // `ufw disable` deletes this chain and leaves some others.
+    if has_chain("ufw-user-input") {
+        return Some(Firewall::Ufw);
+    }
+    tables.iter().find_map(|table| {
+        let chain =
+            table.chains.iter().find(|chain| chain.hook == Some(Hook::Input) && plan::may_drop(table, chain))?;
+        Some(match &table.backend {
+            Backend::Iptables { program } => Firewall::Iptables { program },
+            Backend::Nftables { family } => {
+                Firewall::Nftables { family: family.clone(), table: table.name.clone(), chain: chain.name.clone() }
+            }
+        })
+    })
+}

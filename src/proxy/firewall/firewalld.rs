@@ -1,0 +1,199 @@
+//! Lets firewalld forward the traffic of this node's pods.
+//!
+//! firewalld 2.2 and later lock their table, so the exception must be part of their configuration: a policy that accepts forwarded
+//! packets from and to the node's pod range. Input needs none, because firewalld accepts translated connections.
+//!
+//! Adding the pod range or the nodes to the `trusted` zone would need no reload, but it would open every port of the host to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use ipnet::IpNet;
+
+use super::command;
+use super::ruleset::Table;
+use crate::Error;
+use crate::tables::Place;
+
+const CONFIG_DIR: &str = "/etc/firewalld";
+const FIREWALL_CMD: &str = "firewall-cmd";
+
+/// Whether this is firewalld's table, and only firewalld may change it.
+pub fn owns(table: &Table) -> bool {
+    table.name == "firewalld" && table.is_locked
+}
+
+/// Returns the name of the node's zone. The policy has the suffix `-fw`, and firewalld allows 17 characters.
+fn object_name(bridge: &str) -> String {
+    format!("hactl-{}", bridge.get(bridge.len().saturating_sub(7)..).unwrap_or(bridge))
+}
+
+/// Returns the files of the zone and the policy. They must have different names, because each zone implies a policy.
+fn paths(name: &str) -> [PathBuf; 2] {
+    [format!("zones/{name}.xml"), format!("policies/{name}-fw.xml")].map(|file| Path::new(CONFIG_DIR).join(file))
+}
+
+/// The permanent configuration for one node.
+pub struct Policy {
+    name: String,
+    subnet: IpNet,
+    /// A reload interrupts new connections for a moment, so one that did not help is not repeated.
+    has_reloaded: bool,
+}
+
+impl Policy {
+    pub fn new(place: &Place) -> Self {
+        Self { name: object_name(&place.bridge), subnet: place.subnet, has_reloaded: false }
+    }
+
+    /// Returns the contents of the files of [`paths`].
+    ///
+    /// firewalld applies no policy between two interfaces of the default zone. The zone exists only to avoid that case, and its low
+    /// precedence leaves the bridge in Docker's zone if it is there.
+    fn files(&self) -> [String; 2] {
+        let subnet = self.subnet;
+        let description = "<description>Pods of this node. Managed by hactl.</description>";
+        let zone = format!(
+            r#"<zone ingress-priority="1000" egress-priority="1000">
+  {description}
+  <source address="{subnet}"/>
+</zone>
+"#
+        );
+        let policy = format!(
+            r#"<policy target="CONTINUE">
+  {description}
+  <ingress-zone name="ANY"/>
+  <egress-zone name="ANY"/>
+  <rule family="ipv4"><source address="{subnet}"/><accept/></rule>
+  <rule family="ipv4"><destination address="{subnet}"/><accept/></rule>
+</policy>
+"#
+        );
+        [zone, policy]
+    }
+
+    /// Whether firewalld forwards to the pods already, by this policy or by the one that Docker 28 and later add for their bridges.
+    /// That one counts as soon as it is active for any bridge, because this node's may not exist yet.
+    pub(super) fn is_effective(&self, table: &Table) -> bool {
+        let subnet = self.subnet.to_string();
+        let own = table.chain(&format!("filter_FWD_policy_{}-fw_allow", self.name));
+        let mut rules = table.chains.iter().flat_map(|chain| &chain.rules);
+        own.is_some_and(|chain| chain.rules.iter().any(|rule| rule.text.contains(&subnet)))
+            || rules.any(|rule| rule.text.ends_with("FWD_policy_docker-forwarding"))
+    }
+
+    /// Writes the permanent configuration, and reloads firewalld if the pods are cut off without it.
+    pub async fn reconcile(&mut self, table: &Table) -> Result<(), Error> {
+        for (path, contents) in paths(&self.name).iter().zip(self.files()) {
+            write_if_changed(path, &contents).await.map_err(Error::of(path.display()))?;
+        }
+        if self.is_effective(table) {
+            return Ok(());
+        }
+        // The table is incomplete during somebody else's reload. The daemon responds only after that.
+        let policies = command::output(FIREWALL_CMD, &["--list-all-policies"]).await?;
+        if policies.contains(&format!("{}-fw", self.name)) && policies.contains(&self.subnet.to_string()) {
+            return Ok(());
+        }
+        if self.has_reloaded {
+            return Err(Error(format!("firewalld has not loaded the policy {}-fw; see its journal", self.name)));
+        }
+        let before = command::output(FIREWALL_CMD, &["--list-all-zones"]).await?;
+        self.has_reloaded = true;
+        tracing::info!(zone = self.name, "reloading firewalld to activate the policy for pods");
+        // The task outlives a cancellation, which would otherwise lose the runtime settings.
+        tokio::spawn(reload(before)).await.map_err(Error::of("reloading firewalld"))?
+    }
+}
+
+/// Reloads firewalld and restores the zones' runtime settings, which a reload discards. `before` is the listing of all zones.
+async fn reload(before: String) -> Result<(), Error> {
+    command::output(FIREWALL_CMD, &["--reload"]).await?;
+    let after = command::output(FIREWALL_CMD, &["--list-all-zones"]).await?;
+    let mut result = Ok(());
+    for arguments in restore_commands(&before, &after) {
+        tracing::info!("restoring a runtime setting: {FIREWALL_CMD} {}", arguments.join(" "));
+        if let Err(error) = command::output(FIREWALL_CMD, &arguments).await {
+            tracing::error!(%error, "failed to restore a runtime setting of firewalld");
+            result = Err(error);
+        }
+    }
+    result
+}
+
+/// Parses `firewall-cmd --list-all-zones` into the settings of each zone, as what follows `--add-` in the option that makes them.
+fn zone_settings(listing: &str) -> BTreeMap<&str, BTreeSet<String>> {
+    let (mut zones, mut zone, mut option) = (BTreeMap::<&str, BTreeSet<String>>::new(), "", "");
+    for line in listing.lines().filter(|line| !line.trim().is_empty()) {
+        if !line.starts_with([' ', '\t']) {
+            zone = line.split(' ').next().unwrap_or(line);
+        }
+        let settings = zones.entry(zone).or_default();
+        if let Some(value) = line.strip_prefix('\t') {
+            settings.insert(format!("{option}={}", value.trim()));
+        } else if let Some((key, values)) = line.trim().split_once(':') {
+            option = if key == "rich rules" { "rich-rule" } else { key.strip_suffix('s').unwrap_or(key) };
+            match (key.ends_with('s'), values.trim()) {
+                (true, values) => settings.extend(values.split_whitespace().map(|value| format!("{option}={value}"))),
+                (false, "yes") => settings.extend([option.to_owned()]),
+                (false, _) => {}
+            }
+        }
+    }
+    zones
+}
+
+/// Returns the arguments of the `firewall-cmd` calls that change the zones from the listing `after` back to `before`.
+pub(super) fn restore_commands(before: &str, after: &str) -> Vec<[String; 2]> {
+    let (before, after) = (zone_settings(before), zone_settings(after));
+    let (mut removals, mut additions) = (Vec::new(), Vec::new());
+    // Docker restores its zone by itself, and hactl's zones are meant to change.
+    for (zone, wanted) in before.iter().filter(|(zone, _)| **zone != "docker" && !zone.starts_with("hactl-")) {
+        let Some(present) = after.get(zone) else { continue };
+        let call = |verb: &str, setting: &String| [format!("--zone={zone}"), format!("--{verb}-{setting}")];
+        removals.extend(present.difference(wanted).map(|setting| call("remove", setting)));
+        additions.extend(wanted.difference(present).map(|setting| call("add", setting)));
+    }
+    // An interface or a source must leave one zone before it can enter another.
+    removals.extend(additions);
+    removals
+}
+
+/// Replaces the file atomically: firewalld does not start with a partial one.
+async fn write_if_changed(path: &Path, contents: &str) -> io::Result<()> {
+    if tokio::fs::read(path).await.is_ok_and(|present| present == contents.as_bytes()) {
+        return Ok(());
+    }
+    let (path, contents) = (path.to_owned(), contents.to_owned());
+    crate::run::blocking(move || {
+        let partial = path.with_extension("partial");
+        std::fs::write(&partial, contents)?;
+        std::fs::File::open(&partial)?.sync_all()?;
+        std::fs::rename(partial, path)
+    })
+    .await
+}
+
+/// Removes the node's zone and policy. A running firewalld keeps their empty shells until its next reload.
+pub async fn remove(bridge: &str, is_running: bool) -> Result<(), Error> {
+    let name = object_name(bridge);
+    for path in paths(&name) {
+        match tokio::fs::remove_file(&path).await {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(Error::of(path.display())(error)),
+            _ => {}
+        }
+    }
+    if !is_running {
+        return Ok(());
+    }
+    let zones = command::output(FIREWALL_CMD, &["--list-all-zones"]).await?;
+    let Some(settings) = zone_settings(&zones).remove(name.as_str()) else { return Ok(()) };
+    for setting in settings {
+        command::output(FIREWALL_CMD, &[format!("--zone={name}"), format!("--remove-{setting}")]).await?;
+    }
+    // A policy without an ingress zone is inactive.
+    command::output(FIREWALL_CMD, &[format!("--policy={name}-fw"), "--remove-ingress-zone=ANY".to_owned()]).await?;
+    Ok(())
+}

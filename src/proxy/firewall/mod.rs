@@ -1,0 +1,121 @@
+//! Lets the cluster's traffic pass the host's own firewall and Docker's rules.
+//!
+//! A packet must be accepted by every base chain on its hook, so an accept in hactl's table does not bind any other. That table
+//! therefore only marks the connections that belong to the cluster (`tables::ADMITTED`), and this module adds one rule that accepts
+//! the mark to each foreign chain that would otherwise drop them. firewalld locks its table and gets a policy instead.
+//!
+//! ```text
+//!   ruleset (read) ─▶ plan (pure) ─▶ iptables, nft
+//!                  └───────────────▶ firewalld
+//! ```
+//!
+//! **Invariant:** no port of the host is opened. The ports of the masters and of the tunnel are left to the administrator.
+
+mod command;
+mod detect;
+mod firewalld;
+mod plan;
+mod ruleset;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use rpc::node_problems::{NodeProblems, ProblemType};
+use tokio::sync::Notify;
+
+use crate::Error;
+use crate::tables::{Place, table_name};
+pub use detect::{Firewall, detect};
+use plan::Edit;
+use ruleset::{Backend, Table};
+
+/// The pause after each pass, which bounds the cost of a program that changes its rules all the time.
+const MIN_INTERVAL: Duration = Duration::from_millis(500);
+/// The time between passes when nothing is reported. The kernel reports every change of nftables.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
+/// The same after a failure, and on hosts with legacy iptables, whose changes the kernel does not report.
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// A single pass may fail because the firewall is being reloaded, so only this many failures in a row are reported.
+const FAILURE_THRESHOLD: u32 = 3;
+
+/// Keeps the exceptions for this node in place, and raises `FirewallProblem` while it cannot. Never returns.
+///
+/// `changed` must be notified when another program changes nftables.
+pub(crate) async fn run(place: &Place, changed: &Notify, problems: &NodeProblems) {
+    let (mut firewalld, mut failures) = (firewalld::Policy::new(place), 0_u32);
+    loop {
+        match reconcile(place, &mut firewalld).await {
+            Ok(()) => {
+                failures = 0;
+                problems.clear(ProblemType::Firewall);
+            }
+            Err(error) => {
+                failures = failures.saturating_add(1);
+                tracing::debug!(%error, failures, "failed to add exceptions to the host firewall");
+                if failures >= FAILURE_THRESHOLD {
+                    let message = format!(
+                        "the host firewall may drop pod traffic, and hactl cannot add its exception ({error}): allow \
+                         connections with `ct mark & {mark} == {mark}` in the input, forward and output chains",
+                        mark = crate::tables::ADMITTED
+                    );
+                    problems.raise(ProblemType::Firewall, "ExceptionNotAdded", message);
+                }
+            }
+        }
+        tokio::time::sleep(MIN_INTERVAL).await;
+        let must_poll = failures > 0 || !ruleset::legacy_tables().await.is_empty();
+        tokio::select! {
+            () = changed.notified() => {}
+            () = tokio::time::sleep(if must_poll { POLL_INTERVAL } else { RESYNC_INTERVAL }) => {}
+        }
+    }
+}
+
+/// Makes one pass over all tables. A table that fails does not keep the others from being handled.
+async fn reconcile(place: &Place, firewalld: &mut firewalld::Policy) -> Result<(), Error> {
+    let (comment, (mut tables, mut result)) = (table_name(&place.bridge), ruleset::read().await);
+    // firewalld comes last because it is slow.
+    tables.sort_by_key(firewalld::owns);
+    for table in &tables {
+        if firewalld::owns(table) {
+            result = result.and(firewalld.reconcile(table).await);
+            continue;
+        }
+        for edit in plan::open(table, &comment, &place.bridge, place.subnet) {
+            result = result.and(apply(table, &edit).await);
+        }
+    }
+    result
+}
+
+/// Removes everything that [`run`] has added for the node with this bridge.
+pub(crate) async fn remove(bridge: &str) -> Result<(), Error> {
+    let (tables, listed) = ruleset::read().await;
+    if let Err(error) = listed {
+        // Rules cannot have been added to a table that cannot be read.
+        tracing::debug!(%error, "failed to read a table of the host firewall");
+    }
+    let mut result = firewalld::remove(bridge, tables.iter().any(firewalld::owns)).await;
+    for table in &tables {
+        for edit in plan::close(table, &table_name(bridge)) {
+            result = result.and(apply(table, &edit).await);
+        }
+    }
+    result
+}
+
+async fn apply(table: &Table, edit: &Edit) -> Result<(), Error> {
+    let program = match table.backend {
+        Backend::Iptables { program } => program,
+        Backend::Nftables { .. } => "nft",
+    };
+    let arguments = edit.arguments(table);
+    match command::output(program, &arguments).await {
+        Ok(_) => {
+            tracing::info!("changed the host firewall: {program} {}", arguments.join(" "));
+            Ok(())
+        }
+        Err(error) => Err(Error(format!("table {}: {error}", table.name))),
+    }
+}

@@ -1,0 +1,206 @@
+//! Reads the filter rules of other programs from nftables and from both variants of iptables.
+
+use super::command;
+use crate::Error;
+
+/// Lists the tables of legacy iptables. Asking the tool about any other table would create it.
+const LEGACY_TABLES: &str = "/proc/thread-self/net/ip_tables_names";
+/// The iptables tables in which firewalls and Docker drop packets.
+const IPTABLES_TABLES: [&str; 2] = ["filter", "raw"];
+/// The chains of those tables that may get an exception.
+const IPTABLES_CHAINS: [&str; 5] = ["PREROUTING", "INPUT", "FORWARD", "OUTPUT", "DOCKER-USER"];
+
+/// The tool through which a table must be changed. iptables rejects its own tables once `nft` has added a rule to them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Backend {
+    Iptables { program: &'static str },
+    Nftables { family: String },
+}
+
+/// The netfilter hooks on which hactl adds exceptions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hook {
+    Prerouting,
+    Input,
+    Forward,
+    Output,
+}
+
+impl Hook {
+    fn parse(name: &str) -> Option<Self> {
+        match name.to_ascii_lowercase().as_str() {
+            "prerouting" => Some(Self::Prerouting),
+            "input" => Some(Self::Input),
+            "forward" => Some(Self::Forward),
+            "output" => Some(Self::Output),
+            _ => None,
+        }
+    }
+}
+
+/// A table of another program.
+#[derive(Clone, Debug)]
+pub struct Table {
+    pub backend: Backend,
+    pub name: String,
+    /// Only the process that created the table may change it (`flags owner`).
+    pub is_locked: bool,
+    pub chains: Vec<Chain>,
+}
+
+/// A chain with its rules in order.
+#[derive(Clone, Debug, Default)]
+pub struct Chain {
+    pub name: String,
+    /// The hook of a base chain of type filter.
+    pub hook: Option<Hook>,
+    pub has_drop_policy: bool,
+    pub rules: Vec<Rule>,
+}
+
+/// A rule as its tool prints it.
+#[derive(Clone, Debug)]
+pub struct Rule {
+    /// The handle in nftables; the position, counted from 1, in iptables.
+    pub id: u64,
+    pub text: String,
+}
+
+impl Table {
+    /// Parses the output of `iptables -t NAME -S`.
+    pub fn parse_iptables(program: &'static str, name: &str, listing: &str) -> Self {
+        let mut chains: Vec<Chain> = Vec::new();
+        for line in listing.lines() {
+            let mut parts = line.splitn(3, ' ');
+            let (Some(verb), Some(chain)) = (parts.next(), parts.next()) else { continue };
+            let rest = parts.next().unwrap_or_default();
+            match verb {
+                "-P" | "-N" => chains.push(Chain {
+                    name: chain.to_owned(),
+                    hook: Hook::parse(chain).filter(|_| verb == "-P"),
+                    has_drop_policy: rest == "DROP",
+                    rules: Vec::new(),
+                }),
+                "-A" => {
+                    if let Some(chain) = chains.iter_mut().find(|known| known.name == chain) {
+                        chain.rules.push(Rule { id: chain.rules.len() as u64 + 1, text: rest.to_owned() });
+                    }
+                }
+                _ => {}
+            }
+        }
+        Self { backend: Backend::Iptables { program }, name: name.to_owned(), is_locked: false, chains }
+    }
+
+    /// Parses the output of `nft --handle --terse list table FAMILY NAME`.
+    pub fn parse_nftables(family: &str, name: &str, listing: &str) -> Self {
+        let (mut chains, mut current, mut is_locked) = (Vec::new(), None::<Chain>, false);
+        for line in listing.lines() {
+            if let Some(header) = line.strip_prefix("\tchain ") {
+                current = header.split(' ').next().map(|name| Chain { name: name.to_owned(), ..Chain::default() });
+            } else if line == "\t}" {
+                chains.extend(current.take());
+            } else if let Some(flags) = line.strip_prefix("\tflags ") {
+                is_locked = flags.contains("owner");
+            } else if let Some(chain) = &mut current {
+                let line = line.trim();
+                if let Some(definition) = line.strip_prefix("type filter hook ") {
+                    chain.hook = definition.split(' ').next().and_then(Hook::parse);
+                    chain.has_drop_policy = definition.contains("policy drop");
+                } else if let Some((text, handle)) = line.rsplit_once(" # handle ")
+                    && let Ok(id) = handle.parse()
+                {
+                    chain.rules.push(Rule { id, text: text.to_owned() });
+                }
+            }
+        }
+        Self { backend: Backend::Nftables { family: family.to_owned() }, name: name.to_owned(), is_locked, chains }
+    }
+
+    /// Returns the chain with this name.
+    pub fn chain(&self, name: &str) -> Option<&Chain> {
+        self.chains.iter().find(|chain| chain.name == name)
+    }
+}
+
+/// Returns the tables of legacy iptables that exist and may drop packets.
+pub async fn legacy_tables() -> Vec<&'static str> {
+    // The file is missing on a kernel that has not loaded legacy iptables.
+    let names = tokio::fs::read_to_string(LEGACY_TABLES).await.unwrap_or_default();
+    IPTABLES_TABLES.into_iter().filter(|table| names.lines().any(|name| name == *table)).collect()
+}
+
+/// Returns the program for one variant of iptables, which some systems install only under the plain name.
+async fn iptables_program(variant: &'static str) -> Option<&'static str> {
+    for program in [variant, "iptables"] {
+        let version = command::output(program, &["--version"]).await;
+        if version.is_ok_and(|version| version.contains("nf_tables") == (variant == "iptables-nft")) {
+            return Some(program);
+        }
+    }
+    None
+}
+
+/// Lists a table, or one of its chains. Returns `None` if it holds something that only `nft` can express.
+async fn list_iptables(program: &str, table: &str, chain: Option<&str>) -> Result<Option<String>, Error> {
+    let arguments = Vec::from_iter(["-w", "10", "-t", table, "-S"].into_iter().chain(chain));
+    match command::output(program, &arguments).await {
+        // Some versions print only a comment in that case.
+        Ok(listing) => Ok(listing.lines().any(|line| line.starts_with('-')).then_some(listing)),
+        Err(error) if error.0.contains("incompatible") || error.0.contains("Parsing nftables rule failed") => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Reads a table of nftables into `tables`. The chains that iptables can read form a table of their own.
+async fn read_nftables(family: &str, name: &str, tables: &mut Vec<Table>) -> Result<(), Error> {
+    let listing = command::output("nft", &["--handle", "--terse", "list", "table", family, name]).await?;
+    let mut table = Table::parse_nftables(family, name, &listing);
+    if family == "ip"
+        && IPTABLES_TABLES.contains(&name)
+        && let Some(program) = iptables_program("iptables-nft").await
+    {
+        let mut listing = list_iptables(program, name, None).await?.unwrap_or_default();
+        // A table that is shared with native chains can be read only chain by chain.
+        if listing.is_empty() {
+            for chain in IPTABLES_CHAINS {
+                if table.chain(chain).is_some() {
+                    listing.extend(list_iptables(program, name, Some(chain)).await?);
+                }
+            }
+        }
+        let compatible = Table::parse_iptables(program, name, &listing);
+        table.chains.retain(|chain| compatible.chain(&chain.name).is_none());
+        tables.push(compatible);
+    }
+    tables.push(table);
+    Ok(())
+}
+
+/// Returns all foreign tables that filter IPv4 and could be read, and the first error.
+pub async fn read() -> (Vec<Table>, Result<(), Error>) {
+    let mut tables = Vec::new();
+    let (names, mut result) = match command::output("nft", &["list", "tables"]).await {
+        Ok(names) => (names, Ok(())),
+        Err(error) => (String::new(), Err(error)),
+    };
+    for line in names.lines() {
+        let words = Vec::from_iter(line.split(' '));
+        let ["table", family @ ("ip" | "inet"), name, ..] = words[..] else { continue };
+        let is_for_translation = family == "ip" && matches!(name, "nat" | "mangle");
+        // firewalld has this table only during a reload and in panic mode, which is meant to stop everything.
+        let is_lockdown = name == "firewalld_policy_drop";
+        if !name.starts_with("hactl-") && !is_for_translation && !is_lockdown {
+            result = result.and(read_nftables(family, name, &mut tables).await);
+        }
+    }
+    for name in legacy_tables().await {
+        // A host without the tool has such tables when a container has loaded the module, and they are empty.
+        let Some(program) = iptables_program("iptables-legacy").await else { break };
+        match list_iptables(program, name, None).await {
+            Ok(listing) => tables.extend(listing.map(|listing| Table::parse_iptables(program, name, &listing))),
+            Err(error) => result = result.and(Err(error)),
+        }
+    }
+    (tables, result)
+}

@@ -1,0 +1,222 @@
+//! Runs the real `nft` and `iptables` in a network namespace of each test. `make test-hosts` tries ufw, firewalld and Docker themselves.
+
+use std::process::Command;
+
+use super::*;
+use crate::mesh::Mode;
+
+const BRIDGE: &str = "h012345n6789abc";
+const NFT_EXCEPTION: &str = r#"ct mark & 0x00001000 == 0x00001000 accept comment "hactl-h012345n6789abc""#;
+const IPTABLES_EXCEPTION: &str =
+    "-m connmark --mark 0x1000/0x1000 -m comment --comment hactl-h012345n6789abc -j ACCEPT";
+
+fn place() -> Place {
+    Place {
+        node: "node".into(),
+        bridge: BRIDGE.into(),
+        prefix: "h012345".into(),
+        subnet: "10.244.1.0/24".parse().expect("a network"),
+        pods: "10.244.0.0/16".parse().expect("a network"),
+        services: "10.96.0.0/16".parse().expect("a network"),
+        mode: Mode::Auto,
+    }
+}
+
+fn sh(script: &str) -> String {
+    let output = Command::new("sh").args(["-ec", script]).output().expect("sh");
+    assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// Runs a test on a thread whose network namespace is empty.
+fn in_namespace(test: impl AsyncFnOnce() + Send + 'static) {
+    let thread = std::thread::spawn(move || {
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("tests run as root");
+        tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(test());
+    });
+    thread.join().expect("the test passes");
+}
+
+/// Reconciles, and checks that a second pass would change nothing.
+async fn open() {
+    let place = place();
+    reconcile(&place, &mut firewalld::Policy::new(&place)).await.expect("reconciled");
+    for table in ruleset::read().await.0 {
+        assert_eq!(plan::open(&table, &table_name(BRIDGE), BRIDGE, place.subnet), [], "{table:?}");
+    }
+}
+
+/// Returns the position of the exception among the rules of an nftables chain.
+fn nft_position(chain: &str) -> Option<usize> {
+    let listing = sh(&format!("nft list chain {chain}"));
+    listing.lines().skip(3).position(|line| line.trim() == NFT_EXCEPTION)
+}
+
+#[test]
+fn exception_precedes_the_default_deny_and_follows_block_lists() {
+    in_namespace(async || {
+        let cases = [
+            ("policy drop;", Some(0)),
+            ("policy drop; ip saddr 192.0.2.66 drop; tcp dport 22 accept;", Some(2)),
+            (r#"policy drop; tcp dport 22 accept; log prefix "denied";"#, Some(1)),
+            ("ct state invalid drop; tcp dport 22 accept; reject;", Some(2)),
+            ("ip protocol icmp drop;", Some(0)),
+            ("ip saddr != 192.0.2.0/24 drop;", Some(0)),
+            ("tcp dport 22 accept; jump deny;", Some(1)),
+            ("iifname vmap @zones;", Some(0)),
+            ("ip saddr 192.0.2.66 jump deny; udp dport 8472 drop;", None),
+            (r#"counter comment "drop nothing";"#, None),
+        ];
+        let mut script = "table inet host {\nchain deny { drop; }\n".to_owned();
+        script += "map zones { type ifname : verdict; elements = { \"eth0\" : jump deny }; }\n";
+        for (index, (rules, _)) in cases.iter().enumerate() {
+            script += &format!("chain case{index} {{ type filter hook input priority 0; {rules} }}\n");
+        }
+        sh(&format!("echo '{script}}}' | nft -f -"));
+        let original = sh("nft --stateless list ruleset");
+
+        open().await;
+        for (index, (rules, expected)) in cases.iter().enumerate() {
+            assert_eq!(nft_position(&format!("inet host case{index}")), *expected, "{rules}");
+        }
+        sh("nft insert rule inet host case1 ip protocol icmp drop");
+        open().await;
+        assert_eq!(nft_position("inet host case1"), Some(0));
+        assert_eq!(sh("nft list chain inet host case1").matches("hactl").count(), 1);
+
+        remove(BRIDGE).await.expect("removed");
+        let remaining = sh("nft --stateless list ruleset").replacen("\t\tip protocol icmp drop\n", "", 1);
+        assert_eq!(remaining, original);
+    });
+}
+
+#[test]
+fn both_variants_of_iptables_are_opened_and_stay_readable() {
+    for iptables in ["iptables-nft", "iptables-legacy"] {
+        in_namespace(async move || {
+            sh(&format!(
+                "{iptables} -A INPUT -s 192.0.2.66 -j DROP; {iptables} -A INPUT -j REJECT; {iptables} -P FORWARD DROP
+                 {iptables} -N DOCKER-USER; {iptables} -A DOCKER-USER -j RETURN
+                 {iptables} -t raw -A PREROUTING -d 10.244.1.2 ! -i {BRIDGE} -j DROP"
+            ));
+            let list = format!("{iptables} -S; {iptables} -t raw -S");
+            let original = sh(&list);
+
+            open().await;
+            let listing = sh(&list);
+            assert_eq!(
+                Vec::from_iter(listing.lines().filter_map(|line| line.strip_prefix("-A "))),
+                [
+                    "INPUT -s 192.0.2.66/32 -j DROP",
+                    &format!("INPUT {IPTABLES_EXCEPTION}"),
+                    "INPUT -j REJECT --reject-with icmp-port-unreachable",
+                    &format!("FORWARD {IPTABLES_EXCEPTION}"),
+                    &format!("DOCKER-USER {IPTABLES_EXCEPTION}"),
+                    "DOCKER-USER -j RETURN",
+                    &format!("PREROUTING -d 10.244.1.0/24 -m comment --comment hactl-{BRIDGE} -j ACCEPT"),
+                    &format!("PREROUTING -d 10.244.1.2/32 ! -i {BRIDGE} -j DROP"),
+                ]
+            );
+            let command = detect().await.map(|firewall| firewall.open_port_command(8472, "UDP"));
+            assert_eq!(command, Some(format!("{iptables} -I INPUT -p udp --dport 8472 -j ACCEPT")));
+
+            remove(BRIDGE).await.expect("removed");
+            assert_eq!(sh(&list), original);
+        });
+    }
+}
+
+#[test]
+fn native_chains_in_the_table_of_iptables_are_changed_with_nft() {
+    in_namespace(async || {
+        sh(
+            "iptables-nft -P FORWARD DROP; nft 'add chain ip filter input { type filter hook input priority 0; policy drop; }'",
+        );
+        open().await;
+        assert_eq!(nft_position("ip filter input"), Some(0));
+        assert!(sh("iptables-nft -S FORWARD").contains(IPTABLES_EXCEPTION));
+    });
+}
+
+#[test]
+fn nftables_backend_of_docker_29_is_opened() {
+    in_namespace(async || {
+        sh(&format!(
+            r#"nft -f - <<END
+            table ip docker-bridges {{
+                chain to-bridge {{ ct state established,related accept; counter drop; }}
+                map bridges {{ type ifname : verdict; elements = {{ "{BRIDGE}" : jump to-bridge }}; }}
+                chain filter-FORWARD {{ type filter hook forward priority 0; oifname vmap @bridges; }}
+                chain raw-PREROUTING {{
+                    type filter hook prerouting priority raw; ip daddr 10.244.1.2 iifname != "{BRIDGE}" counter drop;
+                }}
+            }}
+END"#
+        ));
+        open().await;
+        assert_eq!(nft_position("ip docker-bridges filter-FORWARD"), Some(0));
+        let raw = sh("nft list chain ip docker-bridges raw-PREROUTING");
+        assert!(raw.lines().nth(3).is_some_and(|rule| rule.contains("ip daddr 10.244.1.0/24 accept")), "{raw}");
+        assert_eq!(detect().await, None, "Docker does not filter input");
+    });
+}
+
+#[test]
+fn firewall_is_identified_by_its_rules() {
+    let command = |table: Table| detect::identify(&[table]).map(|firewall| firewall.open_port_command(6443, "tcp"));
+    let iptables = |listing| Table::parse_iptables("iptables", "filter", listing);
+    let input = "\tchain in { # handle 1\n\t\ttype filter hook input priority filter; policy drop;\n\t}\n";
+    assert_eq!(command(iptables("-P INPUT DROP\n-N ufw-user-input")).as_deref(), Some("ufw allow 6443/tcp"));
+    assert_eq!(command(iptables("-P INPUT ACCEPT\n-N ufw-before-input\n-A INPUT -j ufw-before-input")), None);
+    assert_eq!(
+        command(Table::parse_nftables("inet", "filter", input)).as_deref(),
+        Some("nft insert rule inet filter in tcp dport 6443 accept")
+    );
+    assert_eq!(detect::identify(&[Table::parse_nftables("inet", "firewalld", input)]), Some(Firewall::Firewalld));
+}
+
+#[test]
+fn firewalld_is_not_reloaded_if_dockers_policy_is_active() {
+    let is_effective = |target: &str| {
+        let listing = format!(
+            "\tflags owner,persist\n\tchain filter_FORWARD_POLICIES {{ # handle 1\n\
+             \t\toifname \"docker0\" jump {target} # handle 2\n\t}}\n"
+        );
+        let table = Table::parse_nftables("inet", "firewalld", &listing);
+        assert!(firewalld::owns(&table));
+        firewalld::Policy::new(&place()).is_effective(&table)
+    };
+    assert!(is_effective("filter_FWD_policy_docker-forwarding"));
+    assert!(!is_effective("filter_FWD_public"));
+}
+
+#[test]
+fn runtime_settings_of_firewalld_are_restored_after_a_reload() {
+    let before = "docker (active)\n  interfaces: docker0\n\n\
+                  public (default, active)\n  target: default\n  services: ssh\n  ports: 6443/tcp 8472/udp\n  masquerade: yes\n  \
+                  rich rules: \n\trule family=\"ipv6\" source address=\"2001:db8::1\" drop\n";
+    let after = "docker\n  interfaces: \n\nhactl-6789abc (active)\n  sources: 10.244.1.0/24\n\n\
+                 public (default, active)\n  target: default\n  services: cockpit ssh\n  ports: 6443/tcp\n  masquerade: no\n  \
+                 rich rules: \n";
+    assert_eq!(
+        Vec::from_iter(firewalld::restore_commands(before, after).iter().map(|arguments| arguments.join(" "))),
+        [
+            "--zone=public --remove-service=cockpit",
+            "--zone=public --add-masquerade",
+            "--zone=public --add-port=8472/udp",
+            r#"--zone=public --add-rich-rule=rule family="ipv6" source address="2001:db8::1" drop"#,
+        ]
+    );
+}
+
+#[test]
+fn exception_that_the_owner_of_a_locked_table_has_added_is_accepted() {
+    let edits = |rule: &str| {
+        let listing = format!(
+            "\tflags owner\n\tchain in {{ # handle 1\n\t\ttype filter hook input priority filter; policy drop;\n\t\t{rule} # handle 2\n\t}}\n"
+        );
+        plan::open(&Table::parse_nftables("inet", "host", &listing), "hactl", BRIDGE, place().subnet).len()
+    };
+    assert_eq!(edits("tcp dport 22 accept"), 1);
+    assert_eq!(edits("ct mark & 0x00001000 == 0x00001000 accept"), 0);
+}
