@@ -73,6 +73,13 @@ impl Proxy {
         }
     }
 
+    /// Tells the proxy that the runtime has started the pod's sandbox, and so has published its host ports.
+    pub fn sandbox_started(&self, pod: &core::Pod) {
+        if let Some(link) = self.0.as_ref().filter(|_| podspec::host_ports(pod).next().is_some()) {
+            link.published_sandboxes.send_modify(|count| *count += 1);
+        }
+    }
+
     /// Waits until the pod's traffic is judged. One that was `policed` before needs no master for that.
     pub async fn police(&self, pod: &core::Pod, record: &PodRecord) -> Result<(), String> {
         let Some((link, told)) = self.0.as_ref().zip(self.announce(pod, record)) else { return Ok(()) };

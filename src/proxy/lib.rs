@@ -26,6 +26,7 @@ mod ports;
 mod problems;
 mod run;
 mod sockets;
+mod stale_flows;
 mod sync;
 mod tables;
 mod traffic;

@@ -2,23 +2,26 @@
 //!
 //! **Invariant:** the kubelet is told that policies are enforced only after the kernel has taken them.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rpc::link::Enforced;
+use rpc::link::{Enforced, Pods};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::Error;
 use crate::floating::Standing;
+use crate::kernel::conntrack;
 use crate::kernel::netfilter::{self, Monitor};
 use crate::kernel::{self, nft::Nft};
 use crate::ports::Ports;
 use crate::run::{Shared, blocking, publish};
-use crate::tables::services::{Frontend, Taken};
+use crate::stale_flows::PendingCleanup;
+use crate::tables::services::Taken;
 use crate::tables::{Given, OwnPorts, Place, Rules, dns_fallback, table_name};
+use crate::view::View;
 
 /// After a failure, for ports that are taken, and between two repairs: whoever undoes them gets no race.
 const RETRY: Duration = Duration::from_secs(1);
@@ -26,6 +29,12 @@ const RETRY: Duration = Duration::from_secs(1);
 const SYSCTL_INTERVAL: Duration = Duration::from_secs(2);
 /// The least time between two repairs that are made only because notifications were lost.
 const LOOK_EVERY: Duration = Duration::from_secs(30);
+/// A cleanup reads the whole conntrack table. The pause after it lasts at least this long, and ten times as long as it took.
+const MIN_CLEANUP_PAUSE: Duration = Duration::from_millis(250);
+/// No rule changes during a cleanup, while a terminating pod drains for only a second. A cleanup that is not urgent therefore waits
+/// until the rules have been unchanged for this long, but at most for [`MAX_CLEANUP_DELAY`].
+const CLEANUP_QUIET_PERIOD: Duration = Duration::from_secs(5);
+const MAX_CLEANUP_DELAY: Duration = Duration::from_secs(60);
 
 pub struct Sync {
     shared: Arc<Shared>,
@@ -37,23 +46,53 @@ pub struct Sync {
     ports: Ports,
     floating: watch::Receiver<Standing>,
     touched: Arc<Notify>,
+    cleanup: PendingCleanup,
+    cleanup_from: Instant,
+    /// The start of the step that recorded the oldest change in `cleanup`.
+    pending_since: Instant,
+    /// The start of the last step that changed the rules.
+    changed_at: Instant,
+    /// The pods, and the value of `Link::published_sandboxes`, whose changes `cleanup` has recorded.
+    recorded: (Pods, u64),
 }
 
 impl Sync {
     pub fn new(shared: Arc<Shared>, place: &Place, own: OwnPorts, nft: Nft) -> Self {
         let (ports, floating) = (Ports::new(shared.clone(), place.node.clone()), shared.floating.subscribe());
-        Self { shared, place: place.clone(), own, nft, rules: None, ports, floating, touched: Arc::default() }
+        let (touched, cleanup, recorded) = Default::default();
+        let now = Instant::now();
+        Self {
+            shared,
+            place: place.clone(),
+            own,
+            nft,
+            rules: None,
+            ports,
+            floating,
+            touched,
+            cleanup,
+            cleanup_from: now,
+            pending_since: now,
+            changed_at: now,
+            recorded,
+        }
     }
 
     pub async fn run(mut self) {
         let (mut views, mut pods) = (self.shared.view.subscribe(), self.shared.link.pods.subscribe());
         let mut repair_from = Instant::now();
+        let mut published = self.shared.link.published_sandboxes.subscribe();
+        blocking(conntrack::raise_limits).await;
         loop {
             if let Err(error) = self.step().await {
                 self.shared.problems.say("", "RulesNotApplied", error);
                 tokio::time::sleep(RETRY).await;
                 continue;
             }
+            if !self.cleanup.is_empty() && self.cleanup_due() <= Instant::now() {
+                self.clean_conntrack().await;
+            }
+            let cleanup_due = self.cleanup_due();
             tokio::select! {
                 biased;
                 () = async { tokio::time::sleep_until(repair_from).await; self.touched.notified().await } => {
@@ -63,6 +102,8 @@ impl Sync {
                 }
                 _ = views.changed() => {}
                 _ = pods.changed() => {}
+                _ = published.changed() => {}
+                () = tokio::time::sleep_until(cleanup_due), if !self.cleanup.is_empty() => {}
                 Ok(()) = self.floating.changed() => {}
                 () = tokio::time::sleep(RETRY), if self.ports.waits() => {}
             }
@@ -73,6 +114,10 @@ impl Sync {
         let started = Instant::now();
         let (view, pods) = (self.shared.view.borrow().clone(), self.shared.link.pods.borrow().clone());
         let enforced = Enforced { revision: view.position.revision, pods: pods.clone() };
+        if self.cleanup.is_empty() {
+            self.pending_since = started;
+        }
+        self.record_pods(&pods);
         let addresses = self.floating.borrow().refused.keys().map(|address| IpAddr::V4(*address)).collect();
         let given = Given { taken: Taken { ports: self.ports.follow(&view), addresses }, view, pods };
         let table = table_name(&self.place.bridge);
@@ -80,34 +125,67 @@ impl Sync {
             Some(rules) => rules,
             None => {
                 let mut rules = Rules::new(self.place.clone(), self.own);
+                self.cleanup.complete = true;
                 let probe = self.nft.run(&dns_fallback::zone_probe(&table)).await;
                 rules.conntrack_zones = probe.inspect_err(|error| tracing::info!(%error, "no conntrack zones")).is_ok();
                 rules
             }
         };
-        let (udp, transaction, rules) = blocking(move || {
-            let udp = rules.follow(&given);
-            (udp, transaction_keeping_affinity(&mut rules, &table), rules)
+        let (frontends, transaction, rules) = blocking(move || {
+            let frontends = rules.follow(&given);
+            (frontends, transaction_keeping_affinity(&mut rules, &table), rules)
         })
         .await;
+        self.cleanup.add_frontends(frontends);
         self.nft.run(&transaction).await?;
         for why in std::mem::take(&mut self.rules.insert(rules).complaints) {
             self.shared.problems.say("policy/", "PolicyTooLarge", why);
         }
+        // Later, the connections of the address's new owner would be deleted too.
+        if self.cleanup.has_reused_address(&enforced.pods) {
+            self.clean_conntrack().await;
+        }
         publish(&self.shared.link.enforced, enforced);
         if !transaction.is_empty() {
+            self.changed_at = started;
             metrics::histogram!("hactl_proxy_sync_seconds").record(started.elapsed().as_secs_f64());
         }
-        if !udp.is_empty()
-            && let Err(error) = blocking(move || forget_stale(udp)).await
-        {
-            self.shared.problems.say(
-                "",
-                "RulesNotApplied",
-                format!("flows of UDP to endpoints that are gone stay: {error}"),
-            );
-        }
         Ok(())
+    }
+
+    /// Returns the time from which the pending cleanup may run.
+    fn cleanup_due(&self) -> Instant {
+        if self.cleanup.is_urgent() {
+            return self.cleanup_from;
+        }
+        let quiet_at = self.changed_at.max(self.pending_since) + CLEANUP_QUIET_PERIOD;
+        self.cleanup_from.max(quiet_at.min(self.pending_since + MAX_CLEANUP_DELAY))
+    }
+
+    fn record_pods(&mut self, pods: &Pods) {
+        let published = *self.shared.link.published_sandboxes.borrow();
+        let (old_pods, old_published) = std::mem::replace(&mut self.recorded, (pods.clone(), published));
+        self.cleanup.add_pods(&old_pods, pods);
+        if published != old_published || self.rules.is_none() {
+            self.cleanup.add_host_ports(pods);
+        }
+    }
+
+    /// Deletes stale conntrack entries. The kernel must have the current rules.
+    async fn clean_conntrack(&mut self) {
+        let (pending, started) = (std::mem::take(&mut self.cleanup), Instant::now());
+        let (place, view) = (self.place.clone(), self.shared.view.borrow().clone());
+        let (result, mut pending) = blocking(move || (delete_stale_flows(&pending, &place, &view), pending)).await;
+        self.cleanup_from = Instant::now() + MIN_CLEANUP_PAUSE.max(10 * started.elapsed());
+        match result {
+            Ok(deleted) => tracing::debug!(deleted, "deleted stale conntrack entries"),
+            Err(error) => {
+                let message = format!("failed to delete stale conntrack entries: {error}");
+                self.shared.problems.say("", "RulesNotApplied", message);
+                pending.forget_released_addresses();
+                (self.cleanup, self.cleanup_from) = (pending, Instant::now() + RETRY);
+            }
+        }
     }
 
     /// Listens for what others do to the firewall; that costs nothing while they do nothing.
@@ -172,15 +250,9 @@ pub fn transaction_keeping_affinity(rules: &mut Rules, table: &str) -> String {
     rules.transaction() + &restore
 }
 
-/// UDP has no end: a client that keeps sending would keep its way to a pod that is gone, or past a Service that has come.
-fn forget_stale(frontends: Vec<Frontend>) -> std::io::Result<()> {
-    let own = nix::ifaddrs::getifaddrs()?.filter_map(|one| Some(IpAddr::V4(one.address?.as_sockaddr_in()?.ip())));
-    let own = Vec::from_iter(own.filter(|address| !address.is_loopback()));
-    let mut backends = BTreeMap::<SocketAddr, BTreeSet<SocketAddr>>::new();
-    for frontend in &frontends {
-        for address in frontend.address.as_ref().map_or(&own[..], std::slice::from_ref) {
-            backends.entry((*address, frontend.port).into()).or_default().extend(&frontend.backends);
-        }
-    }
-    netfilter::forget_udp(|frontend, backend| backends.get(&frontend).is_some_and(|all| !all.contains(&backend)))
+/// Deletes the conntrack entries that the pending changes have made stale, and returns their number. Blocks.
+fn delete_stale_flows(pending: &PendingCleanup, place: &Place, view: &View) -> std::io::Result<usize> {
+    let local = nix::ifaddrs::getifaddrs()?.filter_map(|one| Some(IpAddr::V4(one.address?.as_sockaddr_in()?.ip())));
+    let local = BTreeSet::from_iter(local);
+    conntrack::delete_flows(pending.matcher(place, view, &local))
 }

@@ -20,6 +20,8 @@ pub struct Link {
     /// Set once, when `pods` holds those that run already.
     pub site: Sender<Option<Site>>,
     pub pods: Sender<Pods>,
+    /// How many sandboxes with host ports have started. A flow that is older than the runtime's rules bypasses them.
+    pub published_sandboxes: Sender<u64>,
     /// The revision that a new pod waits for: policies that are older than it count from its first packet.
     pub wanted: Sender<u64>,
     /// What pods get, or why they can have no network; `None` until that is known.

@@ -74,6 +74,7 @@ impl Worker {
             }
             return Err(failed(format!("failed to start sandbox for pod: {error}")));
         }
+        shared.proxy.sandbox_started(pod);
         Ok(())
     }
 

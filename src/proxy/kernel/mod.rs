@@ -1,5 +1,6 @@
 //! Everything that changes or asks the kernel's network. Nothing is decided here.
 
+pub mod conntrack;
 pub mod links;
 pub mod netfilter;
 pub mod nft;

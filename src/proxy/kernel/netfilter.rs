@@ -1,17 +1,14 @@
-//! Netlink to the firewall, for what needs no process: hearing of changes, reading counters, forgetting connections.
+//! Netlink to the firewall, for what needs no process: hearing of changes, and reading counters.
 //!
 //! The numbers are those of linux/netfilter/nf_tables.h.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use netlink_packet_netfilter::conntrack::{ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol, Tuple};
 use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily, NetfilterSubsystem,
 };
-use rtnetlink::packet_core::{
-    DefaultNla, NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage, NetlinkPayload, NlasIterator,
-};
+use rtnetlink::packet_core::{DefaultNla, NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage, NlasIterator};
 use rtnetlink::sys::{Socket, protocols::NETLINK_NETFILTER};
 use tokio::io::{Interest, unix::AsyncFd};
 
@@ -44,7 +41,7 @@ fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     })
 }
 
-fn nested<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
+pub(super) fn nested<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
     path.iter()
         .try_fold(bytes, |bytes, wanted| attributes(bytes).find(|(kind, _)| kind == wanted).map(|(_, value)| value))
 }
@@ -54,7 +51,7 @@ fn attribute<'a>(message: &NetlinkBuffer<&'a [u8]>, kind: u16) -> Option<&'a [u8
     nested(message.payload().get(4..)?, &[kind])
 }
 
-fn send(socket: &Socket, flags: u16, message: impl Into<NetfilterMessageInner>) -> io::Result<()> {
+pub(super) fn send(socket: &Socket, flags: u16, message: impl Into<NetfilterMessageInner>) -> io::Result<()> {
     let mut message =
         NetlinkMessage::from(NetfilterMessage::new(NetfilterHeader::new(NetfilterProtoFamily::IPv4, 0, 0), message));
     message.header.flags = NLM_F_REQUEST | flags;
@@ -64,7 +61,10 @@ fn send(socket: &Socket, flags: u16, message: impl Into<NetfilterMessageInner>) 
     socket.send(&bytes, 0).map(drop)
 }
 
-fn dump(request: impl Into<NetfilterMessageInner>, mut each: impl FnMut(NetlinkBuffer<&[u8]>)) -> io::Result<()> {
+pub(super) fn dump(
+    request: impl Into<NetfilterMessageInner>,
+    mut each: impl FnMut(NetlinkBuffer<&[u8]>),
+) -> io::Result<()> {
     let (socket, mut bytes) = (Socket::new(NETLINK_NETFILTER)?, Vec::with_capacity(DATAGRAM_MAX));
     send(&socket, NLM_F_DUMP, request)?;
     loop {
@@ -119,40 +119,6 @@ fn elements<T>(table: &str, set: &str, parse: impl Fn((u16, &[u8])) -> Option<T>
         all.extend(attributes(attribute(&message, ELEMENTS).unwrap_or_default()).filter_map(&parse))
     })?;
     Ok(all)
-}
-
-/// Source and destination, of UDP.
-fn ends(tuple: &[Tuple]) -> Option<(SocketAddr, SocketAddr)> {
-    use {
-        IPTuple::*,
-        ProtoTuple::{DestinationPort, SourcePort},
-    };
-    let [Tuple::Ip(addresses), Tuple::Proto(ports), ..] = tuple else { return None };
-    let [SourceAddress(from), DestinationAddress(to)] = addresses[..] else { return None };
-    let [ProtoTuple::Protocol(Protocol::Udp), SourcePort(from_port), DestinationPort(to_port)] = ports[..] else {
-        return None;
-    };
-    Some(((from, from_port).into(), (to, to_port).into()))
-}
-
-/// Forgets the flows of UDP that are stale by where they were sent and who answers: their next packet is a first one. Blocks.
-pub fn forget_udp(is_stale: impl Fn(SocketAddr, SocketAddr) -> bool) -> io::Result<()> {
-    use ConntrackAttribute::{CtaTupleOrig, CtaTupleReply};
-    let mut stale = Vec::new();
-    dump(ConntrackMessage::Get(Vec::new()), |message| {
-        if let Ok(message) = NetlinkMessage::<NetfilterMessage>::deserialize(message.into_inner())
-            && let NetlinkPayload::InnerMessage(message) = message.payload
-            && let NetfilterMessageInner::Conntrack(ConntrackMessage::New(flow)) = message.inner
-            && let [CtaTupleOrig(original), CtaTupleReply(reply), ..] = &flow[..]
-            && let Some(((_, frontend), (backend, _))) = ends(original).zip(ends(reply))
-            && is_stale(frontend, backend)
-        {
-            stale.push(original.clone());
-        }
-    })?;
-    // That one has ended meanwhile is not read.
-    let socket = Socket::new(NETLINK_NETFILTER)?;
-    stale.into_iter().try_for_each(|original| send(&socket, 0, ConntrackMessage::Delete(vec![CtaTupleOrig(original)])))
 }
 
 /// Hears of every change of the machine's nftables.

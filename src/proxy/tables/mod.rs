@@ -24,6 +24,8 @@ use rpc::pb::Protocol;
 use crate::mesh::Mode;
 use crate::view::View;
 pub use base::{ADMITTED, COUNTERS, INGRESS_MARK};
+#[cfg(test)]
+pub use base::{MASQUERADE, SERVICE};
 use services::{Frontend, Taken};
 use table::Table;
 
@@ -123,7 +125,7 @@ impl Rules {
         }
     }
 
-    /// Computes anew what the change concerns. Returns the frontends of UDP that changed; one that is gone has no backends.
+    /// Computes anew what the change concerns. Returns the frontends that changed; one that is gone has no backends.
     pub fn follow(&mut self, given: &Given) -> Vec<Frontend> {
         let old = std::mem::replace(&mut self.given, given.clone());
         let (view, changes) = (&given.view, given.view.since(&old.view));
@@ -134,13 +136,13 @@ impl Rules {
         if changes.any("node/") || given.taken != old.taken || changes.any("ingress/") {
             changed.extend(view.services("").filter(|(_, service)| services::is_placed(service)).map(|(name, _)| name));
         }
-        let mut udp = Vec::new();
+        let mut changed_frontends = Vec::new();
         for name in &changed {
             let [before, now] = [&old, given].map(|given| services::frontends(&self.place, self.own, given, name));
             self.table.want(&format!("service/{name}"), services::fragment(&self.place, name, view, &now));
             if before != now {
                 let emptied = before.into_iter().map(|one| Frontend { backends: BTreeSet::new(), ..one });
-                udp.extend(emptied.chain(now).filter(|one| one.protocol == Protocol::Udp));
+                changed_frontends.extend(emptied.chain(now));
             }
         }
         if changes.any("node/") || changed.contains(dns_fallback::DNS_SERVICE) {
@@ -161,7 +163,7 @@ impl Rules {
         for name in peers {
             self.table.want(&format!("pod/{name}"), policies::peer(&self.place, view.peer(name), &self.groups));
         }
-        udp
+        changed_frontends
     }
 
     fn follow_nodes<'a>(&mut self, view: &View, changed: impl Iterator<Item = &'a str>) {

@@ -1,6 +1,7 @@
 //! Where packets go between machines. One lab serves all parts in turn: it takes longer to build than any of them.
 
 mod failures;
+mod host_ports;
 mod ingress;
 mod lab;
 mod policies;
@@ -60,6 +61,7 @@ fn traffic_finds_its_way_between_machines_and_only_where_it_may() {
     services::move_flows_of_udp(scene);
     services::have_names(scene);
     ingress::serves_with_the_newest_certificate(scene);
+    host_ports::udp_senders_reach_each_new_pod(scene);
     policies::keep_out(scene);
     policies::keep_in(scene);
     ingress::a_rollout_loses_no_request_and_all_are_counted(scene);
