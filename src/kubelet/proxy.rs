@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
-use rpc::link::{Enforced, HostPort, Link, Offer, Pod};
+use rpc::link::{Enforced, HostPort, Link, Offer, Pod, PortClaim};
 use tokio::sync::watch;
 
 use crate::env::Source as _;
@@ -49,7 +49,16 @@ impl Proxy {
             container: port.container,
             is_bound,
         });
-        let (address, host_ports) = (record.address?.into(), host_ports.collect());
+        let host_ports = Vec::from_iter(host_ports);
+        link.port_claims.send_if_modified(|claims| {
+            if host_ports.is_empty() {
+                return claims.remove(podspec::uid(pod)).is_some();
+            }
+            let name = format!("{}/{}", podspec::namespace(pod), podspec::name(pod));
+            let claim = Arc::new(PortClaim { pod: name, ports: host_ports.clone() });
+            claims.insert(podspec::uid(pod).into(), claim.clone()) != Some(claim)
+        });
+        let address = record.address?.into();
         let told = Arc::new(Pod { namespace: podspec::namespace(pod).into(), labels, address, host_ports });
         link.pods.send_if_modified(|pods| pods.insert(podspec::uid(pod).into(), told.clone()).as_ref() != Some(&told));
         Some(told)
@@ -70,6 +79,7 @@ impl Proxy {
     pub fn withdraw(&self, uid: &str) {
         if let Some(link) = &self.0 {
             link.pods.send_if_modified(|pods| pods.remove(uid).is_some());
+            link.port_claims.send_if_modified(|claims| claims.remove(uid).is_some());
         }
     }
 

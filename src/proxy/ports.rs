@@ -1,5 +1,7 @@
 //! The machine's ports that Services have. Each is held, so that no program takes one and wonders where its traffic goes; one
-//! that a program had first stays its own.
+//! that a program had first stays its own, and one that a pod asks for is released.
+//!
+//! The Ingress proxy's ports 80 and 443 are never held. They are only translated, and only while nobody else listens on them.
 //!
 //! The kernel forwards nothing from loopback, so connections to `127.0.0.1` are carried here. Health check ports are answered here.
 //!
@@ -10,21 +12,30 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use http::{Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use imbl::ordmap::DiffItem;
-use rpc::pb::Protocol;
+use rpc::link::PortClaims;
+use rpc::node_problems::ProblemType;
+use rpc::pb::{self, Builtin, Protocol, feed_item::Item};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::run::Shared;
+use crate::tables::protocol_word;
 use crate::tables::services::node_ports;
-use crate::view::{View, parsed};
+use crate::view::{Handle, View, parsed};
 use crate::{forward, sockets};
 
 const CONNECTIONS_MAX: usize = 1024;
+const INGRESS_SERVICE: &str = "kube-system/hactl-ingress";
+/// How many Ingresses get an Event when a port is lost.
+const MAX_NOTIFIED_INGRESSES: usize = 16;
+/// A dataplane of an earlier version holds the Ingress proxy's ports, and may take this long to release them.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A port of the machine that a Service has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,38 +65,61 @@ pub struct Ports {
     shared: Arc<Shared>,
     node: String,
     view: View,
-    /// Services of which a port is taken.
+    /// Services of which a port is taken, or is not held and may be taken at any time.
     waiting: BTreeSet<String>,
+    claims: PortClaims,
+    /// The Ingress proxy's ports that are somebody else's, each with its owner.
+    yielded: BTreeMap<u16, String>,
+    /// The last time that the dataplane held one of the Ingress proxy's ports.
+    ingress_held_at: Option<Instant>,
+    /// Whether [`Self::follow`] has been called.
+    has_followed: bool,
 }
 
 impl Ports {
     pub fn new(shared: Arc<Shared>, node: String) -> Self {
         // The dataplane may hold ports of Services that were deleted meanwhile.
         let waiting = shared.node_ports.borrow().keys().cloned().collect();
-        Self { shared, node, view: View::default(), waiting }
+        let (view, claims, yielded, ingress_held_at) = Default::default();
+        Self { shared, node, view, waiting, claims, yielded, ingress_held_at, has_followed: false }
     }
 
     pub fn waits(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// Returns those that are another program's.
+    /// Returns the ports that are a pod's or another program's.
     pub fn follow(&mut self, view: &View) -> BTreeSet<(Protocol, u16)> {
         let changes = view.since(&std::mem::replace(&mut self.view, view.clone()));
         let mut services = std::mem::take(&mut self.waiting);
-        services.extend(
-            changes
-                .of("service/")
-                .chain(changes.any("ingress/").then_some("kube-system/hactl-ingress"))
-                .map(Into::into),
-        );
+        services
+            .extend(changes.of("service/").chain(changes.any("ingress/").then_some(INGRESS_SERVICE)).map(Into::into));
         let (mut taken, before) = (BTreeSet::new(), self.shared.node_ports.borrow().clone());
-        let mut all = before.clone();
+        let is_first = !std::mem::replace(&mut self.has_followed, true);
+        let claims = self.shared.link.port_claims.borrow().clone();
+        if claims != self.claims {
+            self.claims = claims;
+            let claimed = before.iter().filter(|(_, ports)| ports.iter().any(|port| self.claimant(*port).is_some()));
+            services.extend(claimed.map(|(service, _)| service.clone()));
+        }
+        let (mut all, mut yielded) = (before.clone(), BTreeMap::new());
         for service in services {
             let (held, mut free) = (before.get(&service), BTreeSet::new());
             for port in self.wanted(&service) {
                 let is_ours =
                     held.into_iter().flatten().any(|old| (old.protocol, old.number) == (port.protocol, port.number));
+                if self.is_ingress_port(&service, port) {
+                    self.waiting.insert(service.clone());
+                    // After an upgrade, the old socket serves loopback until the kernel has the first rules.
+                    if is_ours && is_first {
+                        free.insert(port);
+                    }
+                    if let Some(owner) = self.ingress_port_owner(port, is_ours) {
+                        taken.insert((port.protocol, port.number));
+                        yielded.insert(port.number, owner);
+                    }
+                    continue;
+                }
                 match self.probe(port, is_ours) {
                     Ok(()) => drop(free.insert(port)),
                     Err(error) => {
@@ -104,7 +138,86 @@ impl Ports {
         if !all.ptr_eq(&before) {
             self.shared.node_ports.send_replace(all);
         }
+        self.report_yielded(yielded);
         taken
+    }
+
+    /// Returns the name of a pod that asks for the port.
+    fn claimant(&self, port: Port) -> Option<&str> {
+        let word = protocol_word(port.protocol);
+        let mut claims = self.claims.values();
+        let claim =
+            claims.find(|claim| claim.ports.iter().any(|one| one.host == port.number && one.protocol == word))?;
+        Some(claim.pod.as_str())
+    }
+
+    /// Returns the name of another Service that has this port on the node's address, as an external or load balancer IP.
+    fn service_on_node_address(&self, port: Port) -> Option<&str> {
+        let address = self.view.node(&self.node)?.address.parse().ok()?;
+        let is_same = |one: &pb::Port| one.protocol() == port.protocol && one.port == u32::from(port.number);
+        self.view.found(Handle::Address(address)).find_map(|(name, item)| match item {
+            Item::Service(service) if name != INGRESS_SERVICE && !service.foreign => {
+                service.ports.iter().any(is_same).then_some(name)
+            }
+            _ => None,
+        })
+    }
+
+    /// Returns true for the Ingress proxy's own port numbers, and false for node ports that were allocated to its Service.
+    fn is_ingress_port(&self, service: &str, port: Port) -> bool {
+        self.view.service(service).is_some_and(|service| service.builtin() == Builtin::Ingress)
+            && port.leads_to.is_some_and(|target| target.port() == port.number)
+    }
+
+    /// Returns who has one of the Ingress proxy's ports, in words. `is_held`: the dataplane holds it.
+    fn ingress_port_owner(&mut self, port: Port, is_held: bool) -> Option<String> {
+        if is_held {
+            self.ingress_held_at = Some(Instant::now());
+        }
+        if let Some(pod) = self.claimant(port) {
+            return Some(format!("pod {pod}"));
+        }
+        if let Some(service) = self.service_on_node_address(port) {
+            return Some(format!("Service {service}"));
+        }
+        // This socket has SO_REUSEADDR and never listens, so a server that starts at the same moment can still bind.
+        let error = port.bind(self.ingress_held_at.is_some_and(|at| at.elapsed() < RELEASE_TIMEOUT)).err()?;
+        Some(match error.kind() {
+            io::ErrorKind::AddrInUse => "another program".to_owned(),
+            _ => format!("the system ({error})"),
+        })
+    }
+
+    /// Writes Events for the ports that the Ingress proxy has lost, and keeps the Node's condition current.
+    fn report_yielded(&mut self, yielded: BTreeMap<u16, String>) {
+        for (number, owner) in yielded.iter().filter(|(number, owner)| self.yielded.get(*number) != Some(*owner)) {
+            let node = &self.node;
+            let why = format!("port {number} of node {node} is in use by {owner}; Ingresses are not served there");
+            let ingresses = self.view.ingresses("").take(MAX_NOTIFIED_INGRESSES);
+            for about in
+                ingresses.map(|(name, _)| format!("ingress/{name}")).chain([format!("service/{INGRESS_SERVICE}")])
+            {
+                self.shared.problems.say(&about, "NodePortInUse", &why);
+            }
+        }
+        self.yielded = yielded;
+        let problems = &self.shared.link.problems;
+        // With an address of its own, the Ingress proxy does not depend on the node's ports.
+        let service = self.view.service(INGRESS_SERVICE).filter(|service| service.balanced_ips.is_empty());
+        let Some(service) = service.filter(|_| !self.yielded.is_empty()) else {
+            problems.clear(ProblemType::IngressPort);
+            return;
+        };
+        let is_https =
+            |number: &u16| service.ports.iter().any(|port| port.name == "https" && port.port == u32::from(*number));
+        // The ingress controller reads the reason.
+        let reason = if self.yielded.keys().all(is_https) { "HTTPSPortInUse" } else { "HTTPPortInUse" };
+        let numbers = Vec::from_iter(self.yielded.keys().map(ToString::to_string)).join(" and ");
+        let message = format!(
+            "Ingresses of the class hactl are not served on port {numbers}, which a pod, a Service or a program uses: free the port, \
+             give the Ingresses another class, set load-balancer-pool, or change the ports of the Service {INGRESS_SERVICE}"
+        );
+        problems.raise(ProblemType::IngressPort, reason, message);
     }
 
     fn wanted(&self, name: &str) -> Vec<Port> {
@@ -132,6 +245,9 @@ impl Ports {
 
     /// Checks that no other program has the port. `is_ours`: the dataplane holds it already.
     fn probe(&self, port: Port, is_ours: bool) -> io::Result<()> {
+        if let Some(pod) = self.claimant(port) {
+            return Err(io::Error::other(format!("pod {pod} has it as a host port")));
+        }
         // Fails for whoever has it on any address; also for one who would share it, unless that may be another node.
         let beside =
             || self.view.nodes("").any(|(name, _)| name != self.node && self.view.share_machine(name, &self.node));

@@ -81,6 +81,7 @@ impl Sync {
     pub async fn run(mut self) {
         let (mut views, mut pods) = (self.shared.view.subscribe(), self.shared.link.pods.subscribe());
         let mut repair_from = Instant::now();
+        let mut claims = self.shared.link.port_claims.subscribe();
         let mut published = self.shared.link.published_sandboxes.subscribe();
         blocking(conntrack::raise_limits).await;
         loop {
@@ -102,6 +103,7 @@ impl Sync {
                 }
                 _ = views.changed() => {}
                 _ = pods.changed() => {}
+                _ = claims.changed() => {}
                 _ = published.changed() => {}
                 () = tokio::time::sleep_until(cleanup_due), if !self.cleanup.is_empty() => {}
                 Ok(()) = self.floating.changed() => {}

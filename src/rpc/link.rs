@@ -20,6 +20,8 @@ pub struct Link {
     /// Set once, when `pods` holds those that run already.
     pub site: Sender<Option<Site>>,
     pub pods: Sender<Pods>,
+    /// The machine's ports that pods ask for, also those on the host network. The proxy leaves these ports to them.
+    pub port_claims: Sender<PortClaims>,
     /// How many sandboxes with host ports have started. A flow that is older than the runtime's rules bypasses them.
     pub published_sandboxes: Sender<u64>,
     /// The revision that a new pod waits for: policies that are older than it count from its first packet.
@@ -58,7 +60,18 @@ pub struct Pod {
     pub host_ports: Vec<HostPort>,
 }
 
+/// The claims of the pods that have host ports and have not finished, by uid.
+pub type PortClaims = BTreeMap<String, Arc<PortClaim>>;
+
+/// The host ports of one pod.
 #[derive(Debug, PartialEq, Eq)]
+pub struct PortClaim {
+    /// `NAMESPACE/NAME`.
+    pub pod: String,
+    pub ports: Vec<HostPort>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPort {
     /// Lower case.
     pub protocol: String,

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use state::{Event, Key, State};
+use state::{Event, Key, Record, State};
 
 use super::keys_of;
 use crate::network::{self, GROUP, INGRESS_SERVICE, SYSTEM};
@@ -26,9 +26,23 @@ fn keys(root: &State, event: &Event) -> Vec<Key> {
     match event.key.resource.as_str() {
         "ingresses" => vec![event.key.clone()],
         "services" if event.key.name != INGRESS_SERVICE => Vec::new(),
-        "nodes" if !emit::changes(event, |node| emit::field(node, "ready")) => Vec::new(),
+        "nodes" if root.list(GROUP, "ingresses", None).next().is_none() => Vec::new(),
+        "nodes" if !emit::changes(event, |node| [false, true].map(|tls| serving_address(node, tls))) => Vec::new(),
         _ => keys_of(root, GROUP, "ingresses"),
     }
+}
+
+/// Returns the address of a Ready node, unless a pod or a program there has a port that an Ingress needs. Without `tls`, the
+/// Ingress does not need the HTTPS port.
+fn serving_address(node: &Record, tls: bool) -> Option<String> {
+    if emit::field(node, "ready") != "true" {
+        return None;
+    }
+    let node = record::parse(node);
+    let problem = json::items(&node, "status.conditions").iter().find(|one| one["type"] == "IngressPortProblem");
+    let has_lost_port =
+        problem.is_some_and(|one| one["status"] == "True" && (tls || one["reason"] != "HTTPSPortInUse"));
+    Some(network::address_of(&node).to_owned()).filter(|address| !address.is_empty() && !has_lost_port)
 }
 
 fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
@@ -49,9 +63,9 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     };
     let addresses: Value = match json::items(&record::parse(service), STATUS) {
         [] => {
-            let ready = root.list("", "nodes", None).filter(|(_, node)| emit::field(node, "ready") == "true");
-            let all = ready.take(ADDRESSES_MAX).map(|(_, node)| network::address_of(&record::parse(node)).to_owned());
-            BTreeSet::from_iter(all).iter().filter(|ip| !ip.is_empty()).map(|ip| json!({"ip": ip})).collect()
+            let tls = !json::items(&ingress, "spec.tls").is_empty();
+            let all = root.list("", "nodes", None).filter_map(|(_, node)| serving_address(node, tls));
+            BTreeSet::from_iter(all.take(ADDRESSES_MAX)).iter().map(|ip| json!({"ip": ip})).collect()
         }
         balanced => balanced.iter().map(|one| json!({"ip": one["ip"], "hostname": one["hostname"]})).collect(),
     };
@@ -62,4 +76,35 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     }
     plan.commands.extend(emit::update(key, present, &ingress));
     plan
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::harness::World;
+
+    #[test]
+    fn the_status_omits_nodes_that_have_lost_a_needed_port() {
+        let (mut world, node_key) = (World::with_nodes(1), Key::node("node-1"));
+        let ingresses = [("plain", json!([])), ("secure", json!([{"secretName": "site"}]))].map(|(name, tls)| {
+            let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+            let spec = json!({"ingressClassName": "hactl", "defaultBackend": backend, "tls": tls});
+            world.create(GROUP, "ingresses", json!({"metadata": {"name": name, "namespace": "default"}, "spec": spec}))
+        });
+        for (status, reason, addresses) in
+            [("True", "HTTPSPortInUse", [1, 0]), ("True", "HTTPPortInUse", [0, 0]), ("False", "Resolved", [1, 1])]
+        {
+            let mut node = world.object(&node_key);
+            json::set(&mut node, "status.addresses", json!([{"type": "InternalIP", "address": "192.0.2.1"}]));
+            let condition = json::Condition { kind: "IngressPortProblem", status, reason, message: "" };
+            json::set_condition(&mut node, &condition, "", &world.cx().time());
+            world.put(&node, &node_key);
+            world.settle();
+            assert_eq!(
+                ingresses.each_ref().map(|key| json::items(&world.object(key), STATUS).len()),
+                addresses,
+                "{reason}"
+            );
+        }
+    }
 }

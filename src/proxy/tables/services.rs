@@ -1,7 +1,7 @@
 //! One Service on this node: where it is reached, where that leads, and the rules for it. As kube-proxy decides.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use rpc::pb::{self, Builtin, Protocol};
 
@@ -136,7 +136,13 @@ pub fn frontends(place: &Place, own: OwnPorts, Given { view, taken, .. }: &Given
                 }));
             }
             let ports = node_ports(view, service, port).filter(|port| !taken.ports.contains(&(protocol, *port)));
-            all.extend(ports.map(|port| Frontend { port, ..side.clone() }));
+            for port in ports {
+                all.push(Frontend { port, ..side.clone() });
+                // No socket holds the Ingress proxy's ports. Loopback can be translated here, because the backend is local.
+                if service.builtin() == Builtin::Ingress && port == number && !side.outside {
+                    all.push(Frontend { address: Some(Ipv4Addr::LOCALHOST.into()), ..side.clone() });
+                }
+            }
         }
     }
     all.retain(|frontend| frontend.address.is_none_or(|address| place.speaks(address)));

@@ -1,4 +1,4 @@
-//! Host ports: flows that outlive their pod.
+//! Host ports: flows that outlive their pod, and ports that the Ingress proxy wants too.
 
 use std::collections::BTreeSet;
 use std::net::UdpSocket;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Scene;
-use super::lab::{Lab, SILENCE};
+use super::lab::{Lab, SILENCE, page};
 use crate::support::eventually;
 
 /// Starts the sample server on w1. It responds with the pod's name, or the machine's on the host network.
@@ -47,4 +47,36 @@ pub fn udp_senders_reach_each_new_pod(Scene { lab, shell, router, .. }: &Scene) 
     let sysctls =
         "cd /proc/sys/net/netfilter; echo $(cat nf_conntrack_tcp_be_liberal nf_conntrack_tcp_timeout_close_wait)";
     assert_eq!(lab.sh("w1", sysctls).trim(), "1 3600");
+}
+
+pub fn the_ingress_yields_its_ports_and_returns(Scene { lab, router, .. }: &Scene) {
+    let w1 = lab.machine("w1");
+    // The Ingress leads to pods of version 1.
+    let is_served_by = |version: &str| {
+        for (from, to) in [(router, "192.0.2.5:80"), (&w1, "127.0.0.1:80")] {
+            eventually(&format!("{version} responds at {to}"), || match page(from.connect(to), "trio.example") {
+                Ok(body) if body.contains(version) => Ok(()),
+                other => Err(format!("{other:?}")),
+            });
+        }
+    };
+    is_served_by("version 1");
+    let listens = "env: [{name: PORT, value: '80'}]";
+    for (name, spec, container) in
+        [("edge", "", "ports: [{containerPort: 8080, hostPort: 80}]"), ("undeclared", "hostNetwork: true,", listens)]
+    {
+        start_pod(lab, name, spec, container);
+        is_served_by("version 2");
+        assert_eq!(lab.kubectl.get(&format!("pod/{name}"), "{.status.containerStatuses[*].restartCount}"), "0");
+        assert!(page(router.connect("192.0.2.10:80"), "trio.example").expect("served").contains("version 1"));
+        lab.kubectl.run(&format!("delete pod {name}"), &[]);
+        is_served_by("version 1");
+    }
+    lab.kubectl.says("describe ingress sites", "port 80 of node w1 is in use by pod default/edge");
+
+    let program = w1.listen(443);
+    program.set_nonblocking(true).expect("set");
+    eventually("a program that starts later gets its port", || {
+        router.connect("192.0.2.5:443").and_then(|_| program.accept())
+    });
 }
