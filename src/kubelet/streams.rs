@@ -72,6 +72,11 @@ async fn answer(
 ) -> Result<pb::StreamFrame, pb::StreamError> {
     let _place = shared.streams.take(&open.user).map_err(|why| refusal(503, "ServiceUnavailable", why))?;
     match open {
+        pb::StreamOpen { probe_report: true, .. } => {
+            let report = shared.proxy.0.as_ref().and_then(|link| link.probe_report.borrow().clone());
+            let data = report.as_ref().map(prost::Message::encode_to_vec).unwrap_or_default().into();
+            Ok(pb::StreamFrame { started: report.is_some(), data, eof: true, ..Default::default() })
+        }
         pb::StreamOpen { exec: Some(asked), .. } => sessions::exec(shared, open, asked, frames).await,
         pb::StreamOpen { attach: Some(asked), .. } => sessions::attach(shared, open, asked, frames).await,
         pb::StreamOpen { connect: Some(asked), .. } => sessions::connect(shared, open, asked, frames).await,

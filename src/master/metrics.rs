@@ -183,6 +183,8 @@ const ALL: &[Metric] = &[
         "",
         "Addresses of LoadBalancers that this node holds; traffic is in network.md",
     ),
+    row("hactl_node_check_failures_total", Counter, "check", "Failed attempts of this node's health checks"),
+    row("hactl_node_clock_offset_seconds", Gauge, "", "How far this node's clock is ahead of the masters' clocks"),
     row("hactl_dns_queries_total", Counter, "", "Questions to this node's name server"),
     row("hactl_dns_upstream_failures_total", Counter, "", "Those that no other name server answered"),
 ];

@@ -7,7 +7,8 @@
 //!      │                                                          └─ floating ─▶ ARP
 //!      └────── traffic, problems
 //! ```
-//! Start reading at `run`. Not here: the bridge and the addresses of pods (the kubelet, met through `rpc::link`).
+//! Start reading at `run`; `health` checks that all of it works.
+//! Not here: the bridge and the addresses of pods (the kubelet, met through `rpc::link`).
 //!
 //! **Invariant:** the kernel's rules and the dataplane process stay when this process or the masters go; nothing is touched that is
 //! not this node's.
@@ -19,6 +20,7 @@ mod feed;
 pub mod firewall;
 mod floating;
 pub mod forward;
+mod health;
 mod ingress;
 mod kernel;
 mod mesh;

@@ -211,6 +211,7 @@ async fn serve(
     parts.spawn(keep_mesh(shared.clone(), mesh, changes));
     parts.spawn(keep_offer(shared.clone(), mtu));
     parts.spawn(traffic::run(shared.clone(), place.clone()));
+    parts.spawn(crate::health::run(shared.clone(), place.clone()));
     tracing::info!(subnet = %place.subnet, mode = ?place.mode, mtu, "proxy runs");
     while let Some(ended) = parts.join_next().await {
         ended.map_err(Error::of("a part of the proxy failed"))?;

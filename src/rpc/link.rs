@@ -31,6 +31,8 @@ pub struct Link {
     pub enforced: Sender<Enforced>,
     /// Traffic, in Prometheus' text format.
     pub metrics: Sender<String>,
+    /// The state of the proxy's network probe, for other nodes; `None` while it does not run.
+    pub probe_report: Sender<Option<crate::pb::ProbeReport>>,
     /// The Node's problem conditions. Both sides write here, each its own types.
     pub problems: crate::node_problems::NodeProblems,
 }

@@ -10,6 +10,7 @@
 //!
 //! **Invariant:** no proxy is sent an older state than it holds.
 
+mod checks;
 mod compile;
 mod groups;
 mod items;
@@ -90,6 +91,13 @@ impl pb::network_server::Network for NetworkService {
             }
         });
         Ok(Response::new(ReceiverStream::new(updates)))
+    }
+
+    async fn check(&self, request: Request<pb::CheckRequest>) -> Result<Response<pb::CheckResponse>, Status> {
+        let shared = &self.0.shared;
+        let (node, uid) = NodeService(shared.clone()).node(&request)?;
+        crate::sessions::check_node(&shared.replica.root(), &node, &uid)?;
+        Ok(Response::new(checks::check(shared, &node, request.into_inner()).await))
     }
 }
 

@@ -253,6 +253,12 @@ fn reaches(open: &pb::StreamOpen, root: &State, authorizer: &Authorizer) -> Resu
         "" => return Err(Status::permission_denied("a relayed stream names no user")),
         name => User { name: name.to_owned(), groups: open.groups.clone(), ..User::default() },
     };
+    // Every node may read the probe report of another, but nothing else in the same request.
+    let only_report =
+        pb::StreamOpen { node: open.node.clone(), user: open.user.clone(), probe_report: true, ..Default::default() };
+    if *open == only_report {
+        return Ok(());
+    }
     let asked = Attributes { namespace: open.namespace.clone(), ..asked(open)? };
     authorizer.authorize(&user, &asked, root).map_err(Status::permission_denied)?;
     if let Some(node) = &open.itself {

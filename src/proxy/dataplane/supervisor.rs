@@ -317,6 +317,8 @@ impl ServerConnection {
         }
         metrics::counter!("hactl_dns_queries_total").increment(report.dns_queries);
         metrics::counter!("hactl_dns_upstream_failures_total").increment(report.dns_upstream_failures);
+        // The health check takes these.
+        shared.dns.upstream_failures.fetch_add(report.dns_upstream_failures, std::sync::atomic::Ordering::Relaxed);
         if let Some(floating) = report.floating.map(Standing::from) {
             metrics::gauge!("hactl_proxy_floating_addresses").set(floating.held.len() as f64);
             publish(&shared.floating, floating);

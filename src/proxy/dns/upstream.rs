@@ -127,8 +127,10 @@ impl Upstream {
             self.shared.problems.say("", "DNSLoop", why);
             return ResponseCode::ServFail;
         }
+        // The health check queries the root while pods' queries fail, and must not keep itself running.
+        let is_from_pod = !name.is_root();
         let Some(response) = forwarding.forwarder.lookup(name, kind).await else {
-            self.shared.dns.upstream_failures.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            self.shared.dns.upstream_failures.fetch_add(is_from_pod.into(), std::sync::atomic::Ordering::Relaxed);
             forwarding.look_for_loop();
             return ResponseCode::ServFail;
         };

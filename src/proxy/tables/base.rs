@@ -9,6 +9,7 @@ use rpc::pb;
 
 use super::table::Fragment;
 use super::{Place, gateway};
+use crate::health::{PROBE_PORT, probe_address};
 use crate::mesh::{self, Mode, VXLAN_PORT};
 
 /// Marks of a connection: it is the cluster's, and Docker's rules and the host's firewall must let it pass.
@@ -37,6 +38,7 @@ pub fn fragment(place: &Place, dead_beside: usize) -> Fragment {
     }
     // Before Docker's, which stand at -100.
     translate(place, 101 + dead_beside.min(40), &mut out);
+    probe_service(place, &mut out);
     filter(place, &mut out);
     count(place, &mut out);
     guard(place, &mut out);
@@ -84,6 +86,13 @@ fn translate(place: &Place, earliness: usize, out: &mut Fragment) {
            oifname != "{bridge}" masquerade"#
     );
     out.chain("nat-postrouting", &postrouting);
+}
+
+/// Adds the ClusterIP of the health check, which leads to this node's probe. No Service can have the first address of the range.
+fn probe_service(place: &Place, out: &mut Fragment) {
+    let probe = SocketAddr::new(probe_address(place.subnet), PROBE_PORT);
+    out.chain("probe-service", &format!("ct mark set ct mark | {SERVICE} meta l4proto udp dnat to {probe}"));
+    out.entry("inside", format!("{} . udp . {PROBE_PORT}", place.services.network()), "goto probe-service".into());
 }
 
 fn filter(place: &Place, out: &mut Fragment) {

@@ -1,6 +1,7 @@
 //! Where packets go between machines. One lab serves all parts in turn: it takes longer to build than any of them.
 
 mod failures;
+mod health;
 mod host_ports;
 mod ingress;
 mod lab;

@@ -1,0 +1,235 @@
+//! The checks that involve no other node: DNS, the API's Service, a forwarded Service and the conntrack table.
+
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::RecordType;
+use rpc::node_problems::ProblemType;
+use rpc::pb::Builtin;
+use tokio::time::Instant;
+
+use super::{Checker, HEALTHY_INTERVAL, PROBE_PORT, Streak, Transition, count_failure, probes};
+use crate::firewall::{self, Firewall};
+use crate::run::Shared;
+use crate::tables::Place;
+use crate::tables::dns_fallback::DNS_SERVICE;
+use crate::view::parsed;
+
+const API_SERVICE: &str = "default/kubernetes";
+const API_NAME: &str = "kubernetes.default.svc.cluster.local.";
+/// The upstream name servers are checked for this long after a query of a pod has failed.
+const UPSTREAM_WINDOW: Duration = Duration::from_secs(120);
+/// The conntrack table counts as full from this percentage on, until it falls below the next.
+const CONNTRACK_FULL_PERCENT: u64 = 95;
+const CONNTRACK_RECOVERED_PERCENT: u64 = 80;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Check {
+    Dns,
+    UpstreamDns,
+    Api,
+    Service,
+}
+
+impl Check {
+    /// Returns the label of the metric.
+    fn label(self) -> &'static str {
+        match self {
+            Self::Dns => "dns",
+            Self::UpstreamDns => "upstream-dns",
+            Self::Api => "api",
+            Self::Service => "service",
+        }
+    }
+
+    fn problem_type(self) -> ProblemType {
+        match self {
+            Self::Dns => ProblemType::DNS,
+            Self::UpstreamDns => ProblemType::UpstreamDNS,
+            Self::Api => ProblemType::APIAccess,
+            Self::Service => ProblemType::Service,
+        }
+    }
+
+    /// Returns the reason and the message of the problem.
+    fn describe(self, place: &Place, firewall: Option<&Firewall>) -> (&'static str, String) {
+        let allow_input = || {
+            format!(
+                "the node serves it itself, so its firewall must accept input from the pod range {}: {}",
+                place.pods,
+                allow_input_advice(place, firewall)
+            )
+        };
+        match self {
+            Self::Dns => ("DNSUnreachable", format!("pods get no response from the cluster's DNS; {}", allow_input())),
+            Self::Api => (
+                "APIUnreachable",
+                format!("pods cannot connect to the API at kubernetes.default; {}", allow_input()),
+            ),
+            Self::UpstreamDns => (
+                "UpstreamDNSFailing",
+                "pods' DNS queries for names outside the cluster fail, because no upstream name server answers them: check the \
+                 servers in the node's /etc/resolv.conf and that port 53 to them is open, or name others with the setting \
+                 dns-forward"
+                    .to_owned(),
+            ),
+            Self::Service => (
+                "ServiceUnreachable",
+                format!(
+                    "pods cannot reach other pods through a Service's ClusterIP; the node's firewall must forward the pod range \
+                     {}: {}",
+                    place.pods,
+                    allow_forwarding_advice(place, firewall)
+                ),
+            ),
+        }
+    }
+}
+
+/// Returns the advice for dropped traffic of pods. `command` is the one that would let it pass `firewall`.
+///
+/// hactl keeps an exception in the firewall that it detects, so the rule is usually in another table.
+fn drop_advice(firewall: Option<&Firewall>, command: Option<String>) -> String {
+    const FIND_RULE: &str = "remove the rule that drops it, which `nft list ruleset` or `iptables -S` shows";
+    let owner = match firewall {
+        Some(Firewall::Nftables { table, .. }) => format!("the table {table}"),
+        Some(firewall) => firewall.to_string(),
+        None => String::new(),
+    };
+    match command {
+        Some(command) => format!("{FIND_RULE} in any table; only if that rule belongs to {owner}, run `{command}`"),
+        None => FIND_RULE.to_owned(),
+    }
+}
+
+/// Returns how to let this node's firewall accept input from pods.
+fn allow_input_advice(place: &Place, firewall: Option<&Firewall>) -> String {
+    let pods = place.pods;
+    let command = firewall.map(|firewall| match firewall {
+        Firewall::Ufw => format!("ufw prepend allow from {pods}"),
+        Firewall::Firewalld => trust_command(place),
+        Firewall::Nftables { family, table, chain } => {
+            format!("nft insert rule {family} {table} {chain} ip saddr {pods} accept")
+        }
+        Firewall::Iptables { program } => format!("{program} -I INPUT -s {pods} -j ACCEPT"),
+    });
+    drop_advice(firewall, command)
+}
+
+/// Returns how to let this node's firewall forward the traffic of pods.
+pub fn allow_forwarding_advice(place: &Place, firewall: Option<&Firewall>) -> String {
+    let command = match firewall {
+        Some(Firewall::Ufw) => Some(format!("ufw route prepend allow from {}", place.pods)),
+        Some(Firewall::Firewalld) => Some(trust_command(place)),
+        _ => None,
+    };
+    drop_advice(firewall, command)
+}
+
+fn trust_command(place: &Place) -> String {
+    format!("firewall-cmd --permanent --zone=trusted --add-source={} && firewall-cmd --reload", place.pods)
+}
+
+/// Runs the checks from the probe's namespace. Never returns.
+pub async fn run(checker: &Checker<'_>) {
+    let checks = [Check::Dns, Check::UpstreamDns, Check::Api, Check::Service];
+    futures::future::join_all(checks.map(|check| repeat(checker, check))).await;
+}
+
+async fn repeat(checker: &Checker<'_>, check: Check) {
+    let Checker { shared, place, .. } = checker;
+    let (mut streak, mut upstream_until) = (Streak::default(), Instant::now());
+    loop {
+        let started = Instant::now();
+        if check == Check::UpstreamDns && shared.dns.upstream_failures.swap(0, Ordering::Relaxed) > 0 {
+            upstream_until = started + UPSTREAM_WINDOW;
+        }
+        // A cluster without access to the internet is healthy as long as its pods need none.
+        let is_unused = check == Check::UpstreamDns && upstream_until <= started;
+        let passed = is_unused || attempt(checker, check).await.unwrap_or(true);
+        if !passed {
+            count_failure(check.label());
+        }
+        match streak.record(passed) {
+            Some(Transition::Failed) => {
+                let (reason, message) = check.describe(place, firewall::detect().await.as_ref());
+                shared.link.problems.raise(check.problem_type(), reason, message);
+            }
+            Some(Transition::Recovered) => shared.link.problems.clear(check.problem_type()),
+            None => {}
+        }
+        if check == Check::Service {
+            checker.forwarding_fails.store(streak.failures > 1, Ordering::Relaxed);
+        }
+        tokio::time::sleep_until(started + streak.interval()).await;
+    }
+}
+
+/// Returns whether the check passes, or `None` if it does not apply to this cluster.
+async fn attempt(checker: &Checker<'_>, check: Check) -> Option<bool> {
+    let Checker { shared, place, probe, .. } = checker;
+    match check {
+        Check::Dns => {
+            let server = builtin_address(shared, DNS_SERVICE, Builtin::Dns)?;
+            let both =
+                async move { tokio::join!(probes::query(server, API_NAME, RecordType::A), probes::connect(server)) };
+            probe.run(both).await.map(|(udp, tcp)| udp.is_some() && tcp)
+        }
+        Check::UpstreamDns => {
+            let server = builtin_address(shared, DNS_SERVICE, Builtin::Dns)?;
+            let both = async move {
+                tokio::join!(probes::query(server, API_NAME, RecordType::A), probes::query(server, ".", RecordType::NS))
+            };
+            let (cluster, upstream) = probe.run(both).await?;
+            // The other check reports a DNS server that does not respond at all.
+            cluster.map(|_| matches!(upstream, Some(ResponseCode::NoError | ResponseCode::NXDomain)))
+        }
+        Check::Api => probe.run(probes::connect(builtin_address(shared, API_SERVICE, Builtin::Api)?)).await,
+        Check::Service => {
+            let service = SocketAddr::new(place.services.network(), PROBE_PORT);
+            probe.run(probes::echo(service, probes::SMALL_PACKET_BYTES)).await
+        }
+    }
+}
+
+/// Returns the ClusterIP and port of a Service, if hactl serves it. The user's pods may reject the probe by a NetworkPolicy.
+fn builtin_address(shared: &Shared, name: &str, builtin: Builtin) -> Option<SocketAddr> {
+    let view = shared.view.borrow();
+    let service = view.service(name).filter(|service| service.builtin() == builtin && !service.foreign)?;
+    let port = u16::try_from(service.ports.first()?.port).ok()?;
+    let address = parsed(&service.cluster_ips).next()?;
+    Some(SocketAddr::new(address, port))
+}
+
+/// Reports a full conntrack table, with which the kernel drops new connections. Never returns.
+pub async fn check_conntrack(shared: &Shared) {
+    let read = |name: &'static str| async move {
+        let text = tokio::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}")).await;
+        text.inspect_err(|error| tracing::debug!(%error, name, "failed to read a conntrack figure"))
+            .ok()?
+            .trim()
+            .parse::<u64>()
+            .ok()
+    };
+    loop {
+        // A limit of 0 means that there is none.
+        if let (Some(count), Some(limit @ 1..)) = (read("count").await, read("max").await) {
+            match count.saturating_mul(100) / limit {
+                CONNTRACK_FULL_PERCENT.. => {
+                    count_failure("conntrack");
+                    let message = format!(
+                        "the kernel's connection tracking table is full, so new connections are dropped: raise its limit of \
+                         {limit} with `sysctl -w net.netfilter.nf_conntrack_max={}`",
+                        limit.saturating_mul(2)
+                    );
+                    shared.link.problems.raise(ProblemType::Conntrack, "ConntrackFull", message);
+                }
+                ..CONNTRACK_RECOVERED_PERCENT => shared.link.problems.clear(ProblemType::Conntrack),
+                _ => {}
+            }
+        }
+        tokio::time::sleep(HEALTHY_INTERVAL).await;
+    }
+}

@@ -1,0 +1,209 @@
+//! The checks against the masters: this node's clock, and its connection to each of them.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use futures::future::join_all;
+use rpc::client::Masters;
+use rpc::clock::{self, ClockOffset};
+use rpc::node_problems::ProblemType;
+use rpc::pb::{self, network_client::NetworkClient};
+use tokio::time::Instant;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use super::{FAILING_INTERVAL, count_failure, probes};
+use crate::run::Shared;
+
+/// The limit of one request to a master, including the connection.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+/// Each measurement costs a master one TLS handshake.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(20);
+const CONNECTION_INTERVAL: Duration = Duration::from_secs(10);
+/// Another master is asked about a master after this many failed connections.
+const FAILURES_BEFORE_CONFIRMATION: u32 = 3;
+
+fn masters(shared: &Shared) -> Result<Masters, Status> {
+    let masters = shared.link.site.borrow().as_ref().map(|site| site.masters.clone());
+    masters.ok_or_else(|| Status::unavailable("the masters are not known yet"))
+}
+
+async fn within_timeout<T>(request: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let result = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
+    result
+        .unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")))
+        .inspect_err(|status| tracing::debug!(%status, "a master did not respond to a health check"))
+}
+
+async fn connect_to_any(shared: &Shared) -> Result<Channel, Status> {
+    let connected = masters(shared)?.connect().await;
+    connected.map(|(_, channel)| channel).map_err(|error| Status::unavailable(error.to_string()))
+}
+
+/// Sends a request to any master.
+///
+/// # Errors
+/// When no master responds, or it is of a build without these checks.
+pub async fn check(shared: &Shared, request: pb::CheckRequest) -> Result<pb::CheckResponse, Status> {
+    within_timeout(async {
+        let mut client = NetworkClient::new(connect_to_any(shared).await?);
+        client.check(request).await.map(tonic::Response::into_inner)
+    })
+    .await
+}
+
+fn now_ms() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
+}
+
+/// Returns by how much this node's clock is ahead of that of the master at `address`, or of any master.
+async fn measure_offset(shared: &Shared, address: Option<&str>) -> Option<ClockOffset> {
+    let measured = within_timeout(async {
+        let channel = match address {
+            Some(address) => masters(shared)?.connect_to(address).await?,
+            None => connect_to_any(shared).await?,
+        };
+        let sent_ms = now_ms();
+        let response = NetworkClient::new(channel).check(pb::CheckRequest::default()).await?.into_inner();
+        Ok::<_, Status>(ClockOffset::of_local(sent_ms, response.time_ms, now_ms()))
+    });
+    measured.await.ok()
+}
+
+/// Returns the offset that the condition should state, given the one that it states now. It changes only when the clock has
+/// changed much, because every new message is a write.
+fn offset_to_report(reported: Option<ClockOffset>, measured: ClockOffset) -> Option<ClockOffset> {
+    match reported {
+        Some(old) if measured.0.abs_diff(old.0) <= old.0.unsigned_abs() / 2 => Some(old),
+        _ => Some(measured).filter(|offset| offset.is_excessive()),
+    }
+}
+
+/// Reports a clock that differs from those of all masters. The masters compare their own clocks. Never returns.
+pub async fn check_clock(shared: &Shared) {
+    let mut reported = None;
+    loop {
+        let started = Instant::now();
+        let mut offset = measure_offset(shared, None).await;
+        if offset.is_some_and(ClockOffset::is_excessive)
+            && let Ok(addresses) = masters(shared).map(|masters| masters.addresses())
+        {
+            let all = join_all(addresses.iter().map(|address| measure_offset(shared, Some(address.as_str())))).await;
+            offset = all.into_iter().flatten().min_by_key(|offset| offset.0.unsigned_abs());
+        }
+        if let Some(offset) = offset {
+            metrics::gauge!("hactl_node_clock_offset_seconds").set(offset.0 as f64 / 1000.0);
+            reported = offset_to_report(reported, offset);
+            match reported {
+                Some(offset) => {
+                    count_failure("clock");
+                    let message = format!("its clock is {offset} the masters' clocks: {}", clock::ADVICE);
+                    shared.link.problems.raise(ProblemType::Clock, "ClockSkewed", message);
+                }
+                None => shared.link.problems.clear(ProblemType::Clock),
+            }
+        }
+        // The jitter spreads nodes that have started together.
+        tokio::time::sleep_until(started + CLOCK_INTERVAL.mul_f32(rand::random_range(0.75..1.0))).await;
+    }
+}
+
+/// The state of the check of one master's API port.
+#[derive(Debug, Default)]
+struct MasterCheck {
+    /// Failed connections since the last success or confirmation.
+    failures: u32,
+    /// The masters reached this one when they were last asked, and no connection has succeeded since.
+    is_confirmed: bool,
+    is_blocked: bool,
+}
+
+impl MasterCheck {
+    fn record(&mut self, connected: bool) {
+        if connected {
+            *self = Self::default();
+        } else {
+            self.failures = self.failures.saturating_add(1);
+            // Only a failure after the confirmation counts, because the master may have just started.
+            self.is_blocked = self.is_confirmed;
+        }
+    }
+
+    fn confirm(&mut self, is_alive: bool) {
+        *self = Self { failures: 0, is_confirmed: is_alive, is_blocked: self.is_blocked && is_alive };
+    }
+}
+
+/// Reports masters that are alive but that this node cannot connect to. Never returns.
+pub async fn check_connections(shared: &Shared) {
+    let mut checks = BTreeMap::<SocketAddr, MasterCheck>::new();
+    loop {
+        let started = Instant::now();
+        let addresses = shared.view.borrow().masters();
+        checks.retain(|address, _| addresses.contains(address));
+        let results = join_all(addresses.iter().map(|address| probes::connect(*address))).await;
+        for (address, connected) in addresses.into_iter().zip(results) {
+            checks.entry(address).or_default().record(connected);
+            if !connected {
+                count_failure("master");
+            }
+        }
+        if checks.values().any(|check| check.failures >= FAILURES_BEFORE_CONFIRMATION)
+            && let Ok(response) = check(shared, pb::CheckRequest { live_masters: true, ..Default::default() }).await
+        {
+            for (address, check) in checks.iter_mut().filter(|(_, check)| check.failures > 0) {
+                check.confirm(response.live_masters.contains(&address.to_string()));
+            }
+        }
+        let blocked = Vec::from_iter(checks.iter().filter(|(_, check)| check.is_blocked).map(|(address, _)| *address));
+        match blocked.first() {
+            None => shared.link.problems.clear(ProblemType::MasterConnection),
+            Some(first) => {
+                let message = format!(
+                    "it cannot connect to the API of a running master at {}, so its pods cannot use that master and it cannot \
+                     fail over to it: open TCP port {} on that master and on the network in between",
+                    Vec::from_iter(blocked.iter().map(ToString::to_string)).join(", "),
+                    first.port()
+                );
+                shared.link.problems.raise(ProblemType::MasterConnection, "MasterUnreachable", message);
+            }
+        }
+        // A master that is known to be down or blocked needs no quick attempts.
+        let is_undecided = checks.values().any(|check| (check.failures > 0 || check.is_confirmed) && !check.is_blocked);
+        tokio::time::sleep_until(started + if is_undecided { FAILING_INTERVAL } else { CONNECTION_INTERVAL }).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reported_offset_is_stable() {
+        let report =
+            |old: Option<i64>, new| offset_to_report(old.map(ClockOffset), ClockOffset(new)).map(|offset| offset.0);
+        assert_eq!(report(None, 4_000), None);
+        assert_eq!(report(None, -6_000), Some(-6_000));
+        assert_eq!(report(Some(6_000), 4_900), Some(6_000), "it does not flap at the limit");
+        assert_eq!(report(Some(60_000), 61_000), Some(60_000));
+        assert_eq!(report(Some(60_000), -60_000), Some(-60_000));
+        assert_eq!(report(Some(60_000), 100), None);
+    }
+
+    #[test]
+    fn only_a_live_master_counts_as_blocked() {
+        let mut check = MasterCheck::default();
+        check.record(false);
+        check.confirm(false);
+        check.record(false);
+        assert!(!check.is_blocked, "the master is down");
+        check.confirm(true);
+        assert!(!check.is_blocked, "the master may have just started");
+        check.record(false);
+        assert!(check.is_blocked);
+        check.record(true);
+        check.record(false);
+        assert!(!check.is_blocked, "an old confirmation does not count");
+    }
+}

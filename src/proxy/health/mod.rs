@@ -1,0 +1,224 @@
+//! Checks continuously that this node's data path works, and raises a Node condition (`rpc::node_problems`) when it does not.
+//!
+//! ```text
+//!   probe namespace ── veth ── pod bridge ─┬─ INPUT ───▶ DNS, the API                     local
+//!                                          ├─ FORWARD ─▶ a ClusterIP, back to the probe   local
+//!                                          └─ FORWARD ─▶ tunnel ─▶ another node's probe   peers
+//!   host ─▶ the masters' API ports and clocks                                             masters
+//! ```
+//!
+//! The probe is attached like a pod, so its packets pass the same rules. They are UDP and TCP, because firewalls that drop
+//! those usually let ICMP pass.
+//!
+//! **Invariant:** a check that involves another machine raises a problem only after a master has confirmed that this machine is
+//! alive. The work per node does not depend on the size of the cluster.
+
+mod local;
+mod masters;
+mod namespace;
+mod peers;
+mod probes;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use ipnet::IpNet;
+use rpc::node_problems::ProblemType;
+use rpc::pb;
+use tokio::time::Instant;
+
+use crate::kernel::links::Netlink;
+use crate::run::Shared;
+use crate::tables::Place;
+use namespace::{Bridge, ProbeNamespace};
+
+/// The UDP and TCP port on which every node's probe responds. It is open only inside the probe's namespace.
+pub const PROBE_PORT: u16 = 8473;
+/// The time between two attempts of a check that passes.
+const HEALTHY_INTERVAL: Duration = Duration::from_secs(5);
+/// The time between two attempts of a check that fails.
+const FAILING_INTERVAL: Duration = Duration::from_secs(2);
+/// A check raises its problem after this many consecutive failures.
+const FAILURE_THRESHOLD: u32 = 5;
+/// A check clears its problem after this many consecutive successes.
+const SUCCESS_THRESHOLD: u32 = 2;
+/// The packet size while the MTU of pods is unknown. Every IPv4 path carries it.
+const FALLBACK_MTU: u32 = 576;
+/// How often the report for other nodes is renewed.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns the address of a node's probe: the last host address of its pod range, which no pod gets.
+pub fn probe_address(subnet: IpNet) -> IpAddr {
+    subnet.hosts().next_back().unwrap_or(subnet.network())
+}
+
+/// A change of a check's result that has lasted long enough.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Transition {
+    Failed,
+    Recovered,
+}
+
+/// Counts consecutive results, like the thresholds of a container probe.
+#[derive(Debug, Default)]
+struct Streak {
+    failures: u32,
+    successes: u32,
+}
+
+impl Streak {
+    /// Records one result, and returns a transition when a threshold is reached.
+    fn record(&mut self, passed: bool) -> Option<Transition> {
+        (self.failures, self.successes) = match passed {
+            true => (0, self.successes.saturating_add(1)),
+            false => (self.failures.saturating_add(1), 0),
+        };
+        match (self.failures, self.successes) {
+            (FAILURE_THRESHOLD, _) => Some(Transition::Failed),
+            (_, SUCCESS_THRESHOLD) => Some(Transition::Recovered),
+            _ => None,
+        }
+    }
+
+    /// Returns the time from the start of the last attempt to the next.
+    fn interval(&self) -> Duration {
+        if self.successes < SUCCESS_THRESHOLD { FAILING_INTERVAL } else { HEALTHY_INTERVAL }
+    }
+}
+
+fn count_failure(check: &'static str) {
+    metrics::counter!("hactl_node_check_failures_total", "check" => check).increment(1);
+}
+
+/// The state that the checks from the probe's namespace share.
+struct Checker<'a> {
+    shared: &'a Shared,
+    place: &'a Place,
+    probe: &'a ProbeNamespace,
+    netlink: &'a Netlink,
+    /// The Service check fails, so this node probably forwards no traffic of pods at all.
+    forwarding_fails: AtomicBool,
+}
+
+impl Checker<'_> {
+    /// Returns the MTU of this node's pods, or the one that its first pod will get.
+    async fn pod_mtu(&self) -> u32 {
+        let bridge = Bridge::find(self.netlink, self.place).await;
+        let offered = || self.shared.link.offer.borrow().as_ref()?.as_ref().ok()?.mtu;
+        bridge.ok().and_then(|bridge| bridge.pod_mtu).or_else(offered).unwrap_or(FALLBACK_MTU)
+    }
+
+    /// Publishes what other nodes need to interpret their failed probes. Never returns.
+    async fn publish_reports(&self) {
+        let started = Instant::now();
+        let _withdrawn_on_drop = ReportGuard(self.shared);
+        loop {
+            self.shared.link.probe_report.send_replace(Some(pb::ProbeReport {
+                uptime_seconds: started.elapsed().as_secs(),
+                recent_senders: self.probe.senders.recent(),
+                forwarding_fails: self.forwarding_fails.load(Ordering::Relaxed),
+            }));
+            tokio::time::sleep(REPORT_INTERVAL).await;
+        }
+    }
+}
+
+/// Withdraws the report when the probe stops, so that other nodes expect no responses.
+struct ReportGuard<'a>(&'a Shared);
+
+impl Drop for ReportGuard<'_> {
+    fn drop(&mut self) {
+        self.0.link.probe_report.send_replace(None);
+    }
+}
+
+/// Runs all checks until the future is dropped, which also removes the probe from the machine.
+pub async fn run(shared: Arc<Shared>, place: Place) {
+    tokio::join!(
+        keep_probing(&shared, &place),
+        masters::check_clock(&shared),
+        masters::check_connections(&shared),
+        local::check_conntrack(&shared),
+    );
+}
+
+/// Attaches the probe whenever that is possible, and reports when it is not.
+async fn keep_probing(shared: &Shared, place: &Place) {
+    let mut streak = Streak::default();
+    loop {
+        let result = probe_until_detached(shared, place).await;
+        // The Ready condition explains a node that has no pod network yet.
+        let is_ready = shared.view.borrow().node(&place.node).is_some_and(|node| node.ready);
+        let error = result.err().filter(|_| is_ready);
+        match (streak.record(error.is_none()), error) {
+            (Some(Transition::Failed), Some(error)) => shared.link.problems.raise(
+                ProblemType::NetworkCheck,
+                "ProbeUnavailable",
+                format!("the pod network cannot be checked ({error}): restart hactl, which must run as root"),
+            ),
+            (Some(Transition::Recovered), _) => shared.link.problems.clear(ProblemType::NetworkCheck),
+            _ => {}
+        }
+        tokio::time::sleep(FAILING_INTERVAL).await;
+    }
+}
+
+/// Runs the checks from the probe's namespace until the bridge changes. Returns at once if the probe has to wait.
+///
+/// # Errors
+/// When the probe cannot be attached although it should be.
+async fn probe_until_detached(shared: &Shared, place: &Place) -> Result<(), crate::Error> {
+    let address = probe_address(place.subnet);
+    // A pod may have received the address from a build that did not reserve it.
+    let is_address_taken = || shared.link.pods.borrow().values().any(|pod| pod.address == address);
+    if is_address_taken() {
+        return Ok(());
+    }
+    let netlink = Netlink::open()?;
+    let bridge = match Bridge::find(&netlink, place).await {
+        Ok(bridge) => bridge,
+        // `docker network prune` removes an unused bridge, and the kubelet creates it again for the next pod.
+        Err(_) if shared.link.pods.borrow().is_empty() => return Ok(()),
+        Err(error) => return Err(error),
+    };
+    let probe = ProbeNamespace::attach(&netlink, place, bridge).await?;
+    shared.link.problems.clear(ProblemType::NetworkCheck);
+    let checker = Checker { shared, place, probe: &probe, netlink: &netlink, forwarding_fails: AtomicBool::new(false) };
+    let checks = async { tokio::join!(checker.publish_reports(), local::run(&checker), peers::run(&checker)) };
+    let detached = async {
+        while !is_address_taken() && probe.is_attached(&netlink, place).await {
+            tokio::time::sleep(FAILING_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        _ = checks => {}
+        () = detached => tracing::info!("the pod bridge has changed; attaching the network probe again"),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lasting_results_are_transitions() {
+        let transitions = |results: &str| {
+            let mut streak = Streak::default();
+            String::from_iter(results.chars().map(|result| match streak.record(result == '+') {
+                Some(Transition::Failed) => 'F',
+                Some(Transition::Recovered) => 'R',
+                None => '.',
+            }))
+        };
+        assert_eq!(transitions("----+----+----"), "..............");
+        assert_eq!(transitions("-------+-+++"), "....F.....R.");
+    }
+
+    #[test]
+    fn the_probe_has_the_last_host_address() {
+        assert_eq!(probe_address("10.244.3.0/24".parse().expect("a range")).to_string(), "10.244.3.254");
+    }
+}

@@ -1,0 +1,160 @@
+//! The probe's network namespace, which a veth pair attaches to the pod bridge.
+//!
+//! The namespace has no name. One thread holds it and runs everything that opens a socket there.
+//!
+//! **Invariant:** nothing has to be cleaned up. The kernel removes the namespace and the veth pair when the thread ends, even if
+//! the process is killed.
+
+use std::fs::File;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::AsRawFd as _;
+
+use nix::sched::{CloneFlags, unshare};
+use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
+use rtnetlink::{LinkBridgePort, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use tokio::net::{TcpListener, UdpSocket};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::probes::{self, Senders};
+use super::{PROBE_PORT, probe_address};
+use crate::Error;
+use crate::kernel::links::Netlink;
+use crate::tables::{Place, gateway};
+
+/// The probe's interface inside its namespace.
+const INTERFACE: &str = "eth0";
+/// The MTU of the veth pair. Older Docker versions let the bridge follow its smallest port, which must never be the probe.
+const MAX_MTU: u32 = 65_535;
+
+/// The properties of the pod bridge that the probe depends on.
+#[derive(Clone, Copy, Debug)]
+pub struct Bridge {
+    index: u32,
+    /// The MTU of this node's pods; `None` if the bridge follows its ports and has no pod.
+    pub pod_mtu: Option<u32>,
+}
+
+impl Bridge {
+    /// Reads the bridge of this node.
+    ///
+    /// # Errors
+    /// When it does not exist.
+    pub async fn find(netlink: &Netlink, place: &Place) -> Result<Self, Error> {
+        let link = netlink.link(&place.bridge).await?;
+        let mtu = link.attributes.iter().find_map(|attribute| match attribute {
+            LinkAttribute::Mtu(mtu) => Some(*mtu),
+            _ => None,
+        });
+        Ok(Self { index: link.header.index, pod_mtu: mtu.filter(|mtu| *mtu < MAX_MTU) })
+    }
+}
+
+/// Returns the name of the probe's port on the bridge, which is as long as the bridge's own.
+fn port_name(place: &Place) -> String {
+    let suffix = place.bridge.get(place.prefix.len() + 1..).unwrap_or_default();
+    format!("{}p{suffix}", place.prefix)
+}
+
+/// An attached probe that responds to other nodes. Dropping it removes it from the machine.
+pub struct ProbeNamespace {
+    bridge: Bridge,
+    /// The probes of other nodes that have reached this one.
+    pub senders: Senders,
+    runtime: Handle,
+    _stop_on_drop: oneshot::Sender<()>,
+}
+
+impl ProbeNamespace {
+    /// Creates the namespace, attaches it to the bridge and starts responding.
+    ///
+    /// # Errors
+    /// When the kernel rejects a step.
+    pub async fn attach(netlink: &Netlink, place: &Place, bridge: Bridge) -> Result<Self, Error> {
+        let (stop, stopped) = oneshot::channel();
+        let (runtime, namespace) =
+            spawn_thread(stopped).await.map_err(Error::of("failed to create a network namespace"))?;
+        let probe = Self { bridge, senders: Senders::default(), runtime, _stop_on_drop: stop };
+        add_veth(netlink, place, bridge, &namespace).await?;
+        let configured = configure(place.clone(), probe.senders.clone());
+        probe.run(configured).await.ok_or_else(|| Error("the probe's thread has ended".into()))??;
+        Ok(probe)
+    }
+
+    /// Runs `work` inside the namespace. Returns `None` if it panicked.
+    pub async fn run<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> Option<T> {
+        AbortOnDropHandle::new(self.runtime.spawn(work)).await.ok()
+    }
+
+    /// Whether the probe is still a port of the bridge.
+    pub async fn is_attached(&self, netlink: &Netlink, place: &Place) -> bool {
+        let controller = LinkAttribute::Controller(self.bridge.index);
+        netlink.link(&port_name(place)).await.is_ok_and(|port| port.attributes.contains(&controller))
+    }
+}
+
+/// Starts a thread in a new network namespace, which runs tasks until `stopped`. Returns its runtime and its namespace.
+async fn spawn_thread(stopped: oneshot::Receiver<()>) -> io::Result<(Handle, File)> {
+    let (respond, response) = oneshot::channel();
+    let enter = || -> io::Result<(tokio::runtime::Runtime, File)> {
+        unshare(CloneFlags::CLONE_NEWNET)?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
+        Ok((runtime, File::open("/proc/thread-self/ns/net")?))
+    };
+    // A failed send or receive below means that the probe was dropped, so the thread ends.
+    std::thread::Builder::new().name("network-probe".to_owned()).spawn(move || match enter() {
+        Ok((runtime, namespace)) => {
+            let _ = respond.send(Ok((runtime.handle().clone(), namespace)));
+            let _ = runtime.block_on(stopped);
+        }
+        Err(error) => drop(respond.send(Err(error))),
+    })?;
+    response.await.map_err(io::Error::other)?
+}
+
+async fn add_veth(netlink: &Netlink, place: &Place, bridge: Bridge, namespace: &File) -> Result<(), Error> {
+    let name = port_name(place);
+    // The kernel removes the pair of a previous probe only some time after its thread has ended.
+    if let Ok(old) = netlink.link(&name).await
+        && let Err(error) = netlink.handle.link().del(old.header.index).execute().await
+    {
+        tracing::debug!(%error, name, "failed to remove the interface of a previous probe");
+    }
+    // A fixed MAC address keeps the host's ARP entry valid across restarts.
+    let inner = LinkUnspec::new_with_name(INTERFACE)
+        .address(crate::mesh::hardware_address(probe_address(place.subnet)).to_vec())
+        .mtu(MAX_MTU)
+        .setns_by_fd(namespace.as_raw_fd())
+        .build();
+    let pair = LinkVeth::new(&name, INTERFACE)
+        .set_info_data(InfoData::Veth(InfoVeth::Peer(inner)))
+        .mtu(MAX_MTU)
+        .controller(bridge.index)
+        .up()
+        .build();
+    netlink.handle.link().add(pair).execute().await.map_err(Error::of("failed to create a veth pair"))?;
+    let hairpin = LinkBridgePort::new(netlink.link(&name).await?.header.index).hairpin(true).build();
+    netlink.handle.link().set_port(hairpin).execute().await.map_err(Error::of("failed to enable hairpin mode"))
+}
+
+/// Gives the probe its address and route, and starts its responder. Must run inside the namespace.
+async fn configure(place: Place, senders: Senders) -> Result<(), Error> {
+    let IpAddr::V4(gateway) = gateway(place.subnet) else { return Err(Error("the pod range is not IPv4".into())) };
+    let netlink = Netlink::open()?;
+    let (handle, index) = (&netlink.handle, netlink.link(INTERFACE).await?.header.index);
+    let up = LinkUnspec::new_with_index(index).up().build();
+    handle.link().set(up).execute().await.map_err(Error::of("failed to enable the probe's interface"))?;
+    let address = handle.address().add(index, probe_address(place.subnet), place.subnet.prefix_len());
+    address.execute().await.map_err(Error::of("failed to set the probe's address"))?;
+    let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).output_interface(index).build();
+    handle.route().add(route).execute().await.map_err(Error::of("failed to set the probe's route"))?;
+
+    let local = (Ipv4Addr::UNSPECIFIED, PROBE_PORT);
+    let udp = UdpSocket::bind(local).await.map_err(Error::of("failed to open the probe's UDP port"))?;
+    let tcp = TcpListener::bind(local).await.map_err(Error::of("failed to open the probe's TCP port"))?;
+    tokio::spawn(probes::respond_udp(udp, senders));
+    tokio::spawn(probes::respond_tcp(tcp));
+    Ok(())
+}

@@ -1,0 +1,423 @@
+//! Checks the pod network to the probes of a few other nodes.
+//!
+//! Each node checks the next two Ready nodes by name, so that every node is checked all the time, and one more that changes with
+//! every round, so that every pair is checked eventually.
+//!
+//! Silence alone proves nothing: the peer may be dead, restarting, hollow or of a build without a probe. After several failures
+//! this node therefore asks a master for the peer's report, which only a running probe has. The report also shows in which
+//! direction the packets are lost.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::Ordering;
+
+use futures::future::join_all;
+use ipnet::IpNet;
+use rpc::node_problems::ProblemType;
+use rpc::pb;
+use tokio::time::Instant;
+
+use super::local::allow_forwarding_advice;
+use super::{Checker, HEALTHY_INTERVAL, PROBE_PORT, Streak, Transition, count_failure, masters, probe_address, probes};
+use crate::firewall::{self, Firewall};
+use crate::mesh::{Mode, VXLAN_PORT, WIREGUARD_PORT};
+use crate::tables::{Place, gateway};
+use crate::view::View;
+
+const FIXED_PEERS: usize = 2;
+/// The peer's report is requested after this many failures. The next failure raises the problem.
+const FAILURES_BEFORE_REPORT: u32 = 4;
+/// While the same problem is raised, the report is requested again after this many failures.
+const FAILURES_BETWEEN_REPORTS: u32 = 15;
+/// A probe that has run for a shorter time may have missed the failed attempts.
+const MIN_UPTIME_SECONDS: u64 = 10;
+
+/// The way in which one attempt failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Symptom {
+    NoResponse,
+    TcpLost,
+    UdpLost,
+    LargePacketsLost,
+}
+
+impl Symptom {
+    fn of(udp: bool, tcp: bool, large: bool) -> Option<Self> {
+        match (udp, tcp, large) {
+            (false, false, _) => Some(Self::NoResponse),
+            (true, false, _) => Some(Self::TcpLost),
+            (false, true, _) => Some(Self::UdpLost),
+            (true, true, false) => Some(Self::LargePacketsLost),
+            (true, true, true) => None,
+        }
+    }
+}
+
+/// The way by which this machine sends packets to a peer's pods.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Route {
+    Missing,
+    Tunnel,
+    Direct,
+    SameMachine,
+}
+
+/// The facts that explain the failures to one peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Evidence {
+    route: Route,
+    /// The peer receives this node's requests, so the responses are lost.
+    requests_arrive: bool,
+    own_forwarding_fails: bool,
+    peer_forwarding_fails: bool,
+}
+
+/// A confirmed failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Finding {
+    symptom: Symptom,
+    evidence: Evidence,
+}
+
+/// The state of the check of one peer.
+#[derive(Debug, Default)]
+struct PeerCheck {
+    streak: Streak,
+    symptom: Option<Symptom>,
+    failures_since_report: u32,
+    /// The last report, until the next attempt shows whether the failure lasts.
+    evidence: Option<Evidence>,
+    /// The peer had no report, so it is not expected to respond.
+    is_excused: bool,
+    finding: Option<Finding>,
+}
+
+impl PeerCheck {
+    fn record(&mut self, symptom: Option<Symptom>) {
+        self.symptom = symptom;
+        if self.streak.record(symptom.is_none()) == Some(Transition::Recovered) {
+            self.finding = None;
+        }
+        let evidence = self.evidence.take();
+        let Some(symptom) = symptom else {
+            (self.failures_since_report, self.is_excused) = (0, false);
+            return;
+        };
+        self.failures_since_report = self.failures_since_report.saturating_add(1);
+        if let Some(evidence) = evidence {
+            self.finding = Some(Finding { symptom, evidence });
+        }
+    }
+
+    fn needs_report(&self) -> bool {
+        let is_known = self.finding.is_some_and(|finding| Some(finding.symptom) == self.symptom);
+        self.failures_since_report >= if is_known { FAILURES_BETWEEN_REPORTS } else { FAILURES_BEFORE_REPORT }
+    }
+
+    /// Records a master's response. `None` means that the peer runs no probe, or not for long enough.
+    fn record_report(&mut self, evidence: Option<Evidence>) {
+        (self.failures_since_report, self.evidence, self.is_excused) = (0, evidence, evidence.is_none());
+        if self.is_excused {
+            self.finding = None;
+        }
+    }
+
+    /// Whether the peer must be checked further, even if it is no longer its turn.
+    fn is_open(&self) -> bool {
+        self.finding.is_some() || (self.symptom.is_some() && !self.is_excused)
+    }
+}
+
+#[derive(Debug)]
+struct Peer {
+    name: String,
+    subnet: IpNet,
+    shares_machine: bool,
+}
+
+/// Returns the other Ready nodes in the order of their names, beginning after `start` and wrapping around.
+fn ring<'a>(view: &'a View, own: &'a str, start: &'a str) -> impl Iterator<Item = Peer> + 'a {
+    let nodes = view.nodes_after(start).chain(view.nodes("").take_while(move |(name, _)| *name <= start));
+    nodes.filter_map(move |(name, _)| peer(view, own, name))
+}
+
+fn peer(view: &View, own: &str, name: &str) -> Option<Peer> {
+    let subnet = view.node(name).filter(|node| node.ready && name != own)?.subnet.parse::<IpNet>().ok()?.trunc();
+    Some(Peer { name: name.to_owned(), subnet, shares_machine: view.share_machine(name, own) })
+}
+
+/// Returns the peers of the next round. `cursor` names the changing peer, which stays the same if `keep` is set.
+fn select_peers(view: &View, own: &str, cursor: &mut String, keep: bool) -> Vec<Peer> {
+    let mut peers = Vec::from_iter(ring(view, own, own).take(FIXED_PEERS));
+    let is_new = |candidate: &Peer| peers.iter().all(|fixed| fixed.name != candidate.name);
+    let kept = peer(view, own, cursor.as_str()).filter(|candidate| keep && is_new(candidate));
+    if let Some(changing) = kept.or_else(|| ring(view, own, cursor.as_str()).find(is_new)) {
+        cursor.clone_from(&changing.name);
+        peers.push(changing);
+    }
+    peers
+}
+
+/// Checks the peers. Never returns.
+pub async fn run(checker: &Checker<'_>) {
+    let Checker { shared, place, .. } = checker;
+    let (mut checks, mut cursor) = (BTreeMap::<String, PeerCheck>::new(), place.node.clone());
+    let mut published = None;
+    loop {
+        let started = Instant::now();
+        let keep = checks.get(&cursor).is_some_and(PeerCheck::is_open);
+        let mut peers = select_peers(&shared.view.borrow(), &place.node, &mut cursor, keep);
+        // Packets for a node of this machine that has no bridge would leave by the default route.
+        peers.retain(|peer| !peer.shares_machine || std::net::UdpSocket::bind((gateway(peer.subnet), 0)).is_ok());
+        let mut previous = std::mem::take(&mut checks);
+        let (mut rounds, mtu) = (Vec::new(), checker.pod_mtu().await);
+        for peer in peers {
+            let check = previous.remove(&peer.name).unwrap_or_default();
+            rounds.push(check_peer(checker, peer, check, mtu));
+        }
+        checks = BTreeMap::from_iter(join_all(rounds).await);
+
+        let findings = Vec::from_iter(checks.iter().filter_map(|(name, check)| Some((check.finding?, name.clone()))));
+        if published.as_ref() != Some(&findings) {
+            publish(checker, &findings, mtu).await;
+            published = Some(findings);
+        }
+        let failing = checks.values().find(|check| check.symptom.is_some() || check.finding.is_some());
+        let interval = failing.map_or(HEALTHY_INTERVAL, |check| check.streak.interval());
+        tokio::time::sleep_until(started + interval).await;
+    }
+}
+
+/// Makes one attempt, and requests the peer's report if that is due.
+async fn check_peer(checker: &Checker<'_>, peer: Peer, mut check: PeerCheck, mtu: u32) -> (String, PeerCheck) {
+    let target = SocketAddr::new(probe_address(peer.subnet), PROBE_PORT);
+    let attempt = async move {
+        let small = probes::echo(target, probes::SMALL_PACKET_BYTES);
+        tokio::join!(small, probes::connect(target), probes::echo(target, mtu as usize))
+    };
+    let symptom = checker.probe.run(attempt).await.and_then(|(udp, tcp, large)| Symptom::of(udp, tcp, large));
+    match symptom {
+        Some(Symptom::LargePacketsLost) => count_failure("mtu"),
+        Some(_) => count_failure("pod-network"),
+        None => {}
+    }
+    check.record(symptom);
+    if check.needs_report() {
+        let request = pb::CheckRequest { peer: peer.name.clone(), ..Default::default() };
+        match masters::check(checker.shared, request).await.map(|response| response.peer) {
+            Ok(Some(report)) if report.uptime_seconds >= MIN_UPTIME_SECONDS => {
+                check.record_report(Some(gather_evidence(checker, &peer, &report).await));
+            }
+            Ok(_) => check.record_report(None),
+            // Without a master nothing is learned, and nothing could be reported.
+            Err(_) => check.failures_since_report = 0,
+        }
+    }
+    (peer.name, check)
+}
+
+async fn gather_evidence(checker: &Checker<'_>, peer: &Peer, report: &pb::ProbeReport) -> Evidence {
+    let place = checker.place;
+    let route = if peer.shares_machine {
+        Route::SameMachine
+    } else if place.mode == Mode::None {
+        Route::Direct
+    } else {
+        match tokio::fs::read_to_string("/proc/net/route").await {
+            Ok(routes) => find_route(&routes, &place.prefix, peer.subnet),
+            Err(error) => {
+                tracing::warn!(%error, "failed to read the routing table");
+                Route::Direct
+            }
+        }
+    };
+    Evidence {
+        route,
+        requests_arrive: report.recent_senders.contains(&probe_address(place.subnet).to_string()),
+        own_forwarding_fails: checker.forwarding_fails.load(Ordering::Relaxed),
+        peer_forwarding_fails: report.forwarding_fails,
+    }
+}
+
+/// Finds the route to `subnet` in the text of /proc/net/route.
+fn find_route(routes: &str, prefix: &str, subnet: IpNet) -> Route {
+    let IpAddr::V4(network) = subnet.network() else { return Route::Missing };
+    let destination = format!("{:08X}", u32::from_ne_bytes(network.octets()));
+    let interface = routes.lines().find_map(|line| {
+        let mut words = line.split_whitespace();
+        words.next().filter(|_| words.next() == Some(destination.as_str()))
+    });
+    match interface {
+        None => Route::Missing,
+        Some(interface) if interface.starts_with(prefix) => Route::Tunnel,
+        Some(_) => Route::Direct,
+    }
+}
+
+/// Raises or clears both problems. Each describes its first finding, and names all peers that share it.
+async fn publish(checker: &Checker<'_>, findings: &[(Finding, String)], mtu: u32) {
+    let firewall = if findings.is_empty() { None } else { firewall::detect().await };
+    for kind in [ProblemType::PodNetwork, ProblemType::MTU] {
+        let is_of_kind =
+            |finding: &Finding| (finding.symptom == Symptom::LargePacketsLost) == (kind == ProblemType::MTU);
+        let Some(first) = findings.iter().map(|(finding, _)| *finding).filter(is_of_kind).min() else {
+            checker.shared.link.problems.clear(kind);
+            continue;
+        };
+        let names =
+            Vec::from_iter(findings.iter().filter(|(finding, _)| *finding == first).map(|(_, name)| name.as_str()));
+        let (reason, message) = describe(first, &names, checker.place, mtu, firewall.as_ref());
+        checker.shared.link.problems.raise(kind, reason, message);
+    }
+}
+
+/// Returns the reason and the message for a finding about these peers.
+fn describe(
+    Finding { symptom, evidence }: Finding,
+    names: &[&str],
+    place: &Place,
+    mtu: u32,
+    firewall: Option<&Firewall>,
+) -> (&'static str, String) {
+    let peers = format!("{} {}", if names.len() == 1 { "node" } else { "nodes" }, names.join(", "));
+    let (pods, forward) = (place.pods, allow_forwarding_advice(place, firewall));
+    let lost = match evidence.requests_arrive {
+        true => format!("the responses of {peers} do not arrive at the reporting node"),
+        false => format!("its packets do not arrive at {peers}"),
+    };
+    let (reason, cause) = match (symptom, evidence.route) {
+        (Symptom::LargePacketsLost, _) => {
+            let link_mtu = mtu + if evidence.route == Route::Tunnel { place.mode.overhead() } else { 0 };
+            let message = format!(
+                "packets of the pods' MTU ({mtu} bytes) are lost between its pods and those of {peers} while small ones pass, \
+                 so large transfers hang: give every interface and switch between the machines an MTU of at least {link_mtu}, \
+                 or lower the MTU of all nodes' interfaces to that of the path (see docs/network.md)"
+            );
+            return ("MTUBlackHole", message);
+        }
+        _ if evidence.own_forwarding_fails => {
+            ("ForwardingBlocked", format!("its own firewall does not forward the pod range {pods}; {forward}"))
+        }
+        _ if evidence.peer_forwarding_fails => (
+            "PeerForwardingBlocked",
+            format!("the firewall of {peers} does not forward the pod range {pods}; allow that on {peers}"),
+        ),
+        (_, Route::Missing) => {
+            ("RouteMissing", "it has no route to them; its PodNetworkIncomplete Events say why".to_owned())
+        }
+        (Symptom::TcpLost | Symptom::UdpLost, _) => {
+            let protocol = if symptom == Symptom::TcpLost { "TCP" } else { "UDP" };
+            let cause = format!(
+                "{protocol} is dropped while other traffic passes. Both nodes and the network between them must forward the \
+                 pod range {pods}; on the reporting node, {forward}"
+            );
+            ("ProtocolBlocked", cause)
+        }
+        (Symptom::NoResponse, Route::Tunnel) => {
+            let (tunnel, port) =
+                if place.mode == Mode::WireGuard { ("WireGuard", WIREGUARD_PORT) } else { ("VXLAN", VXLAN_PORT) };
+            // Only the local firewall is known, so a command is given only if this node is the receiver.
+            let receiver = match (evidence.requests_arrive, firewall) {
+                (true, Some(firewall)) => format!("the reporting node (`{}`)", firewall.open_port_command(port, "udp")),
+                (true, None) => "the reporting node".to_owned(),
+                (false, _) => peers.clone(),
+            };
+            let cause = format!(
+                "{lost} through the {tunnel} tunnel. Open UDP port {port} for incoming packets on {receiver}. If it is \
+                 open, check the sender's outgoing rules, the network's firewall, and that both nodes forward the pod range {pods}"
+            );
+            ("TunnelBlocked", cause)
+        }
+        (Symptom::NoResponse, Route::Direct) => {
+            let cause = format!(
+                "{lost}. Both nodes must forward the pod range {pods} (on the reporting node, {forward}). If the network between them \
+                 drops or does not route these addresses, as clouds do, use the setting pod-network: vxlan"
+            );
+            ("RouteBlocked", cause)
+        }
+        (Symptom::NoResponse, Route::SameMachine) => {
+            ("ForwardingBlocked", format!("their machine's firewall does not forward the pod range {pods}; {forward}"))
+        }
+    };
+    (reason, format!("its pods cannot reach the pods of {peers}: {cause}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use rpc::pb::feed_item::Item;
+
+    use super::*;
+
+    const TUNNEL: Evidence = Evidence {
+        route: Route::Tunnel,
+        requests_arrive: false,
+        own_forwarding_fails: false,
+        peer_forwarding_fails: false,
+    };
+
+    /// Runs attempts (`+` passes, `-` fails) against a peer with this report. Returns `!` for each round with a finding.
+    fn findings(attempts: &str, report: impl Fn(usize) -> Option<Evidence>) -> String {
+        let mut check = PeerCheck::default();
+        String::from_iter(attempts.chars().enumerate().map(|(round, attempt)| {
+            check.record((attempt == '-').then_some(Symptom::NoResponse));
+            if check.needs_report() {
+                check.record_report(report(round));
+            }
+            if check.finding.is_some() { '!' } else { '.' }
+        }))
+    }
+
+    #[test]
+    fn only_a_lasting_failure_to_a_running_probe_is_a_finding() {
+        assert_eq!(findings("------+-++", |_| Some(TUNNEL)), "....!!!!!.");
+        assert_eq!(findings("------------", |_| None), "............", "the peer is dead or of an older build");
+        assert_eq!(findings("---+---+---+", |_| Some(TUNNEL)), "............", "the link only loses packets");
+        assert_eq!(findings("----+-", |_| Some(TUNNEL)), "......", "the peer was stalled until it reported");
+        let dies = findings(&"-".repeat(20), |round| (round < 5).then_some(TUNNEL));
+        assert_eq!(dies, format!("....{}..", "!".repeat(14)), "the peer dies while the problem is raised");
+    }
+
+    #[test]
+    fn every_node_is_checked_always_and_every_pair_eventually() {
+        let mut view = View::default();
+        for at in 0..9 {
+            let node = pb::NodeNetwork { subnet: format!("10.244.{at}.0/24"), ready: at != 0, ..Default::default() };
+            view.set(&format!("node/n{at}"), Some(Item::Node(node)));
+        }
+        let mut cursor = "n7".to_owned();
+        let mut round =
+            |keep| Vec::from_iter(select_peers(&view, "n7", &mut cursor, keep).into_iter().map(|peer| peer.name));
+        assert_eq!(round(false), ["n8", "n1", "n2"], "n0 is not Ready");
+        assert_eq!(round(true), ["n8", "n1", "n2"]);
+        let changing = BTreeSet::from_iter((0..5).map(|_| round(false).remove(2)));
+        assert_eq!(Vec::from_iter(changing), ["n2", "n3", "n4", "n5", "n6"]);
+        assert!(select_peers(&View::default(), "n7", &mut cursor, false).is_empty());
+    }
+
+    #[test]
+    fn the_message_names_the_cause() {
+        let place = crate::bench::place();
+        for (symptom, evidence, reason, text) in [
+            (Symptom::NoResponse, TUNNEL, "TunnelBlocked", "8472 for incoming packets on nodes a, b."),
+            (Symptom::NoResponse, Evidence { requests_arrive: true, ..TUNNEL }, "TunnelBlocked", "ufw allow 8472/udp"),
+            (Symptom::NoResponse, Evidence { route: Route::Direct, ..TUNNEL }, "RouteBlocked", "pod-network: vxlan"),
+            (Symptom::NoResponse, Evidence { own_forwarding_fails: true, ..TUNNEL }, "ForwardingBlocked", "ufw route"),
+            (Symptom::TcpLost, TUNNEL, "ProtocolBlocked", "TCP is dropped"),
+            (Symptom::LargePacketsLost, TUNNEL, "MTUBlackHole", "an MTU of at least 1500"),
+        ] {
+            let found = describe(Finding { symptom, evidence }, &["a", "b"], &place, 1450, Some(&Firewall::Ufw));
+            assert!(found.0 == reason && found.1.contains(text) && found.1.contains("nodes a, b"), "{found:?}");
+            assert_eq!(found.1.contains("ufw allow 8472/udp"), evidence.requests_arrive, "{found:?}");
+        }
+    }
+
+    #[test]
+    fn routes_are_read_from_the_kernels_table() {
+        let routes = "Iface\tDestination\tGateway\nh123456t\t0001F40A\t0001F40A\neth0\t0002F40A\t060200C0\n";
+        let route = |subnet: &str| find_route(routes, "h123456", subnet.parse().expect("a range"));
+        let found = ["10.244.1.0/24", "10.244.2.0/24", "10.244.3.0/24"].map(route);
+        assert_eq!(found, [Route::Tunnel, Route::Direct, Route::Missing]);
+    }
+}
