@@ -141,6 +141,7 @@ impl Control {
             seeds: seeds.clone(),
             sealer: Arc::new(Plain),
             epochs: None,
+            other_masters: None,
             shutdown: gone.clone(),
         });
         let api = apiserver::service(apiserver::Config {

@@ -38,7 +38,8 @@ const KEY_FILES: [&str; 21] = [
 /// The user's seccomp profiles, which are kept although they are in a directory of hactl.
 const SECCOMP_PROFILES: &str = "kubelet/seccomp";
 /// All other entries that hactl creates in a data dir, except `volumes`.
-const OTHER_ENTRIES: [&str; 20] = [
+const OTHER_ENTRIES: [&str; 21] = [
+    "address.json",
     "admin.kubeconfig",
     "founder",
     "join.nonce",

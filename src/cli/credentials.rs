@@ -39,6 +39,20 @@ impl Access {
         Self { kubeconfig: Some(kubeconfig.into()), ..Self::default() }
     }
 
+    /// If the kubeconfig is the one in a master's data dir, also tries that master at its local address. It then responds
+    /// although the address that it advertises does not work.
+    pub fn with_local_master(mut self) -> Self {
+        // Any other kubeconfig has no installation beside it.
+        let local = || {
+            let installation = super::installation::Installation::load(self.path().ok()?.parent()?).ok()?;
+            let settings = super::settings::Flags::default().resolve(&installation.settings).ok()?;
+            installation.master.and(super::advertise::local_api(&settings))
+        };
+        let local = local();
+        self.also.extend(local);
+        self
+    }
+
     /// The data dir of this machine, or the one that was given.
     pub fn data_dir(&self) -> PathBuf {
         let variable = || std::env::var_os("HACTL_DATA_DIR").filter(|value| !value.is_empty()).map(PathBuf::from);

@@ -3,6 +3,7 @@
 //!
 //! Not here: anything about how the cluster works. Only this module and tests know the command line.
 
+mod advertise;
 mod bench;
 mod cleanup;
 mod cloud;

@@ -11,6 +11,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use super::advertise::AddressWatcher;
 use super::credentials::{DATA_DIR, FILE};
 use super::installation::{Installation, MasterRole, NodeRole};
 use super::settings::{Flags, Settings};
@@ -76,8 +77,10 @@ pub async fn roles(data_dir: &Path, installation: &Installation, flags: &Flags) 
     cancel_on_signal(signalled.clone())?;
     let (mut roles, mut kubelet) = (JoinSet::new(), JoinSet::new());
     let restart = kubelet::RestartAnnouncement::default();
+    let addresses = AddressWatcher::new(data_dir, installation, &settings);
     if let Some(role) = &installation.master {
-        let config = master_config(data_dir, installation, role, &settings)?;
+        let mut config = master_config(data_dir, installation, role, &settings)?;
+        config.address = addresses.master.clone();
         let virtual_ip = virtual_api(&settings).zip(settings.parsed("listen-api"));
         roles.spawn(master_role(config, virtual_ip, installation.node.is_some(), shutdown.clone()));
     }
@@ -88,6 +91,7 @@ pub async fn roles(data_dir: &Path, installation: &Installation, flags: &Flags) 
         if let Some(cloud) = cloud_settings(&settings)? {
             tokio::spawn(cloud::agent::run(cloud.provider, config.interrupted.clone()));
         }
+        let config = kubelet::Config { pinned_masters: addresses.pinned_masters.clone(), ..config };
         // From now on it is recorded.
         master::recorded();
         let proxy = proxy::run(proxy_config(data_dir, installation, role), link, shutdown.clone());
@@ -100,6 +104,7 @@ pub async fn roles(data_dir: &Path, installation: &Installation, flags: &Flags) 
     }
     tracing::info!(name = installation.name, cluster = installation.cluster_id, "started");
     tokio::spawn(crate::memory::give_back_code());
+    tokio::spawn(signalled.clone().run_until_cancelled_owned(addresses.run()));
     let result = tokio::select! {
         () = signalled.cancelled() => Ok(()),
         Some(ended) = roles.join_next() => ended_early(ended),
@@ -351,6 +356,7 @@ pub fn master_config(
     config.certificate_grace = settings.duration("certificate-grace");
     config.kubeconfig = Some(data_dir.join(FILE));
     config.api_names = api_names();
+    config.tls_sans = settings.hosts("tls-san");
     // Only the first master in a cloud has one.
     config.founder = std::fs::read_to_string(data_dir.join(rpc::join::FOUNDER_FILE)).unwrap_or_default();
     config.version = env!("CARGO_PKG_VERSION").to_owned();
@@ -449,6 +455,7 @@ fn node_config(data_dir: &Path, installation: &Installation, role: &NodeRole, se
         node_uid: role.uid.clone(),
         docker_host: settings.text("docker-host").unwrap_or_default().to_owned(),
         masters,
+        pinned_masters: Default::default(),
         node_ip: settings.parsed("node-ip"),
         proxy: None,
         capacity: kubelet::Capacity {

@@ -26,12 +26,13 @@ pub const FILE: &str = "/etc/hactl/hactl.yaml";
 pub const FIXED: [&str; 3] = ["cluster-cidr", "service-cidr", "pod-network"];
 
 /// The settings that `--help` shows; the others are flags too, but nobody wants to read past fifty of them.
-const EVERYDAY: [&str; 11] = [
+const EVERYDAY: [&str; 12] = [
     "cluster-cidr",
     "service-cidr",
     "pod-network",
     "load-balancer-pool",
     "virtual-ip",
+    "tls-san",
     "docker-host",
     "node-cpu",
     "node-memory",
@@ -166,6 +167,13 @@ pub const ALL: &[Setting] = &[
         "Where the API and the nodes' connections are served",
     ),
     row(Group::Master, "listen-peer", Unit::Address, "0.0.0.0:6444", "Where the other masters are served"),
+    row(
+        Group::Master,
+        "tls-san",
+        Unit::Hosts,
+        "",
+        "Further DNS names and IP addresses in the certificate of the API, such as those of a load balancer. Repeat the flag, or separate them with commas. Masters that join take them over",
+    ),
     row(
         Group::Master,
         "heartbeat",
@@ -467,6 +475,7 @@ impl clap::Args for Flags {
                     .long(setting.name)
                     .env(variable_static(setting.name))
                     .hide_env(true)
+                    .action(if setting.unit == Unit::Hosts { clap::ArgAction::Append } else { clap::ArgAction::Set })
                     .value_name(setting.unit.word())
                     .help_heading("Settings")
                     .hide(!EVERYDAY.contains(&setting.name))
@@ -484,12 +493,13 @@ impl clap::FromArgMatches for Flags {
     fn from_arg_matches(matches: &clap::ArgMatches) -> Result<Self, clap::Error> {
         let mut flags = Flags { config: matches.get_one::<String>("config").map(PathBuf::from), ..Flags::default() };
         for setting in ALL {
-            let Some(value) = matches.get_one::<String>(setting.name) else { continue };
+            let Some(values) = matches.get_many::<String>(setting.name) else { continue };
+            let value = Vec::from_iter(values.map(String::as_str)).join(",");
             let place = match matches.value_source(setting.name) {
                 Some(clap::parser::ValueSource::EnvVariable) => variable(setting.name),
                 _ => format!("--{}", setting.name),
             };
-            flags.given.insert(setting.name, (value.clone(), place));
+            flags.given.insert(setting.name, (value, place));
         }
         Ok(flags)
     }
@@ -635,6 +645,11 @@ impl Settings {
         self.text(name).and_then(|text| units::labels(text).ok()).unwrap_or_default()
     }
 
+    /// DNS names and IP addresses; none where it is not set.
+    pub fn hosts(&self, name: &str) -> Vec<String> {
+        self.text(name).and_then(|text| units::hosts(text).ok()).unwrap_or_default()
+    }
+
     /// Thousandths of a core.
     pub fn cpu(&self, name: &str) -> Option<u64> {
         self.text(name).and_then(|text| units::cpu(text).ok())
@@ -679,6 +694,10 @@ fn parse(text: &str, file: &str) -> Result<BTreeMap<&'static str, (String, Strin
             serde_yaml::Value::String(text) => text,
             serde_yaml::Value::Number(number) => number.to_string(),
             serde_yaml::Value::Bool(flag) => flag.to_string(),
+            serde_yaml::Value::Sequence(items) if setting.unit == Unit::Hosts => {
+                let hosts: Option<Vec<&str>> = items.iter().map(serde_yaml::Value::as_str).collect();
+                hosts.with_context(|| format!("{place}: {name} must be a list of names and addresses"))?.join(",")
+            }
             _ => bail!("{place}: {name} must be one value; write for example `{name}: {}`", setting.unit.example()),
         };
         values.insert(setting.name, (value, place));
@@ -705,6 +724,15 @@ mod tests {
         let mut flags = Flags::default();
         flags.given.extend(values);
         flags.resolve(&BTreeMap::new())
+    }
+
+    #[test]
+    fn tls_san_takes_a_list_of_names_and_addresses() {
+        let hosts = resolve("tls-san: [API.example.com, '*.example.org', 'fd00::1']").expect("valid").hosts("tls-san");
+        assert_eq!(hosts, ["api.example.com", "*.example.org", "fd00::1"]);
+        for wrong in ["https://api.example.com", "api.example.com:6443", "10.0.0.256", "a,,b"] {
+            assert!(resolve(&format!("tls-san: '{wrong}'")).is_err(), "{wrong}");
+        }
     }
 
     #[test]

@@ -39,6 +39,14 @@ pub struct Identity {
 pub trait Host: Send + Sync + 'static {
     fn figures(&self, data_dir: &Path) -> Figures;
     fn identity(&self) -> Identity;
+    /// Returns the [`crate::machine_id`]. `None` turns the detection of copies off.
+    fn machine_id(&self, _data_dir: &Path) -> Option<String> {
+        None
+    }
+    /// Returns the machine's addresses, or `None` if its network is not real.
+    async fn interfaces(&self) -> Option<std::io::Result<crate::interfaces::Interfaces>> {
+        None
+    }
     /// Whether the kernel confines programs by AppArmor profiles.
     fn has_apparmor(&self) -> bool {
         false
@@ -55,6 +63,16 @@ const PROCESSES_MAX: u64 = 32_768;
 
 #[async_trait]
 impl Host for ThisMachine {
+    fn machine_id(&self, data_dir: &Path) -> Option<String> {
+        let id = crate::machine_id(data_dir);
+        id.inspect_err(|error| tracing::warn!(%error, "failed to identify this machine; copies of it are not detected"))
+            .ok()
+    }
+
+    async fn interfaces(&self) -> Option<std::io::Result<crate::interfaces::Interfaces>> {
+        Some(crate::blocking::call(crate::interfaces::Interfaces::read).await.map_err(std::io::Error::other).flatten())
+    }
+
     async fn ping(&self, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
         crate::ping::ping(targets).await.unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to ping the pods of a silent node; its failover may take 300 s");

@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+mod address;
 mod admission;
 mod allocation;
 pub mod bench;
@@ -28,12 +29,14 @@ mod history;
 mod hook;
 mod host;
 mod images;
+pub mod interfaces;
 mod lease_timeout;
 mod limits;
 mod naming;
 mod nested_mounts;
 mod network;
 mod node;
+mod node_claim;
 mod node_problems;
 mod outbox;
 mod ping;
@@ -73,6 +76,7 @@ mod worker;
 pub use claims::provisioned as provisioned_volumes;
 pub use host::{Figures, Host, Identity};
 pub use network::bridge_interface;
+pub use node_claim::{is_copy, machine_id};
 pub use pressure::Thresholds;
 pub use restart::RestartAnnouncement;
 pub use run::{Ways, kill_containers, known_masters_of, release_volumes, run, run_over, teardown};
@@ -92,6 +96,9 @@ pub struct Config {
     pub docker_host: String,
     /// API addresses (host:port) of the masters known so far.
     pub masters: Vec<String>,
+    /// API addresses that the node keeps whatever the masters advertise, such as the one by which it joined. They may change
+    /// while it runs.
+    pub pinned_masters: tokio::sync::watch::Sender<Vec<String>>,
     /// The address that the Node object shows as InternalIP; found out when absent.
     pub node_ip: Option<std::net::IpAddr>,
     /// The way to this node's proxy; without one pods have no Services, policies or cluster DNS.

@@ -128,14 +128,6 @@ pub fn check_overlap(cluster_id: &str, subnet: Ipv4Net) -> Result<(), String> {
     }
 }
 
-/// The address of this machine towards `peer` (host:port), as other machines see it.
-pub fn address_towards(peer: &str) -> Option<std::net::IpAddr> {
-    // A datagram socket chooses its source address on connect without sending anything.
-    let socket = std::net::UdpSocket::bind("0.0.0.0:0").ok()?;
-    socket.connect(peer).ok()?;
-    socket.local_addr().ok().map(|address| address.ip()).filter(|ip| !ip.is_unspecified())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -232,6 +232,7 @@ pub async fn run(
     let mut info = Info::default();
     let mut shutting_down = shared.shutting_down.subscribe();
     let mut disks = shared.disks.subscribe();
+    let mut address = shared.host_ip.subscribe();
     let (mut problems, mut problem_conditions) = (shared.problems.subscribe(), ProblemConditions::default());
     let (mut images, mut images_due) = (Vec::new(), tokio::time::Instant::now());
     let mut sent: Option<(Health, Info, String, Said, tokio::time::Instant)> = None;
@@ -248,6 +249,7 @@ pub async fn run(
             _ = look.tick() => {}
             Ok(()) = engine.changed() => {}
             Ok(()) = bridge.changed() => {}
+            Ok(()) = address.changed() => {}
             Ok(()) = certificate.changed() => {}
             Ok(()) = pressures.changed() => {}
             Ok(()) = shutting_down.changed() => {}

@@ -110,14 +110,28 @@ impl Proxy {
 
 /// Lets the proxy begin, with the pods that run already: a table without them would leave them open.
 pub fn begin(shared: &Shared, masters: Option<rpc::client::Masters>) {
-    let (Some(link), Some(masters), Ok(address)) = (&shared.proxy.0, masters, shared.host_ip.parse()) else { return };
+    if shared.proxy.0.is_none() {
+        return;
+    }
     for object in shared.pods() {
         if let Ok(pod) = serde_json::from_str(object.json.get()) {
             shared.proxy.announce(&pod, &shared.record(&object.uid));
         }
     }
     shared.saved(|saved| saved.pods.iter().for_each(|(uid, record)| shared.proxy.announce_orphan(uid, record)));
-    link.site.send_replace(Some(rpc::link::Site { masters, address }));
+    publish_site(shared, masters);
+}
+
+/// Tells the proxy the node's address if it changed. While another machine has the Node, the proxy gets none and pauses: it
+/// would compete for that node's floating addresses and tunnels.
+pub fn publish_site(shared: &Shared, masters: Option<rpc::client::Masters>) {
+    let (Some(link), Some(masters)) = (&shared.proxy.0, masters) else { return };
+    let address: Option<IpAddr> = shared.host_ip().parse().ok().filter(|_| !shared.claim.is_blocked());
+    link.site.send_if_modified(|site| {
+        let is_changed = site.as_ref().map(|site| site.address) != address;
+        *site = address.map(|address| rpc::link::Site { masters, address });
+        is_changed
+    });
 }
 
 /// Whether proxies may send to this pod.

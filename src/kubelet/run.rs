@@ -11,11 +11,13 @@ use rpc::pki::Said;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::address::AddressTracker;
 use crate::certificate::Keeper;
 use crate::endpoint::Sources;
 use crate::guard::{self, Guard};
 use crate::host::{Host, ThisMachine};
 use crate::node::Machine;
+use crate::node_claim::NodeClaim;
 use crate::runtime::docker::Docker;
 use crate::runtime::{self, Bridge, Runtime};
 use crate::saved::{Saved, Store};
@@ -97,6 +99,9 @@ async fn run_known(
     let rebooted = !saved.boot_id.is_empty() && saved.boot_id != boot_id;
     saved.boot_id.clone_from(&boot_id);
     uplink.set_addresses(known_masters(&config, &saved));
+    let mut address = AddressTracker::new(host.clone(), uplink.clone(), config.node_ip, &saved.machine.address);
+    address.start().await;
+    let claim = NodeClaim::new(host.machine_id(&config.data_dir), address.local(), &saved);
 
     let machine = Machine::of(identity, &host.figures(&config.data_dir), &config);
     let (cidr, cidr_seen) = watch::channel(saved.pod_cidr.clone());
@@ -115,13 +120,14 @@ async fn run_known(
         data_dir: config.data_dir.clone(),
         hash: podspec::short_hash(&config.cluster_id, &config.node_uid),
         node_name: config.node_name.clone(),
-        host_ip: host_ip(&config, uplink.as_ref()),
+        host_ip: address.announced(),
         node: machine.allocatable,
         guard,
         bridge,
         sources,
         saved,
     });
+    shared.claim = claim;
     shared.tokens = Tokens::new(uplink.dialler());
     shared.proxy.0.clone_from(&config.proxy);
     if let Some(link) = &config.proxy {
@@ -161,6 +167,7 @@ async fn run_known(
         usage: usage_seen,
         instance: format!("{:016x}", rand::random::<u64>()),
         restart: config.restart.clone(),
+        pinned_masters: config.pinned_masters.subscribe(),
     };
     if !alive.is_empty() {
         crate::disks::look(&shared).await;
@@ -185,6 +192,8 @@ async fn run_known(
     tasks.spawn(sweep::run(shared.clone(), config.node_uid.clone(), config.images, shutdown.clone()));
     tasks.spawn(pressure::run(shared.clone(), config.pressure, shutdown.clone()));
     tasks.spawn(crate::claims::reclaim(shared.clone(), config.node_uid.clone(), shutdown.clone()));
+    let (tracking, stop) = (address.run(shared.clone(), config.node_uid.clone()), shutdown.clone());
+    tasks.spawn(async move { stop.run_until_cancelled(tracking).await.unwrap_or_default() });
     tasks.spawn(limits::run(shared.clone(), shutdown.clone()));
     tasks.spawn(statics::run(shared.clone(), config.clone(), shutdown.clone()));
     if let Some(grace) = config.shutdown_grace {
@@ -220,15 +229,7 @@ pub fn known_masters_of(data_dir: &Path) -> Vec<String> {
 
 /// What the masters last said they are, then what this node was told at first.
 fn known_masters(config: &Config, saved: &Saved) -> Vec<String> {
-    let mut known = saved.masters.clone();
-    known.extend(config.masters.iter().filter(|address| !saved.masters.contains(address)).cloned());
-    known
-}
-
-fn host_ip(config: &Config, uplink: &dyn Uplink) -> String {
-    let found =
-        config.node_ip.or_else(|| uplink.addresses().iter().find_map(|address| network::address_towards(address)));
-    found.map_or_else(|| "127.0.0.1".to_owned(), |ip| ip.to_string())
+    crate::session::master_addresses(saved, &[config.masters.clone(), config.pinned_masters.borrow().clone()].concat())
 }
 
 /// Makes the bridge when the CIDR is known, and again when the engine came back.

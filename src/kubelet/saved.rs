@@ -105,6 +105,11 @@ pub struct Saved {
     pub pod_cidr: String,
     pub boot_id: String,
     pub masters: Vec<String>,
+    /// The addresses by which the node has last reached masters, the most recent first.
+    #[serde(default)]
+    pub reached_masters: Vec<String>,
+    #[serde(default)]
+    pub machine: crate::node_claim::SavedMachine,
     pub objects: Vec<Object>,
     pub pods: BTreeMap<String, PodRecord>,
     #[serde(default)]

@@ -39,12 +39,17 @@ const WELCOME_MAX: Duration = Duration::from_secs(4);
 const WELCOME_SLOW_MAX: Duration = Duration::from_secs(30);
 const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(2);
+/// The masters must be unreachable for this long before the log suggests that they moved. A restart takes less.
+const ADDRESS_ADVICE_DELAY: Duration = Duration::from_secs(15);
+/// The limit of remembered addresses by which masters were reached. Those of removed masters delay reconnecting.
+const MAX_REACHED_MASTERS: usize = 4;
 /// Writes under way at once; the master takes 64.
 const WRITES_MAX: usize = 32;
 /// A write that the master could not make now is made again after this.
 const WRITE_AGAIN: Duration = Duration::from_millis(500);
 /// A session in which no write is answered for so long is given up.
 const ANSWER_MAX: Duration = Duration::from_secs(30);
+const ADDRESS_CHANGED: &str = "this node's address changed";
 
 pub struct Session {
     pub shared: Arc<Shared>,
@@ -62,6 +67,8 @@ pub struct Session {
     /// Identifies this kubelet process to the masters.
     pub instance: String,
     pub restart: RestartAnnouncement,
+    /// See [`crate::Config::pinned_masters`].
+    pub pinned_masters: watch::Receiver<Vec<String>>,
 }
 
 enum End {
@@ -69,6 +76,16 @@ enum End {
     /// Why, and whether the session had been welcomed.
     Broken(String, bool),
     NotWelcomed,
+    /// Another machine has the Node.
+    Rejected(pb::Rejection),
+}
+
+/// Returns the addresses to dial: those that the masters advertise, those by which they were reached, and `others`. Behind NAT
+/// or a load balancer, the advertised ones may not work.
+pub fn master_addresses(saved: &crate::saved::Saved, others: &[String]) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    let all = saved.masters.iter().chain(&saved.reached_masters).chain(others);
+    all.filter(|address| seen.insert(*address)).cloned().collect()
 }
 
 impl Session {
@@ -77,9 +94,38 @@ impl Session {
         let mut wait = RETRY_MIN;
         let mut said = String::new();
         let mut patience = WELCOME_MAX;
+        let (mut pinned, mut duplicate_since) = (self.pinned_masters.clone(), None);
+        let mut unreachable_since: Option<tokio::time::Instant> = None;
+        let mut has_advised = false;
         loop {
+            if pinned.has_changed().unwrap_or(false) {
+                pinned.mark_unchanged();
+                self.update_addresses();
+            }
             let (why, welcomed) = match self.once(patience, &shutdown).await {
                 End::Shutdown => return,
+                End::Rejected(rejection) => {
+                    (unreachable_since, has_advised) = (None, false);
+                    let (retry_after, explanation) = crate::node_claim::explain(&self.node_name, &rejection);
+                    if let Some(explanation) = explanation.filter(|explanation| *explanation != said) {
+                        tracing::error!("{explanation}");
+                        said = explanation;
+                    }
+                    if rejection.kind() != pb::rejection::Kind::Checking
+                        && !self.shared.saved(|saved| saved.machine.rejected)
+                    {
+                        // `hactl cluster leave` must not delete the other machine's Node from now on.
+                        self.shared.change(|saved, _| saved.machine.rejected = true);
+                    }
+                    if self.shared.claim.rejected(rejection.kind(), &mut duplicate_since) {
+                        self.give_up_node(&rejection).await;
+                    }
+                    // The same master is asked again, because it measures how long this machine has waited.
+                    if shutdown.run_until_cancelled(tokio::time::sleep(retry_after)).await.is_none() {
+                        return;
+                    }
+                    continue;
+                }
                 End::Broken(why, welcomed) => (why, welcomed),
                 End::NotWelcomed => {
                     if self.shared.grants.are_held() {
@@ -90,7 +136,16 @@ impl Session {
                 }
             };
             if welcomed {
-                (wait, patience) = (RETRY_MIN, WELCOME_MAX);
+                (wait, patience, duplicate_since) = (RETRY_MIN, WELCOME_MAX, None);
+            }
+            if welcomed {
+                (unreachable_since, has_advised) = (None, false);
+            } else if !has_advised
+                && why.starts_with("no master can be reached")
+                && unreachable_since.get_or_insert_with(tokio::time::Instant::now).elapsed() >= ADDRESS_ADVICE_DELAY
+            {
+                has_advised = true;
+                tracing::info!("if the masters have new addresses, run `hactl cluster set-address --master HOST` here");
             }
             if welcomed || why != said {
                 tracing::warn!(%why, "no session with a master; pods run on");
@@ -107,7 +162,40 @@ impl Session {
         }
     }
 
+    /// Remembers that this machine is a copy, and stops the pods that were running when it was cloned.
+    async fn give_up_node(&self, rejection: &pb::Rejection) {
+        self.shared.change(|saved, _| saved.machine.duplicate = true);
+        // A copy on the original's machine sees the original's containers.
+        if self.shared.claim.current().is_some_and(|own| own.address == rejection.holder_address) {
+            return;
+        }
+        let (epoch, revision) = self.shared.position();
+        let nothing = pb::Assignment { epoch, revision, full: true, ..Default::default() };
+        if self.assignments.send(nothing).await.is_err() {
+            tracing::debug!("the kubelet stops, and leaves the pods of this copy running");
+        }
+    }
+
+    fn update_addresses(&self) {
+        let pinned = self.pinned_masters.borrow().clone();
+        self.uplink.set_addresses(self.shared.saved(|saved| master_addresses(saved, &pinned)));
+    }
+
+    /// Saves the address and the claim with which a session was opened.
+    fn record_welcome(&self, address: &str, machine: Option<&pb::Machine>) {
+        let machine = machine.map(|machine| self.shared.claim.accepted(machine));
+        self.shared.change(|saved, _| {
+            saved.reached_masters.retain(|known| known != address);
+            saved.reached_masters.insert(0, address.to_owned());
+            saved.reached_masters.truncate(MAX_REACHED_MASTERS);
+            if let Some(machine) = machine {
+                saved.machine = machine;
+            }
+        });
+    }
+
     async fn once(&self, patience: Duration, shutdown: &CancellationToken) -> End {
+        let machine = self.shared.claim.current();
         let opening = async {
             let (up, outgoing) = mpsc::channel(64);
             let (epoch, revision) = self.shared.position();
@@ -121,6 +209,7 @@ impl Session {
                 wire_version: rpc::version::WIRE,
                 wire_needs: rpc::version::OLDEST,
                 instance: self.instance.clone(),
+                machine: machine.clone(),
             };
             let first = message(Up::Hello(hello));
             up.send(first).await.map_err(|e| e.to_string())?;
@@ -128,19 +217,22 @@ impl Session {
             let first = incoming.next().await.transpose();
             match first.map_err(|status| format!("{address}: {}", status.message()))? {
                 Some(pb::MasterMessage { message: Some(Down::Welcome(welcome)) }) => {
-                    Ok((address, up, incoming, welcome))
+                    Ok(Ok((address, up, incoming, welcome)))
                 }
+                Some(pb::MasterMessage { message: Some(Down::Rejection(rejection)) }) => Ok(Err(rejection)),
                 _ => Err(format!("{address}: the session did not begin with a welcome")),
             }
         };
         let opened = tokio::select! {
             () = shutdown.cancelled() => return End::Shutdown,
+            () = self.shared.claim.address_changed(machine.as_ref()) => return End::Broken(ADDRESS_CHANGED.to_owned(), true),
             opened = tokio::time::timeout(if self.shared.grants.are_held() { self.shared.grants.timeout.get() } else { patience }, opening) => opened,
         };
         let (address, up, incoming, welcome) = match opened {
             Err(_) => return End::NotWelcomed,
             Ok(Err(why)) => return End::Broken(why, false),
-            Ok(Ok(opened)) => opened,
+            Ok(Ok(Err(rejection))) => return End::Rejected(rejection),
+            Ok(Ok(Ok(opened))) => opened,
         };
         if welcome.cluster_id != self.cluster_id {
             return End::Broken(format!("{address} is a master of another cluster, {}", welcome.cluster_id), false);
@@ -158,9 +250,10 @@ impl Session {
             return End::Broken(why, false);
         }
         self.shared.keep_proof(String::from_utf8_lossy(&welcome.epoch_proof).into_owned());
+        self.record_welcome(&address, machine.as_ref());
         tracing::info!(master = %address, "session opened");
         let tells = welcome.wire_version >= rpc::version::USAGE;
-        self.talk(&address, up, incoming, tells, shutdown).await
+        self.talk(&address, up, incoming, tells, machine.as_ref(), shutdown).await
     }
 
     /// An open session, until it breaks. `tells`: the master takes what the node uses.
@@ -170,6 +263,7 @@ impl Session {
         up: mpsc::Sender<pb::NodeMessage>,
         mut incoming: Downs,
         tells: bool,
+        machine: Option<&pb::Machine>,
         shutdown: &CancellationToken,
     ) -> End {
         let mut under_way = UnderWay::default();
@@ -197,6 +291,7 @@ impl Session {
                     under_way.put_back(&outbox);
                     return End::Shutdown;
                 }
+                () = self.shared.claim.address_changed(machine) => break ADDRESS_CHANGED.to_owned(),
                 due = beat.tick() => {
                     // By when the beat was due: that this machine is late is no silence of the master's.
                     if due.saturating_duration_since(heard) > SILENCE_MAX {
@@ -291,9 +386,9 @@ impl Session {
         match down {
             Down::Assignment(assignment) => return self.assignments.send(assignment).await.is_ok(),
             Down::Masters(masters) => {
-                self.uplink.set_addresses(masters.api_addresses.clone());
                 if !masters.api_addresses.is_empty() {
                     self.shared.change(|saved, _| saved.masters = masters.api_addresses);
+                    self.update_addresses();
                 }
             }
             Down::Grant(grant) => {
@@ -328,7 +423,7 @@ impl Session {
                     }
                 });
             }
-            Down::Welcome(_) | Down::HeartbeatAck(_) | Down::Ping(_) => {}
+            Down::Welcome(_) | Down::Rejection(_) | Down::HeartbeatAck(_) | Down::Ping(_) => {}
         }
         true
     }

@@ -40,7 +40,9 @@ pub struct Shared {
     pub data_dir: PathBuf,
     pub hash: String,
     pub node_name: String,
-    pub host_ip: String,
+    /// The address that the node announces.
+    pub host_ip: watch::Sender<String>,
+    pub claim: crate::node_claim::NodeClaim,
     pub node: Allocatable,
     /// Of what this node tells of itself.
     pub sources: Sources,
@@ -119,7 +121,8 @@ impl Shared {
             runtime: parts.runtime,
             data_dir: parts.data_dir,
             hash: parts.hash,
-            host_ip: parts.host_ip,
+            host_ip: watch::Sender::new(parts.host_ip),
+            claim: Default::default(),
             node: parts.node,
             recorder: Recorder::new(&parts.node_name, outbox.clone()),
             node_name: parts.node_name,
@@ -163,7 +166,7 @@ impl Shared {
     }
 
     pub fn host_ip(&self) -> String {
-        self.host_ip.clone()
+        self.host_ip.borrow().clone()
     }
 
     /// Locks admission: pods are admitted one at a time.

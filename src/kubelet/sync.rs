@@ -122,6 +122,7 @@ impl Pods {
         };
         let (mut resync, mut look) = (every(RESYNC), every(ENGINE_LOOK));
         let mut bridge = self.shared.bridge.clone();
+        let mut address = self.shared.host_ip.subscribe();
         loop {
             let release = async {
                 match held.as_mut() {
@@ -145,8 +146,16 @@ impl Pods {
                     }
                 }
                 () = release => {
-                    held = None;
-                    self.start_saved(|_| true);
+                    if self.shared.claim.is_blocked() {
+                        held = Some(Box::pin(tokio::time::sleep(RETURN_WAIT)));
+                    } else {
+                        held = None;
+                        self.start_saved(|_| true);
+                    }
+                }
+                Ok(()) = address.changed() => {
+                    self.objects_changed(None);
+                    self.wake_all();
                 }
                 () = &mut reconnect, if !connected && asked.events.is_none() => {
                     let runtime = self.shared.runtime.clone();

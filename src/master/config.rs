@@ -27,6 +27,17 @@ impl Default for Timing {
     }
 }
 
+/// The changes of a master's address since its start, as the process that runs it observes them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AddressState {
+    /// The `host:port` of the API and of the peer port, if they are no longer those in [`Config`].
+    pub advertised: Option<(String, String)>,
+    /// When the address last changed, also before this start, in seconds since 1970.
+    pub changed_at: Option<i64>,
+    /// The line for `cluster status` if the advertised address does not lead here. Its subject is the master.
+    pub problem: Option<String>,
+}
+
 /// One master.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -41,6 +52,8 @@ pub struct Config {
     /// host:port that users and nodes, and that other masters, reach it at.
     pub advertise_api: String,
     pub advertise_peer: String,
+    /// Overrides these two while the master runs. Read the current addresses with [`Config::member`].
+    pub address: tokio::sync::watch::Sender<AddressState>,
     /// `masters` and `root_ca_pem` are filled in here.
     pub settings: control::Settings,
     pub timing: Timing,
@@ -61,6 +74,8 @@ pub struct Config {
     pub port_limits: PortLimits,
     /// Further names and addresses of the API's certificate.
     pub api_names: Vec<String>,
+    /// The setting `tls-san`: more such names, which masters that join take over.
+    pub tls_sans: Vec<String>,
     /// What `/readyz` says, for whoever holds the virtual address; kept current only where there is one.
     pub ready: tokio::sync::watch::Sender<bool>,
     /// See `rpc::join::to_founder`; empty but for the first master in a cloud.
@@ -94,6 +109,8 @@ impl Config {
             api_limits: apiserver::Limits::default(),
             port_limits: PortLimits::default(),
             api_names: Vec::new(),
+            tls_sans: Vec::new(),
+            address: Default::default(),
             ready: Default::default(),
             founder: String::new(),
             version: env!("CARGO_PKG_VERSION").into(),
@@ -103,12 +120,17 @@ impl Config {
 
     /// This member as the others reach it.
     pub fn member(&self) -> MemberInfo {
-        MemberInfo {
-            id: self.member_id,
-            name: self.name.clone(),
-            peer_address: self.advertise_peer.clone(),
-            api_address: self.advertise_api.clone(),
-        }
+        let changed = self.address.borrow().advertised.clone();
+        let (api_address, peer_address) =
+            changed.unwrap_or_else(|| (self.advertise_api.clone(), self.advertise_peer.clone()));
+        MemberInfo { id: self.member_id, name: self.name.clone(), peer_address, api_address }
+    }
+
+    /// Returns the names that this master's API certificate must have.
+    pub fn api_name(&self) -> rpc::pki::ApiName {
+        let mut hosts = crate::setup::api_hosts(&self.member().api_address, &self.api_names);
+        hosts.extend(self.tls_sans.iter().cloned());
+        rpc::pki::ApiName { member: self.member_id, hosts, shared_ips: shared_ips(&self.settings) }
     }
 }
 

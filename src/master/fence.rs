@@ -79,6 +79,12 @@ pub async fn alone(peers: &PeerClients, config: &Config) -> Result<(), String> {
 /// # Errors
 /// When this data dir must not take part, with the cure.
 pub async fn welcome(consensus: &Consensus, peers: &PeerClients, config: &Config) -> Result<(), String> {
+    let recorded = consensus.members().into_iter().map(|known| known.member).find(|own| own.id == config.member_id);
+    if let Some(former) = recorded.map(|own| own.peer_address).filter(|address| *address != config.advertise_peer)
+        && ask(peers.client(config.member_id, &former, Lane::General), &former).await.is_ok()
+    {
+        return Err(copied(config, &former));
+    }
     let others =
         consensus.members().into_iter().map(|known| known.member).filter(|member| member.id != config.member_id);
     let asked = others.map(|member| async move {
@@ -220,14 +226,19 @@ pub async fn watch(shared: Arc<Shared>) -> Error {
 async fn watch_own_address(shared: &Shared) -> String {
     let config = &shared.config;
     loop {
-        let answer =
-            ask(shared.peers.client(config.member_id, &config.advertise_peer, Lane::General), &config.advertise_peer)
-                .await;
-        if answer.is_ok_and(|answer| answer.incarnation != shared.incarnation) {
-            return copied(config, &config.advertise_peer);
+        // The recorded address is the one that counts for the others, also while this master asks for a new one.
+        let own = shared.addresses.member(Some(config.member_id)).unwrap_or_else(|| config.member());
+        if has_copy_at(shared, &own.peer_address).await {
+            return copied(config, &own.peer_address);
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
+}
+
+/// Whether another process responds as this member at the peer address `address`.
+pub async fn has_copy_at(shared: &Shared, address: &str) -> bool {
+    let answer = ask(shared.peers.client(shared.config.member_id, address, Lane::General), address).await;
+    answer.is_ok_and(|answer| answer.incarnation != shared.incarnation)
 }
 
 /// Finds a restored master at the address of a member. It has a new member id, so that Raft's own calls fail in the TLS

@@ -41,6 +41,7 @@ mod peers;
 mod ports;
 mod reachability;
 mod records;
+mod relocation;
 mod rotate;
 mod run;
 mod service;
@@ -60,7 +61,7 @@ pub mod versions;
 
 pub use apiserver::Limits;
 pub use bounds::PortLimits;
-pub use config::{Config, MasterFile, Timing};
+pub use config::{AddressState, Config, MasterFile, Timing, host};
 pub use error::Error;
 pub use fence::known_epoch;
 pub use latency::sync_times;

@@ -18,6 +18,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming};
 
+use crate::addresses::Addresses;
+
 /// Far above a vote on a slow link, so that it is openraft's own limits that end a call; only a hung connection meets these.
 const BEAT_LIMIT: Duration = Duration::from_secs(5);
 const CALL_LIMIT: Duration = Duration::from_secs(30);
@@ -25,6 +27,8 @@ const CALL_LIMIT: Duration = Duration::from_secs(30);
 /// [`PeerTransport`] over [`PeerClients`].
 pub struct Wire {
     peers: PeerClients,
+    /// Overrides the address of a call. openraft keeps replicating to the address that a member had when the term began.
+    current: Option<Addresses>,
     /// The heartbeat stream to each member, by its id and address.
     beats: Mutex<BTreeMap<(u64, String), Slot>>,
 }
@@ -39,7 +43,12 @@ struct Beats {
 
 impl Wire {
     pub fn new(peers: PeerClients) -> Self {
-        Self { peers, beats: Mutex::default() }
+        Self { peers, current: None, beats: Mutex::default() }
+    }
+
+    /// Like [`Self::new`], but calls the members in `current` at the addresses that they have there.
+    pub fn following(peers: PeerClients, current: Addresses) -> Self {
+        Self { current: Some(current), ..Self::new(peers) }
     }
 
     /// An error whose reason may be that the cluster went on without us.
@@ -49,7 +58,8 @@ impl Wire {
     }
 
     fn client(&self, to: &Member, lane: Lane) -> Client {
-        self.peers.client(to.id, &to.peer_address, lane)
+        let current = self.current.as_ref().and_then(|current| current.member(Some(to.id)));
+        self.peers.client(to.id, current.as_ref().map_or(&to.peer_address, |member| &member.peer_address), lane)
     }
 
     fn beats(&self, to: &Member) -> Slot {

@@ -98,6 +98,11 @@ pub fn members(root: &State) -> Vec<(u64, MemberRecord)> {
     root.list(GROUP, MEMBERS, None).filter_map(|(key, record)| Some((key.name.parse().ok()?, spec(record)?))).collect()
 }
 
+/// Whether the first master has yet to register itself, which it does after the Node of its machine.
+pub fn is_cluster_being_created(root: &State) -> bool {
+    last_member(root) == 0
+}
+
 pub fn member(root: &State, id: u64) -> Option<MemberRecord> {
     spec(root.get(&member_key(id))?)
 }
@@ -151,6 +156,28 @@ pub async fn register_member(replica: &Replica, member: &MemberRecord, now: jiff
         }
     }
     Err(Status::unavailable("other masters keep joining; try again"))
+}
+
+/// Updates the addresses in the record of a member, if it has one and they differ.
+///
+/// # Errors
+/// When the leader cannot be reached, or the record changed meanwhile.
+pub async fn set_member_addresses(
+    replica: &Replica,
+    own: &rpc::pb::MemberInfo,
+    now: jiff::Timestamp,
+) -> Result<(), Status> {
+    let (state, key) = (replica.root(), member_key(own.id));
+    let Some((revision, current)) = state.get(&key).map(|record| record.revision).zip(member(&state, own.id)) else {
+        return Ok(());
+    };
+    let (peer_address, api_address) = (own.peer_address.clone(), own.api_address.clone());
+    let updated = MemberRecord { peer_address, api_address, ..current.clone() };
+    if current.removed || updated == current {
+        return Ok(());
+    }
+    let expects = vec![Expect::revision(key.clone(), revision)];
+    accepted(propose(replica, command(expects, put(key, &updated, false, now), now)).await?)
 }
 
 /// The highest id ever given out.

@@ -31,7 +31,7 @@ use crate::rotate::Rotations;
 use crate::service::{
     Shared, acts, bench::BenchService, cluster::ClusterService, node::NodeService, peer::PeerService,
 };
-use crate::sessions::{NodeStreams, Parts, Sessions};
+use crate::sessions::{NodeStreams, OtherMasters, Parts, Sessions};
 use crate::signing::{self, Signer};
 use crate::streams::PeerRelay;
 use crate::trust::Trust;
@@ -97,9 +97,11 @@ pub(crate) async fn run_with(
     bound(addresses);
 
     make_private(&config.data_dir)?;
+    let known = Addresses::new(Vec::new());
+    let wire = Arc::new(Wire::following(peers.clone(), known.clone()));
     // A state that must come from another member is waited for, with certificates that hold.
     let consensus = tokio::select! {
-        started = consensus::start(consensus_config(&config), Arc::new(Wire::new(peers.clone()))) => started?,
+        started = consensus::start(consensus_config(&config), wire) => started?,
         why = fence::overtaken_by(&peers, &config) => return Err(Error::Fenced(why)),
         () = trust.clone().keep(now.clone(), shutdown.clone()) => return Ok(()),
     };
@@ -120,7 +122,7 @@ pub(crate) async fn run_with(
     keys.follow(replica.clone());
     let heard = Heard::default();
     let seeds = Arc::new(control::Seeds::new(rand::random()));
-    let known = Addresses::new(upkeep::members(&consensus));
+    known.set(upkeep::members(&consensus));
     if known.api().is_empty() {
         known.set(vec![config.member()]);
     }
@@ -140,6 +142,11 @@ pub(crate) async fn run_with(
             trust: trust.clone(),
             cluster_id: config.cluster_id.clone(),
             peers: peers.clone(),
+        }),
+        other_masters: Some(OtherMasters {
+            own_id: config.member_id,
+            clients: peers.clone(),
+            addresses: known.clone(),
         }),
         shutdown: stop.clone(),
     });
@@ -215,6 +222,7 @@ pub(crate) async fn run_with(
     tasks.spawn(disk::step_aside(shared.clone(), stop.clone()));
     tasks.spawn(upkeep::follow(shared.clone(), settings, stop.clone()));
     tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::ping_suspects(shared.clone())));
+    tasks.spawn(stop.clone().run_until_cancelled_owned(crate::relocation::keep(shared.clone())));
     tasks.spawn(upkeep::take_part(shared.clone(), file, stop.clone()));
     if config.settings.network.virtual_ip.is_some() {
         tasks.spawn(stop.clone().run_until_cancelled_owned(MasterHealth { shared: shared.clone() }.publish()));
@@ -380,8 +388,8 @@ fn admitted(shared: &Arc<Shared>) -> Admitted {
         match root.get(&state::Key::node(name)) {
             Some(node) if node.header.uid == *uid => Ok(()),
             Some(_) => Err(format!("node {name} is another machine now; join again under another --node-name")),
-            // A cluster without any object is being made; what it then serves is refused elsewhere, too.
-            None if root.revision() == 0 => Ok(()),
+            // The first machine's node can be early; its calls are rejected elsewhere as unavailable.
+            None if crate::records::is_cluster_being_created(&root) => Ok(()),
             None => Err(format!(
                 "node {name} was deleted; run `hactl cluster leave` there, which keeps volume data, then join again"
             )),

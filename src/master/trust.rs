@@ -15,8 +15,7 @@ use arc_swap::ArcSwap;
 use rpc::pb;
 use rpc::pki::files::Other;
 use rpc::pki::{
-    ApiName, Bundles, Dir, Error, Issuers, PeerName, Role, about, expiry, files, inspect, kubeconfig,
-    signing_request_of,
+    Bundles, Dir, Error, Issuers, PeerName, Role, about, expiry, files, inspect, kubeconfig, signing_request_of,
 };
 use rpc::tls::{self, Certificate, Identifier, Live};
 use rustls::{ClientConfig, ServerConfig};
@@ -24,8 +23,6 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::Config;
-use crate::config::shared_ips;
-use crate::setup::api_hosts;
 
 /// How often the ends are looked at, at most and at least: a clock may be set.
 const LOOK_EVERY_MAX: Duration = Duration::from_secs(60);
@@ -77,7 +74,7 @@ impl Trust {
         let bundles = signs.bundles();
         for which in OWN {
             let issuers = if which == files::API { &serves } else { &signs };
-            if is_due(&described(&dir, &bundles, which)?, issuers, now) {
+            if is_due(&described(&dir, &bundles, which)?, issuers, now) || has_other_names(&dir, &config, which)? {
                 renew(&dir, issuers, &config, which, now)?;
             }
         }
@@ -195,7 +192,9 @@ impl Trust {
         for (which, certificate, issuers) in
             [(files::PEER, &self.peer, self.issuers()), (files::API, &self.api, self.serves())]
         {
-            if wanted(&described(&self.dir, &bundles, which)?, &issuers) {
+            if wanted(&described(&self.dir, &bundles, which)?, &issuers)
+                || has_other_names(&self.dir, &self.config, which)?
+            {
                 renew(&self.dir, &issuers, &self.config, which, now)?;
                 certificate.replace(&self.dir.credential(which)?, which)?;
                 tracing::info!(which, "certificate renewed");
@@ -274,7 +273,7 @@ impl Trust {
         now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
         shutdown: CancellationToken,
     ) {
-        let mut told = self.told();
+        let (mut told, mut address) = (self.told(), self.config.address.subscribe());
         loop {
             let trust = self.clone();
             let at = now().as_second();
@@ -290,6 +289,7 @@ impl Trust {
                 () = tokio::time::sleep(left.clamp(LOOK_EVERY_MIN, LOOK_EVERY_MAX)) => {}
                 // Other issuers: the kubeconfig follows.
                 Ok(()) = told.changed() => {}
+                Ok(()) = address.changed() => {}
             }
         }
     }
@@ -343,6 +343,12 @@ fn is_due(about: &inspect::About, issuers: &Issuers, now: i64) -> bool {
     about.expiry.is_due(now) || !is_of(issuers, about)
 }
 
+/// Whether this is the API's certificate, and the master's address or `tls-san` has changed since it was issued.
+fn has_other_names(dir: &Dir, config: &Config, which: &str) -> Result<bool, Error> {
+    Ok(which == files::API
+        && inspect::server_names(&dir.credential(which)?.certificate_pem, which)? != config.api_name().all())
+}
+
 /// Under the key that is there.
 fn renew(dir: &Dir, issuers: &Issuers, config: &Config, which: &str, now: i64) -> Result<(), Error> {
     let csr = signing_request_of(&dir.credential(which)?.key_pem)?;
@@ -350,12 +356,7 @@ fn renew(dir: &Dir, issuers: &Issuers, config: &Config, which: &str, now: i64) -
         let name = PeerName { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: config.member_id };
         issuers.issue_peer(&csr, &name, config.lifetimes.peer, now)?
     } else {
-        let name = ApiName {
-            member: config.member_id,
-            hosts: api_hosts(&config.advertise_api, &config.api_names),
-            shared_ips: shared_ips(&config.settings),
-        };
-        issuers.issue_api(&csr, &name, config.lifetimes.api, now)?
+        issuers.issue_api(&csr, &config.api_name(), config.lifetimes.api, now)?
     };
     dir.write_certificate(which, &pem)
 }

@@ -23,6 +23,8 @@ use crate::service::{Shared, join::register_node, status};
 
 /// How often the members are looked at, and living nodes reported.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How often the names of masters are resolved again.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(15);
 /// A report that takes longer than this and two round trips is dropped: the next one says more.
 const REPORT_LIMIT: Duration = Duration::from_secs(1);
 /// Nodes stay with a master that cannot tell the leader of them for less than the leader bears their silence.
@@ -41,9 +43,11 @@ pub fn members(consensus: &Consensus) -> Vec<MemberInfo> {
 pub async fn follow(shared: Arc<Shared>, settings: watch::Sender<Arc<Settings>>, shutdown: CancellationToken) {
     let mut look = tokio::time::interval(LOOK_EVERY);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut known = Vec::new();
     let mut before: Vec<MemberInfo> = Vec::new();
     let mut cut_off = None;
+    // A slow resolver must not delay the reports of heartbeats.
+    let resolving = tokio::spawn(keep_resolved(shared.addresses.watch_api(), settings.clone()));
+    let _resolving = tokio_util::task::AbortOnDropHandle::new(resolving);
     loop {
         tokio::select! {
             () = shutdown.cancelled() => return,
@@ -63,18 +67,6 @@ pub async fn follow(shared: Arc<Shared>, settings: watch::Sender<Arc<Settings>>,
             }
             differs
         });
-        let present = shared.addresses.api();
-        if present != known {
-            let masters = resolve(&present).await;
-            settings.send_if_modified(|settings| {
-                let differs = settings.masters != masters;
-                if differs {
-                    *settings = Arc::new(Settings { masters, ..Settings::clone(settings) });
-                }
-                differs
-            });
-            known = present;
-        }
         if report(&shared).await {
             cut_off = None;
         } else if cut_off.get_or_insert_with(Instant::now).elapsed() >= CUT_OFF_MAX {
@@ -85,21 +77,63 @@ pub async fn follow(shared: Arc<Shared>, settings: watch::Sender<Arc<Settings>>,
     }
 }
 
-/// Addresses with names resolved; one that does not resolve is left out and said.
+/// Keeps the endpoints of the Service `kubernetes` current when masters or their DNS records change. A name that fails to
+/// resolve keeps its last address. Runs until it is dropped.
+async fn keep_resolved(mut addresses: watch::Receiver<Vec<String>>, settings: watch::Sender<Arc<Settings>>) {
+    let mut known = std::collections::BTreeMap::<String, SocketAddr>::new();
+    loop {
+        let current = addresses.borrow_and_update().clone();
+        known.retain(|address, _| current.contains(address));
+        for address in &current {
+            let previous = known.get(address).copied();
+            if let Some(found) = resolve_one(address, previous).await {
+                known.insert(address.clone(), found);
+            }
+        }
+        let masters = Vec::from_iter(current.iter().filter_map(|address| known.get(address).copied()));
+        settings.send_if_modified(|settings| {
+            let differs = settings.masters != masters;
+            if differs {
+                *settings = Arc::new(Settings { masters, ..Settings::clone(settings) });
+            }
+            differs
+        });
+        if let Ok(Err(_closed)) = tokio::time::timeout(RESOLVE_INTERVAL, addresses.changed()).await {
+            return;
+        }
+    }
+}
+
+/// Resolves the API addresses of masters. One that does not resolve is logged and left out.
 pub async fn resolve(addresses: &[String]) -> Vec<SocketAddr> {
     let mut resolved = Vec::new();
     for address in addresses {
-        match tokio::net::lookup_host(address.as_str()).await.map(|mut found| found.next()) {
-            Ok(Some(found)) => resolved.push(found),
-            Ok(None) => tracing::warn!(address, "the address of a master resolves to nothing"),
-            Err(error) => tracing::warn!(address, %error, "the address of a master does not resolve"),
-        }
+        resolved.extend(resolve_one(address, None).await);
     }
     resolved
 }
 
+/// Returns an address of `address` that pods can reach, if it has one. Among equals, `previous` is preferred.
+async fn resolve_one(address: &str, previous: Option<SocketAddr>) -> Option<SocketAddr> {
+    let found = tokio::net::lookup_host(address).await;
+    let found = found.inspect_err(|error| tracing::warn!(address, %error, "the address of a master does not resolve"));
+    let mut best = found.ok()?.min_by_key(|one| (!one.is_ipv4(), one.ip().is_loopback(), Some(*one) != previous))?;
+    let host = crate::config::host(address);
+    // Debian maps the machine's own name to 127.0.1.1, while other machines resolve it to its real address.
+    if best.ip().is_loopback() && host != "localhost" && host.parse::<std::net::IpAddr>().is_err() {
+        // Connecting a UDP socket selects a source address and sends nothing.
+        let socket = std::net::UdpSocket::bind("0.0.0.0:0");
+        match socket.and_then(|socket| socket.connect("192.0.2.1:9").and_then(|()| socket.local_addr())) {
+            Ok(own) => best.set_ip(own.ip()),
+            Err(error) => tracing::warn!(address, %error, "the name of a master resolves only to a loopback address"),
+        }
+    }
+    Some(best)
+}
+
 /// Tells the leader which nodes are connected here and how long each has been silent. Whether it knows.
 async fn report(shared: &Shared) -> bool {
+    shared.sessions.set_master_round_trip(shared.consensus.round_trip());
     let connected = shared.sessions.nodes();
     let leadership = shared.replica.leadership().borrow().clone();
     // A proxy may be here whose kubelet is elsewhere.
@@ -226,6 +260,12 @@ async fn ask_to_learn(shared: &Shared, file: &MasterFile, own: Member) -> Result
 async fn register_first(shared: &Shared) -> Result<(), String> {
     let say = |status: tonic::Status| status.message().to_owned();
     let root = shared.replica.read().await.map_err(|error| error.to_string())?;
+    // The Node comes first: once a member is registered, a missing Node counts as deleted.
+    if let Some((name, uid)) = local_node(shared)
+        && root.get(&state::Key::node(&name)).is_none()
+    {
+        register_node(shared, &name, &uid, None).await.map_err(say)?;
+    }
     let own = shared.config.member();
     if records::member(&root, own.id).is_none() {
         let record = MemberRecord {
@@ -236,10 +276,6 @@ async fn register_first(shared: &Shared) -> Result<(), String> {
             joiner: String::new(),
         };
         records::register_member(&shared.replica, &record, shared.now()).await.map_err(say)?;
-    }
-    let Some((name, uid)) = local_node(shared) else { return Ok(()) };
-    if root.get(&state::Key::node(&name)).is_none() {
-        register_node(shared, &name, &uid, None).await.map_err(say)?;
     }
     Ok(())
 }

@@ -33,12 +33,12 @@ const SAVE_PAUSE_MIN: Duration = Duration::from_secs(1);
 /// A large feed is saved less often.
 const SAVED_BYTES_PER_S: u64 = 500_000;
 
-pub async fn follow(shared: Arc<Shared>, masters: Masters, mut problems: mpsc::Receiver<pb::Problem>) {
+pub async fn follow(shared: Arc<Shared>, masters: Masters, problems: &mut mpsc::Receiver<pb::Problem>) {
     let (mut pause, mut heard) = (RETRY_MIN, Instant::now());
     let masters = masters.independent(PING_TIMEOUT);
     loop {
         let (address, outcome) = match masters.connect().await {
-            Ok((address, channel)) => (address, session(&shared, channel, &mut problems).await),
+            Ok((address, channel)) => (address, session(&shared, channel, problems).await),
             Err(error) => (String::new(), Err(Status::unavailable(error.to_string()))),
         };
         masters.move_on();

@@ -113,13 +113,20 @@ pub fn run(config: Config, link: Arc<Link>, shutdown: CancellationToken) -> impl
 
         let (status, listening) = tokio::sync::watch::channel(None);
         let work = async {
-            let site = shared.link.site.subscribe().wait_for(Option::is_some).await.ok()?.clone()?;
-            let _feed = AbortOnDropHandle::new(tokio::spawn(feed::follow(shared.clone(), site.masters, said)));
+            shared.link.site.subscribe().wait_for(Option::is_some).await.ok()?;
+            let _feed = AbortOnDropHandle::new(tokio::spawn(follow_feed(shared.clone(), said)));
             let _store = AbortOnDropHandle::new(tokio::spawn(store.clone().keep(shared.clone())));
             if wait_for_feed {
                 await_feed(&shared).await;
             }
-            keep_serving(&shared, &config, site.address, listening).await
+            let mut sites = shared.link.site.subscribe();
+            loop {
+                let address = sites.wait_for(Option::is_some).await.ok()?.as_ref()?.address;
+                tokio::select! {
+                    ended = keep_serving(&shared, &config, address, listening.clone()) => break ended,
+                    changed = sites.changed() => changed.ok()?,
+                }
+            }
         };
         let supervise = async {
             // Lookups wait in the sockets meanwhile. The checkpoint would deny that the newest Services exist.
@@ -136,6 +143,25 @@ pub fn run(config: Config, link: Arc<Link>, shutdown: CancellationToken) -> impl
         let view = shared.view.borrow().clone();
         store.save(view).await;
         Ok(())
+    }
+}
+
+/// Follows the feed while the node has a site, and reconnects when its address changes.
+async fn follow_feed(shared: Arc<Shared>, mut problems: tokio::sync::mpsc::Receiver<pb::Problem>) {
+    let mut sites = shared.link.site.subscribe();
+    loop {
+        let site = sites.borrow_and_update().clone();
+        let follow = async {
+            match site {
+                Some(site) => feed::follow(shared.clone(), site.masters, &mut problems).await,
+                None => publish(&shared.informed, false),
+            }
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            () = follow => {}
+            changed = sites.changed() => if changed.is_err() { return },
+        }
     }
 }
 

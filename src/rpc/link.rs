@@ -17,7 +17,8 @@ use crate::client::Masters;
 
 #[derive(Default)]
 pub struct Link {
-    /// Set once, when `pods` holds those that run already.
+    /// First set when `pods` holds those that run already, and again when the node's address changes. `None` while another
+    /// machine has this Node.
     pub site: Sender<Option<Site>>,
     pub pods: Sender<Pods>,
     /// The machine's ports that pods ask for, also those on the host network. The proxy leaves these ports to them.

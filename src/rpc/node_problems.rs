@@ -53,6 +53,8 @@ problem_types! {
     Clock,
     /// The kernel's connection tracking table is full.
     Conntrack,
+    /// The node has no address at which other machines can reach it.
+    Address,
     /// The probe that checks the pod network cannot run.
     NetworkCheck,
     /// Pods do not work correctly with the configuration of the node's Docker Engine.

@@ -170,10 +170,11 @@ fn the_last_master_leaves_only_by_force() {
     let error = text(&output.stderr);
     assert!(!output.status.success() && error.contains("this is the last master"), "{error}");
     assert!(error.contains("nothing was changed") && error.contains("--force"), "{error}");
+    assert!(error.find("this is the last master") < error.find("nothing was changed"), "{error}");
     assert!(local.ok(&["get", "cm"]).contains("kept"), "it serves as before");
     let output = leave(&["--force"]);
     assert!(output.status.success() && !data.exists(), "{}", text(&output.stderr));
-    assert!(text(&output.stderr).contains("the cluster does not know of it"), "{}", text(&output.stderr));
+    assert!(text(&output.stderr).contains("continuing because of --force"), "{}", text(&output.stderr));
     assert!(local.status()["masters"][0]["pid"].is_null(), "its process ended");
 }
 

@@ -110,7 +110,7 @@ pub async fn serve(
 /// Waits until the first master leads, then prints the kubeconfig's path and the join commands.
 async fn announce_first(data_dir: &Path, virtual_api: Option<std::net::SocketAddrV4>) -> Result<()> {
     let kubeconfig = data_dir.join(FILE);
-    let access = Access::of(&kubeconfig);
+    let access = Access::of(&kubeconfig).with_local_master();
     let mut progress = Progress::start("waiting until this master leads");
     let since = Instant::now();
     let status = loop {
@@ -154,32 +154,7 @@ async fn announce_first(data_dir: &Path, virtual_api: Option<std::net::SocketAdd
 
 /// `host:port` of the API and of the peer port.
 pub fn addresses(advertise: Option<&str>, settings: &super::super::settings::Settings) -> Result<(String, String)> {
-    let host = match advertise {
-        Some(host) if host.is_empty() || host.contains('/') => bail!("--advertise takes a host name or an address"),
-        Some(host) => host.to_owned(),
-        None => own_address()?,
-    };
-    let port = |name: &str| {
-        settings.text(name).and_then(|text| text.rsplit_once(':')).map_or("0", |(_, port)| port).to_owned()
-    };
-    // `--advertise host:port` names the API's port, for a machine behind a port mapping.
-    match host.rsplit_once(':') {
-        Some((bare, api)) if !bare.contains(':') && api.parse::<u16>().is_ok() => {
-            Ok((host.clone(), format!("{bare}:{}", port("listen-peer"))))
-        }
-        _ => Ok((format!("{host}:{}", port("listen-api")), format!("{host}:{}", port("listen-peer")))),
-    }
-}
-
-/// The address this machine would use towards the rest of the world.
-fn own_address() -> Result<String> {
-    let found = std::net::UdpSocket::bind("0.0.0.0:0").and_then(|socket| {
-        // A UDP connect sends nothing; it only makes the kernel choose a route.
-        socket.connect("192.0.2.1:9")?;
-        socket.local_addr()
-    });
-    let address = found.context("cannot find this machine's address; give it with --advertise")?;
-    Ok(address.ip().to_string())
+    super::super::advertise::addresses(advertise, None, settings)
 }
 
 pub fn own_name(given: Option<&str>) -> Result<String> {
@@ -209,7 +184,7 @@ mod tests {
         }
         let settings = Flags::default().resolve(&Default::default()).expect("defaults");
         for (given, api, peer) in
-            [("10.0.0.1", "10.0.0.1:6443", "10.0.0.1:6444"), ("m.example:8443", "m.example:8443", "m.example:6444")]
+            [("127.0.0.1", "127.0.0.1:6443", "127.0.0.1:6444"), ("m.example:8443", "m.example:8443", "m.example:6444")]
         {
             assert_eq!(addresses(Some(given), &settings).expect(given), (api.to_owned(), peer.to_owned()));
         }

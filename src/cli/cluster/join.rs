@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
+use super::super::advertise;
 use super::super::credentials::{Access, FILE};
 use super::super::installation::Installation;
 use super::super::progress::Progress;
@@ -32,7 +33,7 @@ pub struct Join {
     /// Its name [default: the host name]
     #[arg(long, value_name = "NAME")]
     node_name: Option<String>,
-    /// Of a master: the address or name that others reach this machine at [default: that of its default route]
+    /// Of a master: the address or name that others reach this machine at [default: that towards ADDRESS]
     #[arg(long, value_name = "HOST")]
     advertise: Option<String>,
     /// Become the server instead of installing a systemd unit (the default where systemd does not run)
@@ -50,14 +51,10 @@ impl Join {
         let name = init::own_name(self.node_name.as_deref())?;
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
         init::check(&data_dir, self.foreground)?;
+        let address = advertise::master_address(&self.address)?;
         let master = match self.master {
-            true => Some(init::addresses(self.advertise.as_deref(), &settings)?),
+            true => Some(advertise::addresses(self.advertise.as_deref(), Some(address.as_str()), &settings)?),
             false => None,
-        };
-        let address = if self.address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok()) {
-            self.address.clone()
-        } else {
-            format!("{}:6443", self.address)
         };
         // Before anything is said or made: most often it was not copied whole.
         rpc::token::Token::parse(&self.token)?;

@@ -36,6 +36,9 @@ impl Write {
         let master = installation.master.context("this machine is no master; run this on a master")?;
         let settings = Flags::default().resolve(&installation.settings)?;
         let address = run::virtual_api(&settings).map_or(master.advertise_api, |address| address.to_string());
+        if let Some(url) = &self.server {
+            check_server(url, data_dir, settings.hosts("tls-san"))?;
+        }
         let url = self.server.unwrap_or_else(|| format!("https://{address}"));
         let server = rpc::pki::kubeconfig::Server {
             context: "hactl".to_owned(),
@@ -48,4 +51,39 @@ impl Write {
         println!("{}", std::path::absolute(output)?.display());
         Ok(())
     }
+}
+
+/// Warns if the certificate of this master does not cover the host of `url`. `tls_sans` is the current value of `tls-san`.
+fn check_server(url: &str, data_dir: &std::path::Path, tls_sans: Vec<String>) -> Result<()> {
+    let uri: http::Uri = url.parse().with_context(|| format!("--server {url} is not a URL"))?;
+    let host = uri.host().filter(|_| uri.scheme_str() == Some("https"));
+    let host = host.with_context(|| format!("--server {url} must start with https://"))?;
+    let certificate = rpc::pki::Dir::of(data_dir).credential(rpc::pki::files::API)?.certificate_pem;
+    if !is_covered(host, &rpc::pki::inspect::server_names(&certificate, "the API's certificate")?) {
+        eprintln!(
+            "warning: the API's certificate does not cover {host}. This kubeconfig works in clients that honour \
+             `tls-server-name`, as kubectl does. For others, set `{}` in {} on every master (create the file if it is \
+             missing) and restart hactl. That list replaces the names given to `init` or `join`, so keep all of them",
+            tls_san_line(tls_sans, host),
+            super::super::settings::FILE
+        );
+    }
+    Ok(())
+}
+
+/// Returns the line of the settings file that keeps `names` and adds the host of a URL.
+fn tls_san_line(mut names: Vec<String>, host: &str) -> String {
+    let host = host.trim_start_matches('[').trim_end_matches(']').to_ascii_lowercase();
+    if !names.contains(&host) {
+        names.push(host);
+    }
+    format!("tls-san: ['{}']", names.join("', '"))
+}
+
+/// Whether a certificate with these subject alternative names is valid for the host of a URL.
+fn is_covered(host: &str, names: &[String]) -> bool {
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let wildcard = host.split_once('.').map(|(_, domain)| format!("*.{domain}"));
+    let matches = |host: &str| names.iter().any(|name| name.eq_ignore_ascii_case(host));
+    matches(host) || wildcard.is_some_and(|wildcard| matches(&wildcard))
 }

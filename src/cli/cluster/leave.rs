@@ -34,13 +34,23 @@ impl Leave {
     pub async fn run(self) -> Result<()> {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
         let installation = Installation::load(&data_dir)?;
-        if let Err(error) = self.tell(&installation).await {
-            if !self.force {
-                return Err(error.context(
-                    "nothing was changed; --force removes this machine's pods, keys and database nevertheless",
-                ));
-            }
-            note(format!("the cluster does not know of it: {error:#}"));
+        let has_copied_node = installation.node.is_some() && kubelet::is_copy(&data_dir);
+        let is_copy = has_copied_node || super::super::advertise::is_copied_master(&data_dir);
+        if is_copy {
+            note(format!(
+                "this data dir is a copy from another machine, so {0} stays in the cluster. If that machine is gone too, remove it \
+                 with `kubectl delete node {0}`, or a master with `hactl cluster remove {0}`",
+                installation.name
+            ));
+        } else if let Err(error) = self.tell(&installation).await {
+            ensure!(
+                self.force,
+                "{error:#}; nothing was changed. --force removes this machine's pods, keys and database nevertheless"
+            );
+            note(format!(
+                "{error:#}; continuing because of --force. If other masters exist, they may still list {}",
+                installation.name
+            ));
         }
         let progress = Progress::start("stopping");
         unit::remove(&data_dir)?;
@@ -68,9 +78,13 @@ impl Leave {
             }
         }
         let kept = cleanup::empty_data_dir(&data_dir, self.delete_volumes)?;
-        println!("{} left cluster {}", installation.name, installation.cluster_id);
+        if is_copy {
+            println!("removed this copy; {} stays in cluster {}", installation.name, installation.cluster_id);
+        } else {
+            println!("{} left cluster {}", installation.name, installation.cluster_id);
+        }
         kept.print();
-        if let Some(node) = installation.node.filter(|_| kept.volumes.is_some()) {
+        if let Some(node) = installation.node.filter(|_| !is_copy && kept.volumes.is_some()) {
             println!(
                 "Their claims find the data again if this machine joins as node {} with this data dir.",
                 node.name

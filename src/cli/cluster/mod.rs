@@ -14,6 +14,7 @@ pub mod recovery_key;
 mod replace;
 mod round_trips;
 mod secrets;
+mod set_address;
 mod snapshot;
 mod status;
 mod token;
@@ -57,6 +58,8 @@ pub enum Verb {
     Remove(members::Remove),
     /// Put this machine in the place of a dead master: after a lost disk, damaged data, a recovery or a restore
     Replace(Box<replace::Replace>),
+    /// Change the address of this master, or tell this node where the masters are now
+    SetAddress(set_address::SetAddress),
     /// Let another master lead
     TransferLeadership(members::Transfer),
     /// The key that Secrets are sealed with
@@ -83,6 +86,7 @@ impl Verb {
             Verb::Remove(verb) => verb.run().await,
             Verb::Replace(verb) => verb.run().await,
             Verb::TransferLeadership(verb) => verb.run().await,
+            Verb::SetAddress(verb) => verb.run(),
             Verb::Secrets(verb) => verb.run().await,
             Verb::Certs(verb) => verb.run().await,
             Verb::Leave(verb) => verb.run().await,

@@ -13,7 +13,8 @@ use super::super::run;
 use super::super::settings::{FIXED, Flags, Settings};
 
 /// Settings that a joiner takes over unless it was given its own.
-const SHARED: [&str; 7] = [
+const SHARED: [&str; 8] = [
+    "tls-san",
     "node-silence",
     "eviction-after",
     "eviction-nodes",
@@ -129,8 +130,10 @@ pub async fn join(options: Join) -> Result<Installation> {
         draft.keep_nonce();
         return Err(error.context("this machine cannot run in that cluster; mend this and join again"));
     }
-    let node =
-        options.node.zip(joined.node_uid).map(|(name, uid)| NodeRole { name, uid, masters: joined.masters.clone() });
+    // The node keeps the first address for good: behind NAT or a load balancer it may be the only one that works.
+    let mut masters = vec![options.address.clone()];
+    masters.extend(joined.masters.iter().filter(|address| **address != options.address).cloned());
+    let node = options.node.zip(joined.node_uid).map(|(name, uid)| NodeRole { name, uid, masters });
     let master = options.master.zip(joined.member_id).map(|((advertise_api, advertise_peer), member_id)| MasterRole {
         member_id,
         advertise_api,

@@ -27,7 +27,8 @@ pub struct Show {
 }
 
 impl Show {
-    pub async fn run(self) -> Result<()> {
+    pub async fn run(mut self) -> Result<()> {
+        self.access = self.access.with_local_master();
         let mut status = self.settled().await?;
         mark_unconfirmed_nodes(&mut status);
         if self.output.is_some() {

@@ -32,6 +32,8 @@ pub enum Unit {
     /// `disk=ssd,rack=7`.
     Labels,
     LabelValue,
+    /// `api.example.com,203.0.113.5`. The flag may be repeated, and the file may have a list.
+    Hosts,
 }
 
 impl Unit {
@@ -52,6 +54,7 @@ impl Unit {
             Unit::Forwardings => "SERVERS",
             Unit::Labels => "LABELS",
             Unit::LabelValue => "NAME",
+            Unit::Hosts => "HOST",
         }
     }
 
@@ -71,6 +74,7 @@ impl Unit {
             Unit::Forwardings => "corp.example=10.0.0.53,9.9.9.9",
             Unit::Labels => "disk=ssd,rack=7",
             Unit::LabelValue => "west-1",
+            Unit::Hosts => "api.example.com,203.0.113.5",
         }
     }
 
@@ -95,6 +99,7 @@ impl Unit {
             Unit::Ranges => text.parse::<control::network::Ranges>().map(drop),
             Unit::Forwardings => text.parse::<control::network::Forwardings>().map(drop),
             Unit::Labels => labels(text).map(drop),
+            Unit::Hosts => hosts(text).map(drop),
             Unit::LabelValue => names::label_value(text).pop().map_or(Ok(()), Err),
         }
     }
@@ -111,6 +116,22 @@ pub fn labels(text: &str) -> Result<std::collections::BTreeMap<String, String>, 
         wrong.map_or(Ok((name.to_owned(), value.to_owned())), Err)
     };
     text.split(',').map(label).collect()
+}
+
+/// Parses IP addresses and DNS names, which may start with `*.`, between commas. Names are returned in lower case.
+pub fn hosts(text: &str) -> Result<Vec<String>, String> {
+    let host = |given: &str| {
+        let host = given.trim().to_ascii_lowercase();
+        let name = host.strip_prefix("*.").unwrap_or(&host);
+        // A mistyped address such as 10.0.0.256 has the form of a DNS name.
+        let is_numeric = name.rsplit('.').next().is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()));
+        if host.parse::<std::net::IpAddr>().is_ok() || (!is_numeric && names::subdomain(name).is_empty()) {
+            Ok(host)
+        } else {
+            Err(format!("{given:?} is neither an IP address nor a DNS name (give no scheme and no port)"))
+        }
+    };
+    text.split(',').map(host).collect()
 }
 
 /// Splits `1.5GiB` into 1.5 and `GiB`.

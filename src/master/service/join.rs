@@ -237,6 +237,9 @@ impl ClusterService {
         let issuers = self.0.trust.issuers();
         let lifetimes = &config.lifetimes;
         answer.member_id = id;
+        if !config.tls_sans.is_empty() {
+            answer.settings.insert("tls-san".to_owned(), config.tls_sans.join(","));
+        }
         answer.peer_certificate_pem =
             issuers.issue_peer(&request.peer_csr_pem, &peer, lifetimes.peer, now).map_err(malformed)?;
         answer.api_certificate_pem =

@@ -150,6 +150,16 @@ impl Peer for PeerService {
         Ok(Response::new(pb::NodesAliveResponse { term: leadership.term, ping_targets }))
     }
 
+    async fn session_silence(
+        &self,
+        request: Request<pb::SessionSilenceRequest>,
+    ) -> Result<Response<pb::SessionSilenceResponse>, Status> {
+        self.member(&request)?;
+        let silence = self.0.sessions.session_silence(&request.get_ref().node);
+        let silent_ms = silence.map(|silence| u64::try_from(silence.as_millis()).unwrap_or(u64::MAX));
+        Ok(Response::new(pb::SessionSilenceResponse { silent_ms }))
+    }
+
     type RelayStream = ReceiverStream<Result<pb::StreamFrame, Status>>;
 
     async fn relay(&self, request: Request<Streaming<pb::StreamFrame>>) -> Result<Response<Self::RelayStream>, Status> {

@@ -53,6 +53,8 @@ pub async fn own(shared: &Shared) -> pb::MemberStatusResponse {
     }
     problems.extend(issuers_age.map(str::to_owned));
     problems.extend(shared.trouble.now());
+    problems.extend(shared.config.address.borrow().problem.clone());
+    problems.extend(shared.sessions.duplicate_problems());
     let data_dir = shared.config.data_dir.clone();
     let disk_free_bytes = tokio::task::spawn_blocking(move || free(&data_dir)).await.ok().flatten();
     let warn = DISK_WARN.max(shared.config.bounds.disk_reserve * 2);
@@ -178,12 +180,14 @@ pub async fn cluster(shared: &Shared) -> pb::ClusterStatusResponse {
     if leader.is_none() && refused.is_empty() {
         refused = closed_ports(shared, &members).await;
     }
+    let address_problems = address_problems(shared, members.len()).await;
     let root = shared.replica.root();
     let nodes = nodes(&root);
     let mut problems = problems(&members, &nodes, leader, &refused, shared.unix());
     problems.extend(clocks);
     let outages = tokio::task::spawn_blocking(move || node_problems(&root)).await;
     problems.extend(outages.unwrap_or_else(|error| vec![format!("failed to check the nodes: {error}")]));
+    problems.extend(address_problems);
     pb::ClusterStatusResponse {
         cluster_id: shared.config.cluster_id.clone(),
         epoch: shared.config.epoch,
@@ -217,6 +221,15 @@ fn node_problems(root: &State) -> Vec<String> {
     lines.extend(control::outage::problems(root));
     lines.extend(summary.lines());
     lines.iter().map(|line| truncated(line)).collect()
+}
+
+/// Returns the faults of the nodes' addresses in a cluster with this number of masters.
+async fn address_problems(shared: &Shared, masters: usize) -> Vec<String> {
+    let (state, api_address) = (shared.replica.root(), shared.config.member().api_address);
+    let changed_at = shared.config.address.borrow().changed_at.filter(|_| masters == 1);
+    let check = move || crate::relocation::node_problems(&state, changed_at.map(|at| (api_address.as_str(), at)));
+    let checked = tokio::task::spawn_blocking(check).await;
+    checked.unwrap_or_else(|error| vec![format!("failed to check the addresses of the nodes: {error}")])
 }
 
 /// Why this master sees no majority although one may be healthy. If there is a reason, recovery is not recommended.

@@ -16,6 +16,7 @@ mod assignment;
 mod links;
 mod mirrors;
 mod node_fit;
+mod ownership;
 mod pings;
 mod streams;
 mod usage;
@@ -45,7 +46,9 @@ use tonic::Status;
 use crate::fence::Epochs;
 use crate::leader::Heard;
 use assignment::Assigned;
+use ownership::Admission;
 
+pub use ownership::OtherMasters;
 pub use streams::{Dialled, NodeStreams, Relay, Uplink, relayed};
 pub use writes::{CERTIFICATE, new_node};
 
@@ -81,6 +84,8 @@ pub struct Parts {
     pub sealer: Arc<dyn Sealer>,
     /// What proves our epoch, and judges what others show; none: nothing is proved (a simulation has no certificates).
     pub epochs: Option<Epochs>,
+    /// `None` in a simulation, whose nodes name no machine.
+    pub other_masters: Option<OtherMasters>,
     pub shutdown: CancellationToken,
 }
 
@@ -93,6 +98,9 @@ struct Inner {
     connected: Mutex<BTreeMap<String, Connected>>,
     waiting: streams::Waiting,
     pings: pings::PendingPings,
+    claims: ownership::PendingClaims,
+    /// The round trip between the masters.
+    master_round_trip: Mutex<Duration>,
     usages: usage::Held,
     traffic: usage::Held,
     dismissal: Mutex<CancellationToken>,
@@ -109,6 +117,7 @@ struct Connected {
     ended: CancellationToken,
     /// False for kubelets of earlier builds.
     can_ping: bool,
+    last_heartbeat: watch::Sender<tokio::time::Instant>,
     /// As the node measures it, in microseconds; 0: not known.
     round_trip_us: u32,
 }
@@ -122,6 +131,8 @@ impl Sessions {
             connected: Mutex::default(),
             waiting: streams::Waiting::default(),
             pings: pings::PendingPings::default(),
+            claims: ownership::PendingClaims::default(),
+            master_round_trip: Mutex::default(),
             usages: usage::Held::default(),
             serial: AtomicU64::new(1),
             writing: tokio::sync::Semaphore::new(writes::AT_ONCE),
@@ -213,15 +224,35 @@ impl Sessions {
                 hello.epoch, self.0.parts.epoch
             )));
         }
-        let root = self.replica().read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let mut root = self.replica().read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         check_node(&root, &name, &uid)?;
 
         let (down, stream) = mpsc::channel(DOWN_MAX);
+        let admission = match &hello.machine {
+            Some(claim) => self.admit(&root, &name, claim, &hello).await?,
+            None => Admission::Admitted(None),
+        };
+        let machine = match admission {
+            Admission::Admitted(machine) => machine,
+            Admission::Rejected(rejection) => {
+                let message = pb::MasterMessage { message: Some(Down::Rejection(rejection)) };
+                down.try_send(Ok(message)).map_err(|error| Status::internal(error.to_string()))?;
+                return Ok(ReceiverStream::new(stream));
+            }
+        };
+        if !ownership::is_holder(&root, &name, machine.as_deref()) {
+            // The machine was recorded just now.
+            root = self.replica().read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+            if !ownership::is_holder(&root, &name, machine.as_deref()) {
+                return Err(Status::unavailable(format!("another machine has claimed node {name} meanwhile")));
+            }
+        }
         let connected = Connected {
             serial: self.0.serial.fetch_add(1, Ordering::Relaxed),
             down: down.clone(),
             ended: self.dismissal(),
             can_ping: !hello.instance.is_empty(),
+            last_heartbeat: watch::Sender::new(tokio::time::Instant::now()),
             round_trip_us: 0,
         };
         if let Some(older) = self.connected().insert(name.clone(), connected.clone()) {
@@ -236,6 +267,8 @@ impl Sessions {
                 name: &name,
                 uid: &uid,
                 instance: &instance,
+                machine: machine.as_deref(),
+                last_heartbeat: &connected.last_heartbeat,
                 serial: connected.serial,
                 down: &connected.down,
                 ended: &connected.ended,
@@ -262,8 +295,10 @@ pub fn check_node(root: &State, name: &str, uid: &str) -> Result<(), Status> {
         Some(_) => Err(Status::permission_denied(format!(
             "node {name} is another machine now; join again under another --node-name"
         ))),
-        // Before its first command a cluster has no objects at all; the first machine's node is early.
-        None if root.revision() == 0 => Err(Status::unavailable("the cluster is being made; try again")),
+        // The first machine's node can connect before its Node exists.
+        None if crate::records::is_cluster_being_created(root) => {
+            Err(Status::unavailable("the cluster is being made; try again"))
+        }
         None => Err(Status::permission_denied(format!(
             "node {name} was deleted; run `hactl cluster leave` there, which keeps volume data, then join again"
         ))),
@@ -280,6 +315,9 @@ struct Session<'a> {
     uid: &'a str,
     /// Identifies the kubelet process. Empty for kubelets of earlier builds.
     instance: &'a str,
+    /// The value of the Node's machine annotation that this session depends on.
+    machine: Option<&'a str>,
+    last_heartbeat: &'a watch::Sender<tokio::time::Instant>,
     serial: u64,
     down: &'a mpsc::Sender<Result<pb::MasterMessage, Status>>,
     ended: &'a CancellationToken,
@@ -344,6 +382,7 @@ impl Session<'_> {
                     match message.message {
                         Some(Up::Heartbeat(beat)) => {
                             silence.as_mut().reset(tokio::time::Instant::now() + SILENCE_MAX);
+                            self.last_heartbeat.send_replace(tokio::time::Instant::now());
                             if beat.wants_grant && grants.len() < GRANTS_MAX {
                                 grants.push(self.grant(beat));
                             }
@@ -421,6 +460,9 @@ impl Session<'_> {
                             let _ = self.down.try_send(Err(refused.clone()));
                             return refused.message().to_owned();
                         }
+                        if !ownership::is_holder(&root, self.name, self.machine) {
+                            return "the Node names another machine or address now".into();
+                        }
                         was_marked_unknown |= is_unknown(&root, self.name);
                     }
                     if let Some(changes) = assigned.changes(&root, self.name, parts.epoch) {
@@ -487,6 +529,9 @@ impl Session<'_> {
     async fn grant(&self, heartbeat: pb::Heartbeat) -> Option<pb::Grant> {
         let root = self.sessions.replica().read().await.ok()?;
         check_node(&root, self.name, self.uid).ok()?;
+        if !ownership::is_holder(&root, self.name, self.machine) {
+            return None;
+        }
         let mut leases = Vec::from_iter(control::grants::granted(&root, self.name));
         if self.instance.is_empty() {
             let pods = root.on_node(self.name).filter_map(|key| root.get(key));

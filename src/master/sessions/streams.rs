@@ -347,6 +347,7 @@ mod tests {
             seeds: Arc::new(control::Seeds::new(1)),
             sealer: Arc::new(Plain),
             epochs: None,
+            other_masters: None,
             shutdown: CancellationToken::new(),
         })
     }
@@ -367,8 +368,9 @@ mod tests {
     async fn nothing_is_asked_of_a_node_that_fell_silent_on_an_open_connection() {
         let sessions = sessions();
         let (down, mut asked) = tokio::sync::mpsc::channel(1);
-        let connected =
-            Connected { serial: 1, down, ended: CancellationToken::new(), can_ping: true, round_trip_us: 0 };
+        let last_heartbeat = tokio::sync::watch::Sender::new(tokio::time::Instant::now());
+        let ended = CancellationToken::new();
+        let connected = Connected { serial: 1, down, ended, can_ping: true, round_trip_us: 0, last_heartbeat };
         sessions.connected().insert("well".into(), connected);
         sessions.0.parts.heard.heard("well", SILENCE_MAX + Duration::from_secs(1));
         let streams = NodeStreams { sessions, relay: Arc::new(Nobody::default()) };

@@ -98,6 +98,27 @@ pub fn about(pem: &str, issuers: &str, what: &str) -> Result<About, Error> {
     })
 }
 
+/// Returns the DNS names and IP addresses among the subject alternative names of the first certificate of `pem`, in their order.
+///
+/// # Errors
+/// When the certificate is malformed.
+pub fn server_names(pem: &str, what: &str) -> Result<Vec<String>, Error> {
+    let chain = certificates(pem, what)?;
+    let certificate = parse(&chain[0], what)?;
+    let extension = certificate.subject_alternative_name().map_err(|cause| Error::malformed(what, cause))?;
+    let names = extension.iter().flat_map(|names| &names.value.general_names).filter_map(|name| match name {
+        GeneralName::DNSName(name) => Some((*name).to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(*bytes).map(std::net::IpAddr::from);
+            let address = v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(std::net::IpAddr::from));
+            Some(address.ok()?.to_string())
+        }
+        _ => None,
+    });
+    let names: Vec<String> = names.collect();
+    Ok(names)
+}
+
 /// By what an issuer is named where it is shown.
 pub fn fingerprint_of(certificate: &[u8]) -> String {
     let mut text = super::fingerprint(certificate);

@@ -84,6 +84,31 @@ pub struct ApiName {
     pub shared_ips: Vec<IpAddr>,
 }
 
+impl ApiName {
+    /// Returns the certificate's subject alternative names, in the form of [`inspect::server_names`].
+    pub fn all(&self) -> Vec<String> {
+        let fixed = [
+            "localhost",
+            "kubernetes",
+            "kubernetes.default",
+            "kubernetes.default.svc",
+            "kubernetes.default.svc.cluster.local",
+            "127.0.0.1",
+            "::1",
+        ];
+        let shared = Vec::from_iter(self.shared_ips.iter().map(IpAddr::to_string));
+        let mut names: Vec<String> = Vec::new();
+        for host in fixed.into_iter().chain(self.hosts.iter().chain(&shared).map(String::as_str)) {
+            let host = host.trim_start_matches('[').trim_end_matches(']');
+            let host = host.parse::<IpAddr>().map_or_else(|_| host.to_owned(), |address| address.to_string());
+            if !host.is_empty() && !names.contains(&host) {
+                names.push(host);
+            }
+        }
+        names
+    }
+}
+
 /// One issuer with its signing key.
 pub struct Issuer {
     role: Role,
@@ -238,24 +263,7 @@ impl Issuers {
     pub fn issue_api(&self, csr_pem: &str, name: &ApiName, life: Duration, now: i64) -> Result<String, Error> {
         let mut params = params(&format!("hactl:api:{}", name.member), None, life, now)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        let fixed = [
-            "localhost",
-            "kubernetes",
-            "kubernetes.default",
-            "kubernetes.default.svc",
-            "kubernetes.default.svc.cluster.local",
-            "127.0.0.1",
-            "::1",
-        ];
-        let shared = Vec::from_iter(name.shared_ips.iter().map(IpAddr::to_string));
-        let mut names: Vec<String> = Vec::new();
-        for host in fixed.into_iter().chain(name.hosts.iter().chain(&shared).map(String::as_str)) {
-            let host = host.trim_start_matches('[').trim_end_matches(']');
-            if !host.is_empty() && !names.iter().any(|known| known == host) {
-                names.push(host.to_owned());
-            }
-        }
-        params.subject_alt_names = CertificateParams::new(names).map_err(issue)?.subject_alt_names;
+        params.subject_alt_names = CertificateParams::new(name.all()).map_err(issue)?.subject_alt_names;
         self.client.sign(csr_pem, &params)
     }
 }

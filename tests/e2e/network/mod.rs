@@ -1,5 +1,6 @@
 //! Where packets go between machines. One lab serves all parts in turn: it takes longer to build than any of them.
 
+mod addresses;
 mod failures;
 mod health;
 mod host_ports;

@@ -1,0 +1,407 @@
+//! The address that a master advertises: its default, its validation, and following a change of the machine's address.
+//!
+//! A master follows by itself only if it is still on the same machine, and its address was the first one of an interface that
+//! now has another. A cloned VM, a floating address and an interface that comes up late therefore never move a master. In the other
+//! cases `cluster status` names `hactl cluster set-address`.
+//!
+//! **Invariant:** `hactl.json` holds the advertised address. A running process reads it again, so that command needs no restart.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use kubelet::interfaces::{Interfaces, source_towards};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::credentials::FILE;
+use super::installation::{Installation, write_private};
+use super::settings::Settings;
+
+/// The file in the data dir that holds the [`AddressRecord`].
+const RECORD_FILE: &str = "address.json";
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A new address is followed once this many polls in a row have found it.
+const STABLE_POLLS: u32 = 3;
+/// An address that is not on the machine is dialled at every so many polls.
+const POLLS_PER_PROBE: u32 = 10;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const DEFAULT_API_PORT: u16 = 6443;
+
+/// Splits `host`, `host:port`, an IPv6 address or `[address]:port`. An IPv6 host is returned in brackets.
+///
+/// # Errors
+/// When the text is none of these.
+pub fn split(text: &str) -> Result<(String, Option<u16>)> {
+    if let Ok(address) = text.trim_start_matches('[').trim_end_matches(']').parse::<std::net::Ipv6Addr>() {
+        return Ok((format!("[{address}]"), None));
+    }
+    let (host, port) = match text.rsplit_once(':') {
+        Some((host, port)) => (host, Some(port.parse::<u16>().ok())),
+        None => (text, None),
+    };
+    let is_name = !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+    let is_valid = (is_name || text.parse::<SocketAddr>().is_ok()) && port != Some(None);
+    ensure!(is_valid, "`{text}` is not a host name or an address, with an optional port");
+    Ok((host.to_owned(), port.flatten()))
+}
+
+/// Returns the address of a master as `host:port`, with the API's default port unless it has one.
+///
+/// # Errors
+/// Those of [`split`].
+pub fn master_address(text: &str) -> Result<String> {
+    let (host, port) = split(text.trim_start_matches("https://").trim_end_matches('/'))?;
+    Ok(format!("{host}:{}", port.unwrap_or(DEFAULT_API_PORT)))
+}
+
+/// Returns the `host:port` of the API and of the peer port for `--advertise`. `host:port` names the API's port, for a machine
+/// behind a port mapping. The default is the address towards `master`, or else that of the default route.
+///
+/// # Errors
+/// When the address cannot lead to this machine, or the machine has none.
+pub fn addresses(advertise: Option<&str>, master: Option<&str>, settings: &Settings) -> Result<(String, String)> {
+    let interfaces = Interfaces::read().context("failed to read this machine's addresses")?;
+    let listen = |name: &str| settings.parsed::<SocketAddr>(name).with_context(|| format!("{name} is not set"));
+    let (listen_api, listen_peer) = (listen("listen-api")?, listen("listen-peer")?);
+    let (host, port) = match advertise {
+        Some(text) => split(text).context("--advertise cannot be used")?,
+        None => (default_address(&interfaces, master, settings.parsed("node-ip"))?.to_string(), None),
+    };
+    if let Ok(address) = master::host(&host).parse() {
+        check(&interfaces, address, listen_api.is_ipv6() && listen_peer.is_ipv6())?;
+    }
+    Ok((format!("{host}:{}", port.unwrap_or(listen_api.port())), format!("{host}:{}", listen_peer.port())))
+}
+
+fn default_address(interfaces: &Interfaces, master: Option<&str>, node_ip: Option<Ipv4Addr>) -> Result<Ipv4Addr> {
+    // The join itself reports a name that does not resolve.
+    let resolved = master.and_then(|master| master.to_socket_addrs().ok()).into_iter().flatten();
+    let towards_master = resolved.filter_map(|master| match master.ip() {
+        IpAddr::V4(master) => source_towards(master),
+        IpAddr::V6(_) => None,
+    });
+    let preferred = node_ip.into_iter().chain(towards_master).find(|address| interfaces.is_usable(*address));
+    preferred.or_else(|| interfaces.default_address()).context(
+        "this machine has no IPv4 address that other machines can reach; add one, or give --advertise (127.0.0.1 for a \
+         cluster on this machine only)",
+    )
+}
+
+fn check(interfaces: &Interfaces, address: IpAddr, listens_on_ipv6: bool) -> Result<()> {
+    if address.is_unspecified() || address.is_multicast() {
+        bail!(
+            "--advertise {address} is not the address of one machine; give the address that others reach this one at"
+        );
+    }
+    match address {
+        IpAddr::V6(_) if !listens_on_ipv6 => bail!(
+            "--advertise {address} is an IPv6 address, but the master listens on IPv4 only. Pods reach the API over IPv4, so give \
+             an IPv4 address; or add --listen-api '[::]:6443' --listen-peer '[::]:6444'"
+        ),
+        IpAddr::V4(address) if !address.is_loopback() && interfaces.name_of(address).is_none() => {
+            match interfaces.on_link_with(address) {
+                Some(own) => bail!(
+                    "--advertise {address} is not an address of this machine, which has {own} on that link. For the address of a \
+                     load balancer, use --tls-san"
+                ),
+                // NAT may lead it here.
+                None => Ok(()),
+            }
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the address at which this machine reaches its own master whatever that advertises, unless its port is not fixed.
+pub fn local_api(settings: &Settings) -> Option<String> {
+    let mut listen = settings.parsed::<SocketAddr>("listen-api").filter(|listen| listen.port() != 0)?;
+    if listen.ip().is_unspecified() {
+        listen.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
+    Some(listen.to_string())
+}
+
+/// Returns the value of [`kubelet::Config::pinned_masters`]. `local_api` is that of [`local_api`].
+pub fn pinned_masters(installation: &Installation, local_api: Option<&str>) -> Vec<String> {
+    let own = local_api.filter(|_| installation.master.is_some()).map(str::to_owned);
+    own.into_iter().chain(installation.node.as_ref().and_then(|node| node.masters.first().cloned())).collect()
+}
+
+/// The place where a master has last seen its advertised address.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct AddressRecord {
+    /// The [`kubelet::machine_id`].
+    machine: String,
+    /// The advertised host, if it was an address of the machine.
+    address: Option<Ipv4Addr>,
+    /// The interface whose first address it was.
+    interface: Option<String>,
+    /// Whether it was a /32. Otherwise a /32 that remains on the interface is a floating address, and no replacement.
+    #[serde(default)]
+    has_no_subnet: bool,
+    /// When the advertised address last changed, in seconds since 1970.
+    changed_at: Option<i64>,
+}
+
+impl AddressRecord {
+    /// A missing or damaged record is an empty one, with which no address is followed.
+    fn load(data_dir: &Path) -> Self {
+        let bytes = std::fs::read(data_dir.join(RECORD_FILE)).ok();
+        bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
+    }
+
+    fn save(&self, data_dir: &Path) -> Result<()> {
+        write_private(&data_dir.join(RECORD_FILE), &serde_json::to_vec_pretty(self)?)
+    }
+}
+
+/// Whether this data dir is that of a master that has last had its address on another machine.
+pub fn is_copied_master(data_dir: &Path) -> bool {
+    let recorded = AddressRecord::load(data_dir).machine;
+    !recorded.is_empty() && kubelet::machine_id(data_dir).is_ok_and(|own| own != recorded)
+}
+
+/// Makes `advertised` (API and peer port) the addresses of this machine's master, in `hactl.json` and in its kubeconfig.
+///
+/// # Errors
+/// When this machine is no master, or a file cannot be written.
+pub fn set_advertised(data_dir: &Path, (api, peer): (String, String)) -> Result<()> {
+    let mut installation = Installation::load(data_dir)?;
+    let role =
+        installation.master.as_mut().context("this machine is no master; a node follows its address by itself")?;
+    let previous = std::mem::replace(&mut role.advertise_api, api.clone());
+    role.advertise_peer = peer;
+    for known in installation.node.iter_mut().flat_map(|node| &mut node.masters).filter(|known| **known == previous) {
+        known.clone_from(&api);
+    }
+    // `hactl.json` comes last, so that an interrupted change is repeated.
+    let kubeconfig = data_dir.join(FILE);
+    match std::fs::read_to_string(&kubeconfig) {
+        Ok(text) => {
+            let [previous, current] = [&previous, &api].map(|address| format!("\"https://{address}\""));
+            write_private(&kubeconfig, text.replace(&previous, &current).as_bytes())?;
+        }
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+        Err(error) => return Err(error).with_context(|| format!("failed to read {}", kubeconfig.display())),
+    }
+    AddressRecord { changed_at: Some(rpc::pki::unix_now()), ..AddressRecord::load(data_dir) }.save(data_dir)?;
+    installation.save(data_dir)
+}
+
+/// The state of an advertised IPv4 address.
+#[derive(Debug, PartialEq, Eq)]
+enum Presence {
+    /// It is on the machine; the interface is given if it is that interface's first address.
+    Present(Option<String>),
+    ReplacedBy(Ipv4Addr),
+    /// It is not on the machine, and ought to be.
+    Missing,
+    /// It has never been on the machine, and can be its public address.
+    BehindNat,
+}
+
+fn presence(address: Ipv4Addr, record: &AddressRecord, machine: &str, interfaces: &Interfaces) -> Presence {
+    if let Some(interface) = interfaces.name_of(address) {
+        return Presence::Present((interfaces.primary(interface) == Some(address)).then(|| interface.to_owned()));
+    }
+    if record.address != Some(address) {
+        return if interfaces.may_be_nat(address) { Presence::BehindNat } else { Presence::Missing };
+    }
+    let interface = record.interface.as_ref().filter(|_| record.machine == machine);
+    let primary = interface.and_then(|interface| interfaces.primary(interface));
+    let replacement = primary.filter(|new| record.has_no_subnet || !interfaces.has_no_subnet(*new));
+    replacement.map_or(Presence::Missing, Presence::ReplacedBy)
+}
+
+/// Passes changes of addresses on to the roles of a running process.
+pub struct AddressWatcher {
+    data_dir: PathBuf,
+    local_api: Option<String>,
+    /// The addresses with which the master started.
+    initial: Option<(String, String)>,
+    /// The address that has replaced the advertised one, and the number of polls in a row that have found it.
+    replacement: Option<(Ipv4Addr, u32)>,
+    /// The number of polls in a row that have not found the advertised address.
+    missing_polls: u32,
+    /// For [`master::Config::address`].
+    pub master: watch::Sender<master::AddressState>,
+    /// For [`kubelet::Config::pinned_masters`].
+    pub pinned_masters: watch::Sender<Vec<String>>,
+}
+
+impl AddressWatcher {
+    /// Creates a watcher for a process that starts with this installation and these settings.
+    pub fn new(data_dir: &Path, installation: &Installation, settings: &Settings) -> Self {
+        let local_api = local_api(settings);
+        Self {
+            data_dir: data_dir.to_owned(),
+            pinned_masters: watch::Sender::new(pinned_masters(installation, local_api.as_deref())),
+            local_api,
+            initial: installation.master.as_ref().map(|role| (role.advertise_api.clone(), role.advertise_peer.clone())),
+            replacement: None,
+            missing_polls: 0,
+            master: watch::Sender::default(),
+        }
+    }
+
+    /// Runs until it is dropped.
+    pub async fn run(mut self) {
+        let mut last_error = None;
+        loop {
+            let polled = tokio::task::spawn_blocking(move || (self.poll(), self)).await;
+            let Ok((result, watcher)) = polled else {
+                return tracing::error!("failed to watch this machine's address; restart hactl");
+            };
+            self = watcher;
+            let error = result.err().map(|error| format!("{error:#}"));
+            if let Some(error) = error.as_ref().filter(|error| Some(*error) != last_error.as_ref()) {
+                tracing::warn!(%error, "failed to check this machine's address; retrying");
+            }
+            last_error = error;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Blocks.
+    fn poll(&mut self) -> Result<()> {
+        let installation = Installation::load(&self.data_dir)?;
+        let pinned = pinned_masters(&installation, self.local_api.as_deref());
+        self.pinned_masters.send_if_modified(|known| std::mem::replace(known, pinned) != *known);
+        let Some(role) = installation.master else { return Ok(()) };
+        let record = AddressRecord::load(&self.data_dir);
+        let advertised = (role.advertise_api, role.advertise_peer);
+        let state = master::AddressState {
+            problem: self.check_master(&advertised, &record)?,
+            advertised: Some(advertised).filter(|advertised| Some(advertised) != self.initial.as_ref()),
+            changed_at: record.changed_at,
+        };
+        self.master.send_if_modified(|known| std::mem::replace(known, state) != *known);
+        Ok(())
+    }
+
+    /// Follows a new address, or returns the problem with the current one.
+    fn check_master(&mut self, (api, peer): &(String, String), record: &AddressRecord) -> Result<Option<String>> {
+        let (replacement, missing_polls) = (self.replacement.take(), std::mem::take(&mut self.missing_polls));
+        let Some(address) = master::host(api).parse::<Ipv4Addr>().ok().filter(|address| !address.is_loopback()) else {
+            return Ok(None);
+        };
+        let (machine, interfaces) = (kubelet::machine_id(&self.data_dir)?, Interfaces::read()?);
+        match presence(address, record, &machine, &interfaces) {
+            Presence::Present(interface) => {
+                let (has_no_subnet, changed_at) = (interfaces.has_no_subnet(address), record.changed_at);
+                let current = AddressRecord { machine, address: Some(address), interface, has_no_subnet, changed_at };
+                if current != *record {
+                    current.save(&self.data_dir)?;
+                }
+            }
+            Presence::ReplacedBy(new) => {
+                let polls = replacement.filter(|(known, _)| *known == new).map_or(0, |(_, polls)| polls) + 1;
+                self.replacement = Some((new, polls));
+                if polls >= STABLE_POLLS {
+                    let moved = |text: &String| text.replacen(&address.to_string(), &new.to_string(), 1);
+                    set_advertised(&self.data_dir, (moved(api), moved(peer)))?;
+                    tracing::warn!(
+                        "this master's address changed from {address} to {new}. Copies of its kubeconfig need the new address. On \
+                         nodes that know no other master, run `hactl cluster set-address --master {}`",
+                        moved(api)
+                    );
+                }
+            }
+            Presence::Missing => {
+                self.missing_polls = missing_polls.wrapping_add(1);
+                return Ok(self.missing_problem(api, missing_polls, &interfaces));
+            }
+            Presence::BehindNat => {}
+        }
+        Ok(None)
+    }
+
+    /// Returns the problem with an API address that is not on the machine, unless a port mapping makes it work.
+    fn missing_problem(&self, api: &str, polls: u32, interfaces: &Interfaces) -> Option<String> {
+        let known = self.master.borrow().problem.clone();
+        if polls % POLLS_PER_PROBE != STABLE_POLLS {
+            return known;
+        }
+        let is_reachable = |address: SocketAddr| std::net::TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_ok();
+        if api.parse().is_ok_and(is_reachable) {
+            return None;
+        }
+        let own = interfaces.default_address().map_or("HOST".to_owned(), |address| address.to_string());
+        let problem = format!(
+            "advertises {api}, which is not an address of its machine and does not respond: give the machine that address \
+             again, or run `hactl cluster set-address --advertise {own}` there"
+        );
+        if known.as_ref() != Some(&problem) {
+            tracing::error!("this master {problem}");
+        }
+        Some(problem)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn interfaces(all: &[(&str, &str)]) -> Interfaces {
+        Interfaces(
+            all.iter().map(|(name, network)| ((*name).to_owned(), network.parse().expect("a network"))).collect(),
+        )
+    }
+
+    #[test]
+    fn addresses_of_masters_get_a_port_and_brackets() {
+        for (given, expected) in [
+            ("m.example", "m.example:6443"),
+            ("https://10.0.0.1:8443/", "10.0.0.1:8443"),
+            ("fd00::1", "[fd00::1]:6443"),
+            ("[fd00::1]", "[fd00::1]:6443"),
+            ("[fd00::1]:8443", "[fd00::1]:8443"),
+        ] {
+            assert_eq!(master_address(given).expect(given), expected);
+        }
+        for wrong in ["", "10.0.0.0/24", "m:port", ":6443", "a b"] {
+            assert!(master_address(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn an_address_that_cannot_lead_here_is_rejected() {
+        let machine = interfaces(&[("lo", "127.0.0.1/8"), ("eth0", "10.0.0.5/24")]);
+        for (address, is_accepted) in [
+            ("10.0.0.5", true),
+            ("127.0.0.2", true),
+            ("203.0.113.1", true),
+            ("10.0.0.6", false),
+            ("0.0.0.0", false),
+            ("fd00::1", false),
+        ] {
+            assert_eq!(check(&machine, address.parse().expect(address), false).is_ok(), is_accepted, "{address}");
+        }
+    }
+
+    #[test]
+    fn only_the_first_address_of_an_interface_of_the_same_machine_is_followed() {
+        let (old, new) = (Ipv4Addr::new(10, 0, 0, 5), Ipv4Addr::new(10, 0, 0, 6));
+        let record = |interface: Option<&str>| AddressRecord {
+            machine: "m".into(),
+            address: Some(old),
+            interface: interface.map(str::to_owned),
+            ..AddressRecord::default()
+        };
+        let renumbered = interfaces(&[("eth0", "10.0.0.6/24")]);
+        assert_eq!(presence(old, &record(Some("eth0")), "m", &renumbered), Presence::ReplacedBy(new));
+        assert_eq!(presence(old, &record(Some("eth0")), "clone", &renumbered), Presence::Missing);
+        assert_eq!(presence(old, &record(Some("eth1")), "m", &renumbered), Presence::Missing, "it comes up late");
+        let link_local = interfaces(&[("eth0", "169.254.0.6/16")]);
+        assert_eq!(presence(old, &record(Some("eth0")), "m", &link_local), Presence::Missing, "DHCP has failed");
+        let only_virtual = interfaces(&[("eth0", "10.0.0.9/32")]);
+        assert_eq!(presence(old, &record(Some("eth0")), "m", &only_virtual), Presence::Missing, "the lease has ended");
+        let floating = interfaces(&[("eth0", "10.0.0.6/24"), ("eth0", "10.0.0.5/24")]);
+        assert_eq!(presence(old, &AddressRecord::default(), "m", &floating), Presence::Present(None));
+        assert_eq!(presence(old, &record(None), "m", &renumbered), Presence::Missing, "it has floated away");
+        let public = Ipv4Addr::new(203, 0, 113, 1);
+        assert_eq!(presence(public, &AddressRecord::default(), "m", &renumbered), Presence::BehindNat);
+    }
+}

@@ -1,0 +1,47 @@
+//! `hactl cluster set-address`: corrects the address that this machine advertises or dials. It works without the masters, and a
+//! running `hactl run` follows within seconds.
+
+use anyhow::{Context, Result};
+
+use super::super::advertise;
+use super::super::installation::Installation;
+use super::super::settings::Flags;
+use super::DataDir;
+
+/// Change the address of this master, or tell this node where the masters are now
+#[derive(Debug, clap::Args)]
+pub struct SetAddress {
+    /// On a master: the address or name that users, nodes and other masters reach it at from now on
+    #[arg(long, value_name = "HOST", required_unless_present = "master")]
+    advertise: Option<String>,
+    /// On a node: `host:port` of any master
+    #[arg(long, value_name = "ADDRESS")]
+    master: Option<String>,
+    #[command(flatten)]
+    data_dir: DataDir,
+}
+
+impl SetAddress {
+    /// # Errors
+    /// When the machine does not have the role, or the address cannot be used.
+    pub fn run(self) -> Result<()> {
+        let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
+        if let Some(host) = &self.advertise {
+            let settings = Flags::default().resolve(&Installation::load(&data_dir)?.settings)?;
+            let (api, peer) = advertise::addresses(Some(host.as_str()), None, &settings)?;
+            advertise::set_advertised(&data_dir, (api.clone(), peer))?;
+            println!("This master advertises {api} now; no restart is needed.");
+            println!("On nodes that cannot reach any master, run: hactl cluster set-address --master {api}");
+        }
+        if let Some(master) = &self.master {
+            let address = advertise::master_address(master)?;
+            let mut installation = Installation::load(&data_dir)?;
+            let node = installation.node.as_mut().context("this machine is no node")?;
+            node.masters.retain(|known| *known != address);
+            node.masters.insert(0, address.clone());
+            installation.save(&data_dir)?;
+            println!("This node also dials {address} now; no restart is needed.");
+        }
+        Ok(())
+    }
+}
