@@ -1,7 +1,7 @@
 //! Which kubeconfig a command uses, and the clients made of it. Credentials are read here and never printed.
 //!
 //! Order: `--kubeconfig`, that of `--data-dir`, `$KUBECONFIG`, this machine's own (`<data dir>/admin.kubeconfig`), a local cluster's
-//! in `~/.hactl/local`. **Invariant:** what is typed wins over what the environment says.
+//! in `~/.hactl/local`, `~/.kube/config`. **Invariant:** what is typed wins over what the environment says.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,7 +9,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use kube::config::{KubeConfigOptions, Kubeconfig};
+use rpc::http_proxy::{Connector, ProxyFirst, ProxyRules};
+use rpc::transport::Transport;
 
+use super::api_client;
+pub use super::api_client::client;
+use super::installation::Installation;
 use super::local::Layout;
 
 /// Where `init` puts the admin's kubeconfig, inside the data dir.
@@ -32,11 +37,14 @@ pub struct Access {
     /// Masters, as `host:port`, that are tried beside those which the kubeconfig names
     #[arg(skip)]
     pub also: Vec<String>,
+    /// hactl itself has chosen `kubeconfig`, not the user
+    #[arg(skip)]
+    pub is_internal: bool,
 }
 
 impl Access {
     pub fn of(kubeconfig: impl Into<PathBuf>) -> Self {
-        Self { kubeconfig: Some(kubeconfig.into()), ..Self::default() }
+        Self { kubeconfig: Some(kubeconfig.into()), is_internal: true, ..Self::default() }
     }
 
     /// If the kubeconfig is the one in a master's data dir, also tries that master at its local address. It then responds
@@ -59,50 +67,99 @@ impl Access {
         self.given_data_dir.clone().or_else(variable).unwrap_or_else(|| PathBuf::from(DATA_DIR))
     }
 
-    /// The file to use.
+    /// The file to use. Of several files in `$KUBECONFIG`, it is the one that holds the context's user.
     ///
     /// # Errors
     /// Lists the places looked at.
     pub fn path(&self) -> Result<PathBuf> {
-        if let Some(path) = &self.kubeconfig {
-            return Ok(path.clone());
+        match self.paths()?.as_slice() {
+            [only] => Ok(only.clone()),
+            several => Ok(merge(several, self.context.as_deref())?.1),
         }
-        if let Some(dir) = &self.given_data_dir {
-            return Ok(dir.join(FILE));
+    }
+
+    /// The value of `$KUBECONFIG`, unless a flag overrides it.
+    fn variable(&self) -> Option<std::ffi::OsString> {
+        let is_overridden = self.kubeconfig.is_some() || self.given_data_dir.is_some();
+        std::env::var_os("KUBECONFIG").filter(|value| !value.is_empty() && !is_overridden)
+    }
+
+    /// Whether `$KUBECONFIG` applies but names no file that exists.
+    pub fn variable_is_dangling(&self) -> bool {
+        self.variable().is_some_and(|list| !std::env::split_paths(&list).any(|path| path.exists()))
+    }
+
+    /// The files to merge; there is at least one. As in kubectl, missing files of `$KUBECONFIG` are skipped.
+    fn paths(&self) -> Result<Vec<PathBuf>> {
+        if let Some(path) = self.kubeconfig.clone().or_else(|| Some(self.given_data_dir.as_ref()?.join(FILE))) {
+            return Ok(vec![path]);
         }
-        let variable = std::env::var_os("KUBECONFIG").filter(|value| !value.is_empty());
-        if let Some(list) = variable {
-            let first = std::env::split_paths(&list).find(|path| path.exists());
-            return first.with_context(|| {
-                format!(
-                    "$KUBECONFIG names {}, which does not exist; unset it or give --kubeconfig",
-                    list.to_string_lossy()
-                )
-            });
+        let Some(list) = self.variable() else { return Ok(vec![self.default_path()?]) };
+        if self.variable_is_dangling() {
+            // Falling back would let a mistyped path change another cluster.
+            bail!("$KUBECONFIG names {}, which does not exist; unset it or give --kubeconfig", list.to_string_lossy());
         }
+        Ok(std::env::split_paths(&list).filter(|path| path.exists()).collect())
+    }
+
+    /// The file to use without flags and without `$KUBECONFIG`.
+    ///
+    /// # Errors
+    /// Lists the places looked at.
+    pub fn default_path(&self) -> Result<PathBuf> {
         let own = self.data_dir().join(FILE);
         let local = Layout::default_dir().join(FILE);
+        let of_kubectl = std::env::home_dir().map(|home| home.join(".kube/config")).filter(|path| path.exists());
         for path in [&own, &local] {
             match std::fs::metadata(path) {
                 Ok(_) => return Ok(path.clone()),
                 Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
-                    bail!("{} is only readable by root; use sudo, or copy it and give --kubeconfig", path.display())
+                    return of_kubectl.with_context(|| {
+                        format!(
+                            "{} is only readable by root; use sudo, or copy it and give --kubeconfig",
+                            path.display()
+                        )
+                    });
                 }
                 Err(_) => {}
             }
         }
-        bail!(
-            "no credentials found: give --kubeconfig, set $KUBECONFIG, or run this on a master (looked for {} and {}); \
-             `hactl local up` makes a cluster on this machine",
-            own.display(),
-            local.display()
-        )
+        of_kubectl.with_context(|| {
+            if Installation::load(&self.data_dir()).is_ok_and(|installation| installation.master.is_none()) {
+                return "no credentials found: this machine is a node, and only masters have an administrator's kubeconfig. \
+                        Run this on a master, or pass --kubeconfig (`hactl cluster kubeconfig -o FILE` on a master writes one)"
+                    .to_owned();
+            }
+            format!(
+                "no credentials found: give --kubeconfig, set $KUBECONFIG, or run this on a master (looked for {}, {} and \
+                 ~/.kube/config); `hactl local up` makes a cluster on this machine",
+                own.display(),
+                local.display()
+            )
+        })
+    }
+
+    /// The proxies of the environment. A master that finds the kubeconfig at `path` in its own data dir talks to its own
+    /// cluster, and uses none.
+    fn environment_proxies(&self, path: &Path) -> ProxyRules {
+        let is_users_choice = !self.is_internal && (self.kubeconfig.is_some() || self.variable().is_some());
+        if !is_users_choice && path.parent().is_some_and(Installation::exists) {
+            return ProxyRules::default();
+        }
+        ProxyRules::from_env()
+    }
+
+    /// How the gRPC clients connect to the masters.
+    pub fn transport(&self) -> Result<Arc<dyn Transport>> {
+        let (kubeconfig, path) = self.read()?;
+        Ok(match api_client::configured_proxy(&kubeconfig, self.context.as_deref())? {
+            Some(proxy) => Arc::new(Connector::new(ProxyRules::always(proxy))),
+            None => Arc::new(ProxyFirst(Connector::new(self.environment_proxies(&path)))),
+        })
     }
 
     fn read(&self) -> Result<(Kubeconfig, PathBuf)> {
-        let path = self.path()?;
-        std::fs::File::open(&path).with_context(|| format!("cannot read the kubeconfig {}", path.display()))?;
-        let kubeconfig = Kubeconfig::read_from(&path).with_context(|| format!("cannot use {}", path.display()))?;
+        let (kubeconfig, path) = merge(&self.paths()?, self.context.as_deref())?;
         // What else may be wrong with it is said where it is used.
         if let Ok(found) = Masters::from_kubeconfig(&kubeconfig, self.context.as_deref()) {
             check_end(&found.certificate_pem, &path)?;
@@ -116,7 +173,7 @@ impl Access {
 
     pub async fn config(&self) -> Result<kube::Config> {
         let (kubeconfig, path) = self.read()?;
-        let mut config = kube::Config::from_custom_kubeconfig(kubeconfig, &self.options())
+        let mut config = api_client::config(kubeconfig, &self.options(), self.environment_proxies(&path))
             .await
             .with_context(|| format!("cannot use {}", path.display()))?;
         config.connect_timeout = Some(Duration::from_secs(5));
@@ -157,8 +214,25 @@ fn check_end(certificate_pem: &str, path: &Path) -> Result<()> {
     Ok(())
 }
 
-pub fn client(config: kube::Config) -> Result<kube::Client> {
-    kube::Client::try_from(config).context("cannot set up TLS with the kubeconfig's certificates")
+/// Merges the files as kubectl does: the first one that sets something wins. Also returns the file that holds the user of
+/// `context` (by default the current one), or else the first file.
+fn merge(paths: &[PathBuf], context: Option<&str>) -> Result<(Kubeconfig, PathBuf)> {
+    let (mut merged, mut user_files) = (Kubeconfig::default(), std::collections::BTreeMap::new());
+    for path in paths {
+        std::fs::File::open(path).with_context(|| format!("cannot read the kubeconfig {}", path.display()))?;
+        let unusable = || format!("cannot use {}", path.display());
+        let mut file = Kubeconfig::read_from(path).with_context(unusable)?;
+        file.current_context.take_if(|name| name.is_empty());
+        for user in &file.auth_infos {
+            user_files.entry(user.name.clone()).or_insert(path);
+        }
+        merged = merged.merge(file).with_context(unusable)?;
+    }
+    let name = context.or(merged.current_context.as_deref());
+    let chosen = merged.contexts.iter().find(|known| Some(known.name.as_str()) == name);
+    let user_file = chosen.and_then(|chosen| user_files.get(chosen.context.as_ref()?.user.as_ref()?).copied());
+    let path = user_file.or(paths.first()).context("no kubeconfig is given")?.clone();
+    Ok((merged, path))
 }
 
 /// The same credentials for one given master.

@@ -4,6 +4,7 @@
 //! Not here: anything about how the cluster works. Only this module and tests know the command line.
 
 mod advertise;
+mod api_client;
 mod bench;
 mod cleanup;
 mod cloud;
@@ -11,6 +12,7 @@ mod cluster;
 mod completion;
 mod credentials;
 mod dataplane;
+mod docker_host;
 mod installation;
 mod local;
 mod progress;

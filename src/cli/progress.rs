@@ -6,6 +6,11 @@ use std::time::{Duration, Instant};
 /// How often a line is repeated where stderr is a file and no line can be rewritten.
 const REPEAT_EVERY: Duration = Duration::from_secs(10);
 
+/// Tells whether stderr is a terminal that understands escape sequences.
+pub fn stderr_is_capable() -> bool {
+    std::io::stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|name| name != "dumb")
+}
+
 /// One long wait. Dropped without `done`, it ends its line so that an error begins on a fresh one.
 pub struct Progress {
     what: String,
@@ -23,7 +28,7 @@ impl Progress {
             since: Instant::now(),
             shown: None,
             last: String::new(),
-            terminal: std::io::stderr().is_terminal(),
+            terminal: stderr_is_capable(),
             ended: false,
         };
         progress.detail("");

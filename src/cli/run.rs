@@ -57,6 +57,9 @@ pub fn allow_all_files() -> Result<()> {
 pub async fn roles(data_dir: &Path, installation: &Installation, flags: &Flags) -> Result<()> {
     let settings = flags.resolve(&installation.settings)?;
     log(&settings)?;
+    if let Some(warning) = installation.node.as_ref().and_then(|_| super::docker_host::mismatch(&settings)) {
+        tracing::warn!("{warning}");
+    }
     if state::mutants::ARE_PLANTED
         && let Ok(name) = std::env::var(MUTANT)
     {
@@ -206,14 +209,12 @@ pub fn cancel_on_signal(shutdown: CancellationToken) -> Result<()> {
 }
 
 fn log(settings: &Settings) -> Result<()> {
-    use std::io::IsTerminal;
     let filter = settings.text("log").unwrap_or("info");
     let filter = tracing_subscriber::EnvFilter::try_new(filter)
         .with_context(|| format!("log = {filter:?} is no filter; write for example `info,consensus=debug`"))?;
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::stderr().is_terminal());
+    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(
+        super::progress::stderr_is_capable() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()),
+    );
     let set = match settings.text("log-format") {
         Some("json") => builder.json().try_init(),
         _ => builder.try_init(),

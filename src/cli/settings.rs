@@ -382,7 +382,13 @@ pub const ALL: &[Setting] = &[
         "1m",
         "A connection whose client takes nothing of an answer for so long is closed; watches and followed logs may pause",
     ),
-    row(Group::Node, "docker-host", Unit::Text, "unix:///var/run/docker.sock", "The Docker engine that runs the pods"),
+    row(
+        Group::Node,
+        "docker-host",
+        Unit::Text,
+        "unix:///var/run/docker.sock",
+        "The Docker engine that runs the pods. If it is not set, a new node takes it from `DOCKER_HOST` or the Docker context",
+    ),
     row(
         Group::Node,
         "node-ip",

@@ -24,6 +24,8 @@ const KEEP_PODS_OUT: &str = "add table ip hactl-metadata; add chain ip hactl-met
 
 pub struct Metadata {
     provider: String,
+    /// The base URL of the metadata server.
+    server: String,
     client: reqwest::Client,
 }
 
@@ -45,8 +47,15 @@ impl Metadata {
     /// # Errors
     /// Without root certificates.
     pub async fn of(provider: &str) -> Result<Option<Self>> {
-        let client = calls::client(reqwest::Client::builder().no_proxy().timeout(ASK_EVERY)).await?;
-        Ok(["aws", "azure", "gcp"].contains(&provider).then(|| Self { provider: provider.into(), client }))
+        let client = calls::client(reqwest::Client::builder().no_proxy().timeout(ASK_EVERY), None).await?;
+        let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let server = match provider {
+            "aws" => variable("AWS_EC2_METADATA_SERVICE_ENDPOINT").map(|url| url.trim_end_matches('/').to_owned()),
+            "gcp" => variable("GCE_METADATA_HOST").map(|host| format!("http://{host}")),
+            _ => None,
+        };
+        let server = server.unwrap_or_else(|| SERVER.to_owned());
+        Ok(["aws", "azure", "gcp"].contains(&provider).then(|| Self { provider: provider.into(), server, client }))
     }
 
     async fn get(&self, path: &str) -> Result<String> {
@@ -54,14 +63,14 @@ impl Metadata {
             "aws" => {
                 let session = self
                     .client
-                    .put(format!("{SERVER}/latest/api/token"))
+                    .put(format!("{}/latest/api/token", self.server))
                     .header("x-aws-ec2-metadata-token-ttl-seconds", "60");
                 ("x-aws-ec2-metadata-token", text(session).await?)
             }
             "azure" => ("metadata", "true".into()),
             _ => ("metadata-flavor", "Google".into()),
         };
-        text(self.client.get(format!("{SERVER}/{path}")).header(header, value)).await
+        text(self.client.get(format!("{}/{path}", self.server)).header(header, value)).await
     }
 
     /// This machine's `Instance::name`.

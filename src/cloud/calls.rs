@@ -2,11 +2,13 @@
 //!
 //! **Invariant:** only what was certainly refused is sent again from here. After a lost answer the caller looks first.
 
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use control::cloud::model::{Cause, Problem};
+use rpc::http_proxy::ProxyRules;
 use serde_json::Value;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
@@ -25,6 +27,7 @@ pub struct Calls {
     lease: Box<dyn Fn() -> bool + Send + Sync>,
     count: AtomicU64,
     not_before: Mutex<Instant>,
+    ca_bundle: OnceLock<PathBuf>,
     client: OnceCell<reqwest::Client>,
 }
 
@@ -35,8 +38,14 @@ impl Calls {
             lease: Box::new(lease),
             count: 0.into(),
             not_before: Instant::now().into(),
+            ca_bundle: OnceLock::new(),
             client: OnceCell::new(),
         })
+    }
+
+    /// Replaces the machine's root certificates by those of a PEM file. It must be called before the first request.
+    pub(crate) fn trust_only(&self, ca_bundle: PathBuf) {
+        self.ca_bundle.get_or_init(|| ca_bundle);
     }
 
     /// How many were made.
@@ -61,7 +70,10 @@ impl Calls {
         request: http::Request<String>,
         refusal: impl Fn(u16, &str) -> Problem,
     ) -> Result<(http::HeaderMap, String)> {
-        let client = self.client.get_or_try_init(|| client(reqwest::Client::builder().timeout(ANSWER_MAX))).await?;
+        // reqwest would connect directly if the proxy's URL were malformed.
+        ProxyRules::from_env().proxy_for(request.uri()).map_err(|error| Cause::Invalid.because(error))?;
+        let builder = || with_proxy_from_env(reqwest::Client::builder().timeout(ANSWER_MAX));
+        let client = self.client.get_or_try_init(|| client(builder(), self.ca_bundle.get().cloned())).await?;
         let mut pauses = THROTTLED_MS.into_iter().map(Duration::from_millis);
         loop {
             self.admit().await?;
@@ -113,8 +125,22 @@ fn drop_nulls(value: &mut Value) {
     }
 }
 
-pub(crate) async fn client(builder: reqwest::ClientBuilder) -> Result<reqwest::Client> {
-    let tls = tokio::task::spawn_blocking(rpc::tls::web_client).await.map_err(unavailable)?.map_err(unavailable)?;
+/// Replaces reqwest's own reading of the proxy variables, which proxies loopback and metadata services too.
+pub(crate) fn with_proxy_from_env(builder: reqwest::ClientBuilder) -> reqwest::ClientBuilder {
+    let rules = ProxyRules::from_env();
+    builder.proxy(reqwest::Proxy::custom(move |url| {
+        Some(rules.proxy_for(&url.as_str().parse().ok()?).ok()??.url_with_credentials())
+    }))
+}
+
+/// Trusts the certificates in `ca_bundle`, or else the machine's roots.
+pub(crate) async fn tls_config(ca_bundle: Option<PathBuf>) -> Result<rustls::ClientConfig> {
+    let load = move || rpc::tls::web_client_trusting(ca_bundle.as_deref());
+    tokio::task::spawn_blocking(load).await.map_err(unavailable)?.map_err(unavailable)
+}
+
+pub(crate) async fn client(builder: reqwest::ClientBuilder, ca_bundle: Option<PathBuf>) -> Result<reqwest::Client> {
+    let tls = tls_config(ca_bundle).await?;
     let builder =
         builder.tls_backend_preconfigured(tls).connect_timeout(CONNECT_MAX).redirect(reqwest::redirect::Policy::none());
     builder.user_agent(concat!("hactl/", env!("CARGO_PKG_VERSION"))).build().map_err(unavailable)

@@ -19,6 +19,7 @@ mod azure;
 mod calls;
 pub mod contract;
 mod controller;
+pub mod environment;
 pub mod external;
 #[cfg(feature = "gcp")]
 mod gcp;
@@ -27,6 +28,8 @@ mod tests;
 
 use std::sync::Arc;
 
+#[cfg(feature = "aws")]
+pub use aws::credentials::CredentialCache as AwsCredentialCache;
 pub use calls::{Calls, patiently};
 use control::cloud::Settings;
 use control::cloud::model::{Cause, Instance, Inventory, Made, Problem, Resource, Shape};

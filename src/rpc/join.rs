@@ -8,12 +8,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use crate::channel::Target;
+use crate::http_proxy::{Connector, ProxyFirst, ProxyRules};
 use crate::pb::cluster_client::ClusterClient;
 use crate::pb::{IssuersRequest, IssuersResponse};
 use crate::pki::Bundles;
 use crate::tls;
 use crate::token::Token;
-use crate::transport::Tcp;
+use crate::transport::{Tcp, Transport};
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
@@ -45,17 +46,18 @@ pub enum Error {
 /// whoever answers there.
 pub async fn connect(address: &str, token: &Token) -> Result<(Channel, Bundles), Error> {
     let (bundles, shown) =
-        unverified(address, IssuersRequest { token_id: token.id.clone(), pin: token.pin.clone() }).await?;
+        unverified(Arc::new(Tcp), address, IssuersRequest { token_id: token.id.clone(), pin: token.pin.clone() })
+            .await?;
     if bundles.pin().ok().as_deref() != Some(token.pin.as_str()) {
         let address = address.to_owned();
         return Err(if shown.token_known { Error::OtherIssuers { address } } else { Error::WrongCluster { address } });
     }
-    Ok((dial(address, tls::api_client(&bundles.client, None)?).await?, bundles))
+    Ok((dial(Arc::new(Tcp), address, tls::api_client(&bundles.client, None)?).await?, bundles))
 }
 
-async fn dial(address: &str, tls: Arc<rustls::ClientConfig>) -> Result<Channel, Error> {
+async fn dial(transport: Arc<dyn Transport>, address: &str, tls: Arc<rustls::ClientConfig>) -> Result<Channel, Error> {
     let target = Target {
-        transport: Arc::new(Tcp),
+        transport,
         tls: tls.into(),
         address: address.to_owned(),
         name: tls::API_NAME.to_owned(),
@@ -67,8 +69,12 @@ async fn dial(address: &str, tls: Arc<rustls::ClientConfig>) -> Result<Channel, 
     target.connect().await.map_err(|cause| Error::Unreachable { address: address.to_owned(), cause: cause.to_string() })
 }
 
-async fn unverified(address: &str, request: IssuersRequest) -> Result<(Bundles, IssuersResponse), Error> {
-    let shown = ClusterClient::new(dial(address, tls::unverified_client()?).await?).issuers(request).await;
+async fn unverified(
+    transport: Arc<dyn Transport>,
+    address: &str,
+    request: IssuersRequest,
+) -> Result<(Bundles, IssuersResponse), Error> {
+    let shown = ClusterClient::new(dial(transport, address, tls::unverified_client()?).await?).issuers(request).await;
     let shown = shown
         .map_err(|status| Error::Unreachable { address: address.to_owned(), cause: status.message().to_owned() })?
         .into_inner();
@@ -94,7 +100,9 @@ pub fn to_founder(secret: &str, certificate_pem: &str, bundles: &Bundles) -> Res
 /// # Errors
 /// [`Error::WrongCluster`] when whoever answers has not the secret.
 pub async fn as_founder(address: &str, secret: &str) -> Result<(String, Bundles), Error> {
-    let (bundles, shown) = unverified(address, IssuersRequest::default()).await?;
+    // The founder is a workstation, which may reach the cloud only through a proxy.
+    let transport = Arc::new(ProxyFirst(Connector::new(ProxyRules::from_env())));
+    let (bundles, shown) = unverified(transport, address, IssuersRequest::default()).await?;
     let (_, certificate) = shown.founder.split_once('\n').unwrap_or_default();
     if to_founder(secret, certificate, &bundles)? != shown.founder {
         return Err(Error::WrongCluster { address: address.to_owned() });

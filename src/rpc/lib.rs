@@ -28,6 +28,7 @@ pub mod channel;
 pub mod client;
 pub mod clock;
 pub mod dial;
+pub mod http_proxy;
 pub mod identity;
 pub mod join;
 pub mod link;

@@ -314,11 +314,38 @@ pub(crate) fn unverified_client() -> Result<Arc<ClientConfig>, Error> {
 /// When this machine has no root certificates.
 pub fn web_client() -> Result<ClientConfig, Error> {
     let mut store = RootCertStore::empty();
+    // `SSL_CERT_FILE` and `SSL_CERT_DIR` replace the system's locations.
     // Single unreadable ones do not matter as long as there are others.
     store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     if store.is_empty() {
-        return Err(Error::malformed("the root certificates of this machine", "none found; install `ca-certificates`"));
+        return Err(Error::malformed(
+            "the root certificates of this machine",
+            "none found; install `ca-certificates`, or correct SSL_CERT_FILE and SSL_CERT_DIR",
+        ));
     }
+    web_client_with(store)
+}
+
+/// As [`web_client`], but trusts only the certificates in the PEM file `ca_bundle`, if one is given. Blocks.
+///
+/// # Errors
+/// When the file cannot be read, is malformed or holds no certificate.
+pub fn web_client_trusting(ca_bundle: Option<&std::path::Path>) -> Result<ClientConfig, Error> {
+    let Some(path) = ca_bundle else { return web_client() };
+    let unusable = |cause: &dyn std::fmt::Display| {
+        Error::malformed(format!("the CA bundle {}", path.display()), cause.to_string())
+    };
+    let mut store = RootCertStore::empty();
+    for certificate in CertificateDer::pem_file_iter(path).map_err(|error| unusable(&error))? {
+        store.add(certificate.map_err(|error| unusable(&error))?).map_err(|error| unusable(&error))?;
+    }
+    if store.is_empty() {
+        return Err(unusable(&"it holds no certificate"));
+    }
+    web_client_with(store)
+}
+
+fn web_client_with(store: RootCertStore) -> Result<ClientConfig, Error> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
         .map_err(|cause| Error::Issue(cause.to_string()))?;

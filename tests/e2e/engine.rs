@@ -5,7 +5,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use crate::support::tools::{self, Tools};
-use crate::support::{Local, eventually, kubectl_default, run, text};
+use crate::support::{HACTL, Local, eventually, kubectl_default, run, text};
 
 const IMAGE: &str = "hactl.test/opinionated:1";
 /// This program writes long lines, bytes that are not UTF-8, and a line to stderr in the middle of a line to stdout.
@@ -133,4 +133,18 @@ fn check_logs(local: &Local) {
         "jsonpath={.status.containerStatuses[0].state.terminated.message}",
     ]);
     assert_eq!(message.trim(), "x".repeat(2047));
+}
+
+#[test]
+fn docker_host_is_honored_or_rejected() {
+    let dir = Local::fresh();
+    for (host, expected) in
+        [("tcp://192.0.2.1:2375", "not a Unix socket"), ("unix:///nonexistent/docker.sock", "/nonexistent/")]
+    {
+        let mut up = Command::new(HACTL);
+        let output =
+            up.args(["local", "up", "--dir"]).arg(dir.path()).env("DOCKER_HOST", host).output().expect("hactl");
+        let error = text(&output.stderr);
+        assert!(!output.status.success() && error.contains(expected) && error.contains("DOCKER_HOST"), "{error}");
+    }
 }

@@ -4,6 +4,7 @@ mod automatic;
 mod certificates;
 mod disks;
 mod durability;
+mod environment;
 mod identity;
 mod interrupted;
 mod members;

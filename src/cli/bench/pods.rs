@@ -10,7 +10,7 @@ use futures::{StreamExt, TryStreamExt};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{Api, DeleteParams, ListParams, PostParams, WatchEvent, WatchParams};
 use kubelet::bench::Bare;
-use kubelet::runtime::docker::{DEFAULT_HOST, Docker};
+use kubelet::runtime::docker::Docker;
 use kubelet::runtime::{Runtime, label};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
@@ -36,9 +36,9 @@ pub struct Pods {
     /// Pods started at once
     #[arg(long, value_name = "N", default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=200))]
     at_once: u32,
-    /// The node's engine
-    #[arg(long, value_name = "SOCKET", default_value = DEFAULT_HOST)]
-    docker_host: String,
+    /// The node's engine [default: the one that the `docker` command uses]
+    #[arg(long, value_name = "SOCKET")]
+    docker_host: Option<String>,
     #[command(flatten)]
     access: Access,
 }
@@ -48,8 +48,9 @@ impl Pods {
         let client = self.access.kube().await?;
         let node = Api::<Node>::all(client.clone()).get_opt(&self.node).await?;
         let uid = node.and_then(|node| node.metadata.uid).with_context(|| format!("there is no node {}", self.node))?;
-        let engine = Docker::new(&self.docker_host, &cluster::status_of(&self.access).await?.cluster_id, &uid);
-        let (api, bare) = (Api::default_namespaced(client), Bare::new(&self.docker_host, IMAGE).await?);
+        let host = self.docker_host.clone().map_or_else(super::super::docker_host::current, Ok)?;
+        let engine = Docker::new(&host, &cluster::status_of(&self.access).await?.cluster_id, &uid);
+        let (api, bare) = (Api::default_namespaced(client), Bare::new(&host, IMAGE).await?);
         let stop = CancellationToken::new();
         run::cancel_on_signal(stop.clone())?;
         let measured = stop.run_until_cancelled(self.measure(&api, &engine, &bare)).await;

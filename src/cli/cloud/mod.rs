@@ -60,15 +60,15 @@ pub struct Place {
     #[arg(long, default_value = "hactl")]
     name: String,
     /// Needed the first time, as is --region
-    #[arg(long, value_parser = ["aws", "azure", "gcp", "external"], requires = "region")]
+    #[arg(long, value_parser = ["aws", "azure", "gcp", "external"])]
     provider: Option<String>,
-    /// Such as eu-central-1, westeurope or europe-west1
+    /// Such as eu-central-1, westeurope or europe-west1 [default: as for the provider's own tools, such as $AWS_REGION]
     #[arg(long)]
     region: Option<String>,
-    /// Google's project, or Azure's subscription
-    #[arg(long, visible_alias = "subscription", value_name = "ID", required_if_eq_any = [("provider", "gcp"), ("provider", "azure")])]
+    /// Google's project, or Azure's subscription [default: $GOOGLE_CLOUD_PROJECT, $AZURE_SUBSCRIPTION_ID]
+    #[arg(long, visible_alias = "subscription", value_name = "ID")]
     project: Option<String>,
-    /// Where the provider is called [default: its public API]
+    /// Where the provider is called [default: $AWS_ENDPOINT_URL, or its public API]
     #[arg(long, value_name = "URL")]
     endpoint: Option<String>,
     /// For `status` and `down` without that folder: the value of the tag hactl-cluster
@@ -109,8 +109,18 @@ impl Place {
     /// As the flags say; without --id, of a new cluster.
     fn given(&self) -> Result<Settings> {
         let provider = self.provider.clone().context("say where, with --provider and --region")?;
-        let [region, project, endpoint] =
-            [&self.region, &self.project, &self.endpoint].map(|flag| flag.clone().unwrap_or_default());
+        let environment = cloud::environment::Environment::load();
+        let [region, project, endpoint] = [
+            self.region.as_deref().or(environment.region(&provider)),
+            self.project.as_deref().or(environment.project(&provider)),
+            self.endpoint.as_deref().or(environment.endpoint(&provider)),
+        ]
+        .map(|value| value.unwrap_or_default().to_owned());
+        ensure!(!region.is_empty(), "--provider {provider} needs --region");
+        ensure!(
+            !project.is_empty() || !["gcp", "azure"].contains(&provider.as_str()),
+            "--provider {provider} needs --project"
+        );
         let cluster = self.id.clone().unwrap_or_else(|| format!("{}-{:06x}", self.name, rand::random::<u32>() >> 8));
         Ok(Settings { provider, cluster, region, project, endpoint })
     }

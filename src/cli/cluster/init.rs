@@ -40,7 +40,10 @@ pub struct Init {
 }
 
 impl Init {
-    pub async fn run(self) -> Result<()> {
+    pub async fn run(mut self) -> Result<()> {
+        if self.node {
+            super::super::docker_host::select(&mut self.flags)?;
+        }
         let settings = self.flags.resolve(&Default::default())?;
         let (advertise_api, advertise_peer) = addresses(self.advertise.as_deref(), &settings)?;
         let name = own_name(self.node_name.as_deref())?;
@@ -87,7 +90,7 @@ pub async fn serve(
     announce: impl Future<Output = Result<()>>,
 ) -> Result<()> {
     if installs(foreground) {
-        unit::install(data_dir).with_context(|| {
+        super::unit_environment::write(installation, flags).and_then(|()| unit::install(data_dir)).with_context(|| {
             format!(
                 "{} is prepared but not started: mend what stands below and run `hactl run --data-dir` on it, or undo it with `hactl cluster leave`",
                 data_dir.display()

@@ -46,7 +46,10 @@ pub struct Join {
 }
 
 impl Join {
-    pub async fn run(self) -> Result<()> {
+    pub async fn run(mut self) -> Result<()> {
+        if self.node || !self.master {
+            super::super::docker_host::select(&mut self.flags)?;
+        }
         let settings = self.flags.resolve(&Default::default())?;
         let name = init::own_name(self.node_name.as_deref())?;
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;

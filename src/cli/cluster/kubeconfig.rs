@@ -7,6 +7,7 @@ use anyhow::{Context, Result};
 
 use super::super::credentials::Access;
 use super::super::installation::Installation;
+use super::super::progress::note;
 use super::super::run;
 use super::super::settings::Flags;
 
@@ -26,7 +27,13 @@ pub struct Write {
 impl Write {
     pub fn run(self) -> Result<()> {
         let Some(output) = &self.output else {
-            let used = self.access.path()?;
+            // This command is how a user repairs a `$KUBECONFIG` that names a missing file.
+            let used = if self.access.variable_is_dangling() {
+                note("$KUBECONFIG names no file that exists, and is ignored");
+                self.access.default_path()?
+            } else {
+                self.access.path()?
+            };
             std::fs::metadata(&used).with_context(|| format!("cannot use {}", used.display()))?;
             println!("{}", std::path::absolute(used)?.display());
             return Ok(());

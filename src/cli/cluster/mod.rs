@@ -19,6 +19,7 @@ mod snapshot;
 mod status;
 mod token;
 mod unit;
+mod unit_environment;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -105,7 +106,7 @@ pub struct DataDir {
 /// The masters, to be called with the admin's certificate.
 pub async fn masters(access: &Access) -> Result<rpc::client::Masters> {
     let (addresses, tls) = access.masters().await?.tls()?;
-    Ok(rpc::client::Masters::new(addresses, tls))
+    Ok(rpc::client::Masters::over(access.transport()?, addresses, tls))
 }
 
 /// Connects to any master.

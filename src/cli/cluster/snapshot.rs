@@ -264,6 +264,9 @@ impl Restore {
 
         let mut flags = self.flags.clone();
         fix_settings(&mut flags, &opened)?;
+        if self.node && present.as_ref().is_none_or(|present| present.node.is_none()) {
+            super::super::docker_host::select(&mut flags)?;
+        }
         if let Some(master) = &local {
             for (setting, port) in [("listen-api", master.api), ("listen-peer", master.peer)] {
                 if !flags.given().contains_key(setting) {

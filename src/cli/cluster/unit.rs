@@ -126,6 +126,7 @@ pub fn remove(data_dir: &Path) -> Result<()> {
     }
     systemctl(&["disable", "--now", "hactl.service"])?;
     std::fs::remove_file(UNIT).with_context(|| format!("cannot remove {UNIT}"))?;
+    super::unit_environment::remove()?;
     // An older hactl has written none.
     let _ = std::fs::remove_file(Path::new(LOGIND_DIR).join(LOGIND.0));
     systemctl(&["daemon-reload"])

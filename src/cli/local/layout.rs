@@ -58,7 +58,8 @@ impl Master {
 impl Layout {
     /// The directory of the cluster people mean when they name none.
     pub fn default_dir() -> PathBuf {
-        std::env::var_os("HOME").map_or_else(|| PathBuf::from("/root"), PathBuf::from).join(".hactl/local")
+        // Without `HOME`, the user database is asked.
+        std::env::home_dir().unwrap_or_else(|| PathBuf::from("/root")).join(".hactl/local")
     }
 
     pub fn exists(dir: &Path) -> bool {

@@ -11,6 +11,7 @@ use nix::fcntl::{Flock, FlockArg};
 
 use super::super::cluster::{self, prepare, recovery_key};
 use super::super::credentials::Access;
+use super::super::docker_host;
 use super::super::installation::Installation;
 use super::super::progress::{Progress, count, note};
 use super::super::run;
@@ -45,7 +46,7 @@ pub struct Up {
 }
 
 impl Up {
-    pub async fn run(self) -> Result<()> {
+    pub async fn run(mut self) -> Result<()> {
         if self.masters.is_some_and(|count| count == 0 || count.is_multiple_of(2) || count > 7) {
             bail!("--masters must be 1, 3, 5 or 7: an even number survives no more failures than one less");
         }
@@ -60,6 +61,7 @@ impl Up {
         let size = |flag: Option<usize>, first: usize| flag.unwrap_or(if present.is_some() { 0 } else { first });
         let (masters, nodes) = (size(self.masters, 3), size(self.nodes, 2));
         if nodes > 0 || present.as_ref().is_some_and(|layout| !layout.plan.nodes.is_empty()) {
+            self.select_docker(present.as_ref())?;
             check_docker(&self.flags).await?;
         }
         if let Some(layout) = &present {
@@ -85,6 +87,22 @@ impl Up {
         }
         self.wait_for_nodes(&layout).await?;
         note(format!("\nReady. Use it with: export KUBECONFIG={}", layout.kubeconfig().display()));
+        Ok(())
+    }
+
+    /// A cluster that has a node stays on that node's engine; a new one takes the engine from the environment.
+    fn select_docker(&mut self, present: Option<&Layout>) -> Result<()> {
+        let mut nodes =
+            present.into_iter().flat_map(|layout| layout.plan.nodes.iter().map(|node| layout.data_dir(&node.name)));
+        let existing = nodes.find(|data_dir| Installation::exists(data_dir));
+        let Some(data_dir) = existing.filter(|_| !self.flags.given().contains_key("docker-host")) else {
+            return docker_host::select(&mut self.flags);
+        };
+        let settings = self.flags.resolve(&Installation::load(&data_dir)?.settings)?;
+        if let Some(warning) = docker_host::mismatch(&settings) {
+            note(format!("warning: {warning}"));
+        }
+        self.flags.set("docker-host", settings.text("docker-host").unwrap_or_default());
         Ok(())
     }
 

@@ -4,6 +4,7 @@
 //! unique or with a client token. A VPC and its gateway have neither, and are waited for until they show.
 
 mod balancers;
+pub mod credentials;
 mod disks;
 mod machines;
 mod network;
@@ -18,7 +19,9 @@ use control::json::{items, text};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
+use crate::environment::Environment;
 use crate::{CLUSTER_TAG, Calls, Provider, Result, found, not_ours, own, patiently};
+use credentials::CredentialCache;
 use query::EC2;
 
 /// For something new to show in lists.
@@ -30,7 +33,8 @@ const DISKS_MAX: u32 = 26;
 pub struct Aws {
     settings: Settings,
     calls: Arc<Calls>,
-    credentials: Mutex<Option<aws_credential_types::Credentials>>,
+    environment: Environment,
+    credentials: CredentialCache,
     /// While a free device name is chosen and taken.
     attaching: Mutex<()>,
 }
@@ -96,7 +100,12 @@ fn merged(mut one: Value, other: Value) -> Value {
 
 impl Aws {
     pub fn new(settings: &Settings, calls: Arc<Calls>) -> Self {
-        Self { settings: settings.clone(), calls, credentials: Mutex::default(), attaching: Mutex::default() }
+        let environment = Environment::load();
+        if let Some(ca_bundle) = environment.aws_ca_bundle() {
+            calls.trust_only(ca_bundle);
+        }
+        let credentials = CredentialCache::new(&settings.region, environment.aws_ca_bundle());
+        Self { settings: settings.clone(), calls, environment, credentials, attaching: Mutex::default() }
     }
 
     fn cluster(&self) -> &str {

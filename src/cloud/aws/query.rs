@@ -1,24 +1,15 @@
 //! AWS's Query protocol, which EC2, ELBv2, Auto Scaling and IAM speak: a signed form in, XML out; here both are JSON values.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use aws_config::default_provider::credentials::DefaultCredentialsChain;
-use aws_config::provider_config::ProviderConfig;
-use aws_credential_types::Credentials;
-use aws_credential_types::provider::ProvideCredentials;
-use aws_credential_types::provider::error::CredentialsError;
 use aws_sigv4::http_request::{SignableBody, SignableRequest, sign};
-use aws_smithy_http_client::tls;
 use control::cloud::model::{Cause, Problem};
 use control::json;
 use serde_json::Value;
 
 use super::Aws;
 use crate::Result;
-use crate::calls::{cause_of, sentence, unavailable};
-
-/// Credentials are fetched anew so long before their end.
-const RENEW_BEFORE: Duration = Duration::from_secs(120);
+use crate::calls::{cause_of, unavailable};
 
 /// Its name, as in permissions, and its version.
 pub type Service = (&'static str, &'static str);
@@ -39,47 +30,27 @@ const CAUSES: &[(Cause, &[&str])] = &[
 ];
 
 impl Aws {
-    /// From the environment, a profile, a web identity, the container or the instance's role.
-    async fn credentials(&self) -> Result<Credentials> {
-        let mut kept = self.credentials.lock().await;
-        if let Some(kept) =
-            kept.as_ref().filter(|kept| kept.expiry().is_none_or(|end| end > SystemTime::now() + RENEW_BEFORE))
-        {
-            return Ok(kept.clone());
-        }
-        let client = aws_smithy_http_client::Builder::new()
-            .tls_provider(tls::Provider::Rustls(tls::rustls_provider::CryptoMode::Ring))
-            .build_https();
-        let config = ProviderConfig::without_region()
-            .with_http_client(client)
-            .with_behavior_version(Some(aws_config::BehaviorVersion::latest()));
-        let chain = DefaultCredentialsChain::builder()
-            .configure(config)
-            .region(aws_config::Region::new(self.settings.region.clone()))
-            .build()
-            .await;
-        let fetched = chain
-            .provide_credentials()
-            .await
-            .map_err(|error| match error {
-                CredentialsError::CredentialsNotLoaded(_) => {
-                    "set AWS_PROFILE, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".into()
-                }
-                other => sentence(&other),
-            })
-            .map_err(|why| Cause::Unauthenticated.because(format!("no credentials of AWS: {why}")))?;
-        Ok(kept.insert(fetched).clone())
-    }
-
     async fn signed(&self, service: Service, body: String) -> Result<http::Request<String>> {
         let region = if service == IAM { "us-east-1" } else { &self.settings.region };
-        let url = match self.settings.endpoint.as_str() {
+        let service_id = match service {
+            ELB => "ELASTIC_LOAD_BALANCING_V2",
+            SCALING => "AUTO_SCALING",
+            IAM => "IAM",
+            _ => "EC2",
+        };
+        let endpoint = match self.settings.endpoint.as_str() {
+            "" => self.environment.aws_endpoint(service_id).unwrap_or_default(),
+            given => given,
+        };
+        let url = match endpoint {
             "" if service == IAM => "https://iam.amazonaws.com/".to_owned(),
             "" => format!("https://{}.{region}.amazonaws.com/", service.0),
             given => format!("{given}/"),
         };
-        let (identity, form) =
-            (self.credentials().await?.into(), ("content-type", "application/x-www-form-urlencoded; charset=utf-8"));
+        let (identity, form) = (
+            self.credentials.get().await?.into(),
+            ("content-type", "application/x-www-form-urlencoded; charset=utf-8"),
+        );
         let signer = aws_sigv4::sign::v4::SigningParams::builder()
             .identity(&identity)
             .region(region)
@@ -104,7 +75,7 @@ impl Aws {
             .send(self.signed(service, body).await?, |status, text| refusal(service, action, status, text))
             .await;
         if answer.as_ref().is_err_and(|problem| problem.cause == Cause::Unauthenticated) {
-            *self.credentials.lock().await = None;
+            self.credentials.invalidate().await;
         }
         let (_, text) = answer?;
         let document = roxmltree::Document::parse(&text).map_err(unavailable)?;

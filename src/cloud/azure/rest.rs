@@ -4,15 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use azure_core::credentials::{AccessToken, TokenCredential};
+use azure_core::http::{ClientOptions, Transport};
 use azure_identity::{
-    ClientSecretCredential, DeveloperToolsCredential, ManagedIdentityCredential, WorkloadIdentityCredential,
+    ClientSecretCredential, ClientSecretCredentialOptions, DeveloperToolsCredential, ManagedIdentityCredential,
+    ManagedIdentityCredentialOptions, UserAssignedId, WorkloadIdentityCredential,
 };
 use control::cloud::model::{Cause, Problem};
 use control::json::{items, text};
 use serde_json::Value;
 
 use super::Azure;
-use crate::calls::{OPERATION_MAX, cause_of, sentence};
+use crate::calls::{self, OPERATION_MAX, cause_of, sentence};
 use crate::{CLUSTER_TAG, Result, covers, found, last, not_ours, own, patiently};
 
 const PUBLIC: &str = "https://management.azure.com";
@@ -65,7 +67,13 @@ fn problem(status: u16, error: &Value) -> Problem {
 }
 
 /// A client secret or a workload identity where the environment names one; else the login of `az`, then the machine's identity.
-fn sources() -> azure_core::Result<Vec<Arc<dyn TokenCredential>>> {
+fn sources(client: reqwest::Client) -> azure_core::Result<Vec<Arc<dyn TokenCredential>>> {
+    let client_options = ClientOptions { transport: Some(Transport::new(Arc::new(client))), ..Default::default() };
+    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let managed = Some(ManagedIdentityCredentialOptions {
+        user_assigned_id: variable("AZURE_CLIENT_ID").map(UserAssignedId::ClientId),
+        client_options: client_options.clone(),
+    });
     let variables = [
         "AZURE_TENANT_ID",
         "AZURE_CLIENT_ID",
@@ -73,19 +81,26 @@ fn sources() -> azure_core::Result<Vec<Arc<dyn TokenCredential>>> {
         "AZURE_FEDERATED_TOKEN_FILE",
         "IDENTITY_ENDPOINT",
     ];
-    Ok(match variables.map(|name| std::env::var(name).ok()) {
+    Ok(match variables.map(variable) {
         [Some(tenant), Some(client), Some(secret), ..] => {
-            vec![ClientSecretCredential::new(&tenant, client, secret.into(), None)?]
+            vec![ClientSecretCredential::new(
+                &tenant,
+                client,
+                secret.into(),
+                Some(ClientSecretCredentialOptions { client_options }),
+            )?]
         }
         [.., Some(_), _] => vec![WorkloadIdentityCredential::new(None)?],
-        [.., Some(_)] => vec![ManagedIdentityCredential::new(None)?],
-        _ => vec![DeveloperToolsCredential::new(None)?, ManagedIdentityCredential::new(None)?],
+        [.., Some(_)] => vec![ManagedIdentityCredential::new(managed)?],
+        _ => vec![DeveloperToolsCredential::new(None)?, ManagedIdentityCredential::new(managed)?],
     })
 }
 
 async fn fetch_token() -> Result<AccessToken> {
     let mut failures = Vec::new();
-    for source in sources().map_err(|error| Cause::Unauthenticated.because(sentence(&error)))? {
+    // The library's own client would send requests for the machine's identity to `HTTP_PROXY`.
+    let client = calls::client(calls::with_proxy_from_env(reqwest::Client::builder()), None).await?;
+    for source in sources(client).map_err(|error| Cause::Unauthenticated.because(sentence(&error)))? {
         match tokio::time::timeout(TOKEN_MAX, source.get_token(&[&format!("{PUBLIC}/.default")], None)).await {
             Ok(Ok(token)) => return Ok(token),
             Ok(Err(error)) => failures.push(error.to_string().replace('\n', " ")),

@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use super::Gcp;
 use crate::calls::{OPERATION_MAX, cause_of, sentence};
+use crate::environment::{Environment, GCP_ENDPOINT};
 use crate::{CLUSTER_TAG, Result, covers, found, last, not_ours, own, patiently};
 
 /// By a part of the reason or code, without case and `_`; the first that fits.
@@ -66,8 +67,11 @@ impl Gcp {
     }
 
     async fn call(&self, method: &str, link: &str, body: Value) -> Result<Value> {
-        let endpoint =
-            if self.settings.endpoint.is_empty() { "https://compute.googleapis.com" } else { &self.settings.endpoint };
+        let environment = Environment::of(std::env::var(GCP_ENDPOINT).map(|url| (GCP_ENDPOINT, url)));
+        let endpoint = match self.settings.endpoint.as_str() {
+            "" => environment.endpoint("gcp").unwrap_or("https://compute.googleapis.com"),
+            given => given,
+        };
         let request = http::Request::builder().method(method).uri(format!("{endpoint}/compute/v1/{}", path(link)));
         let answer = self
             .calls

@@ -87,7 +87,7 @@ impl Rig {
     pub async fn new(provider: &str, region: &str, machine_type: &'static str) -> Self {
         let (new, client) = (
             format!("http://{}/new/{provider}", SERVER.1),
-            crate::calls::client(reqwest::Client::builder()).await.unwrap(),
+            crate::calls::client(reqwest::Client::builder(), None).await.unwrap(),
         );
         let endpoint = format!("http://127.0.0.1:{}", client.get(new).send().await.unwrap().text().await.unwrap());
         let settings = Settings {

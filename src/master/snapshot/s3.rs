@@ -1,20 +1,21 @@
 //! S3-compatible storage: `object_store` over our own HTTP client, so that no second TLS library and no second HTTP client is
-//! built. Credentials come from the usual places: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_REGION`, `AWS_ENDPOINT_URL`
-//! (with `AWS_ALLOW_HTTP=true` for one without TLS), or the role of the machine.
+//! built. Endpoint, region, credentials and proxy come from the same variables and files as for the AWS command line.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
+use cloud::environment::Environment;
 use http_body_util::BodyExt;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector as Tcp;
 use hyper_util::rt::TokioExecutor;
-use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::client::{
     ClientOptions, HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse,
     HttpResponseBody, HttpService,
 };
 use object_store::{BackoffConfig, RetryConfig};
+use rpc::http_proxy::{self, ProxyRules};
 
 use crate::Error;
 
@@ -26,39 +27,90 @@ const RETRIES: usize = 3;
 /// # Errors
 /// When the settings in the environment make no sense.
 pub fn bucket(name: &str) -> Result<AmazonS3, Error> {
-    bucket_of(AmazonS3Builder::from_env(), name)
+    let environment = Environment::load();
+    // `from_env` also reads object_store's own variables, such as those for server-side encryption.
+    let mut settings = AmazonS3Builder::from_env();
+    if let Some(region) = environment.region("aws") {
+        settings = settings.with_region(region);
+    }
+    if let Some(endpoint) = environment.aws_endpoint("S3") {
+        settings = settings.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint);
+    }
+    #[cfg(feature = "aws")]
+    if environment.first(&["AWS_ACCESS_KEY_ID", "AWS_METADATA_ENDPOINT", "AWS_IMDSV1_FALLBACK"]).is_none() {
+        let region = environment.region("aws").unwrap_or("us-east-1");
+        let cache = cloud::AwsCredentialCache::new(region, environment.aws_ca_bundle());
+        settings = settings.with_credentials(std::sync::Arc::new(SdkCredentials(cache)));
+    }
+    bucket_of(settings, name, Connector { proxies: ProxyRules::from_env(), ca_bundle: environment.aws_ca_bundle() })
 }
 
-pub(super) fn bucket_of(settings: AmazonS3Builder, name: &str) -> Result<AmazonS3, Error> {
+/// Adapts the SDK's credential chain, which unlike object_store's own knows profiles, SSO and `AWS_EC2_METADATA_*`.
+#[cfg(feature = "aws")]
+#[derive(Debug)]
+struct SdkCredentials(cloud::AwsCredentialCache);
+
+#[cfg(feature = "aws")]
+#[async_trait::async_trait]
+impl object_store::CredentialProvider for SdkCredentials {
+    type Credential = object_store::aws::AwsCredential;
+
+    async fn get_credential(&self) -> object_store::Result<std::sync::Arc<Self::Credential>> {
+        let failed = |problem: control::cloud::model::Problem| object_store::Error::Generic {
+            store: "S3",
+            source: problem.to_string().into(),
+        };
+        let found = self.0.get().await.map_err(failed)?;
+        Ok(std::sync::Arc::new(object_store::aws::AwsCredential {
+            key_id: found.access_key_id().to_owned(),
+            secret_key: found.secret_access_key().to_owned(),
+            token: found.session_token().map(str::to_owned),
+        }))
+    }
+}
+
+pub(super) fn bucket_of(settings: AmazonS3Builder, name: &str, connector: Connector) -> Result<AmazonS3, Error> {
     let retry = RetryConfig { backoff: BackoffConfig::default(), max_retries: RETRIES, retry_timeout: RETRY_LIMIT };
     settings
         .with_bucket_name(name)
         .with_retry(retry)
         // Not every store knows requests that delete several.
         .with_disable_bulk_delete(true)
-        .with_http_connector(Connector)
+        .with_http_connector(connector)
         .build()
         .map_err(|error| Error::Invalid(format!("s3://{name}: {error}")))
 }
 
-#[derive(Debug)]
-struct Connector;
+/// Creates the HTTP client. The default uses no proxy and the machine's root certificates.
+#[derive(Debug, Default)]
+pub(super) struct Connector {
+    pub proxies: ProxyRules,
+    pub ca_bundle: Option<PathBuf>,
+}
 
 impl HttpConnector for Connector {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        let tls = rpc::tls::web_client()
+        let tls = rpc::tls::web_client_trusting(self.ca_bundle.as_deref())
             .map_err(|error| object_store::Error::Generic { store: "S3", source: Box::new(error) })?;
-        let https = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1().build();
-        Ok(HttpClient::new(Web(Client::builder(TokioExecutor::new()).build(https))))
+        let connector = http_proxy::Connector::new(self.proxies.clone());
+        let https = HttpsConnectorBuilder::new()
+            .with_tls_config(tls)
+            .https_or_http()
+            .enable_http1()
+            .wrap_connector(connector.clone());
+        Ok(HttpClient::new(Web(Client::builder(TokioExecutor::new()).build(https), connector)))
     }
 }
 
 #[derive(Debug)]
-struct Web(Client<HttpsConnector<Tcp>, HttpRequestBody>);
+struct Web(Client<HttpsConnector<http_proxy::Connector>, HttpRequestBody>, http_proxy::Connector);
 
 #[async_trait::async_trait]
 impl HttpService for Web {
-    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        if let Some(authorization) = self.1.request_authorization(request.uri()) {
+            request.headers_mut().insert(http::header::PROXY_AUTHORIZATION, authorization);
+        }
         let failed = |error: hyper_util::client::legacy::Error| {
             let kind = if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Request };
             HttpError::new(kind, error)
@@ -67,5 +119,35 @@ impl HttpService for Web {
         let answer = answer.map_err(|late| HttpError::new(HttpErrorKind::Timeout, late))?.map_err(failed)?;
         Ok(answer
             .map(|body| HttpResponseBody::new(body.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error)))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use object_store::ObjectStore;
+    use tokio::io::{AsyncBufReadExt, BufReader};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn plain_requests_are_forwarded_by_the_proxy_with_its_credentials() {
+        let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
+        let url = format!("me:secret@{}", proxy.local_addr().expect("address"));
+        let proxies = ProxyRules::from_variables(|name| (name == "http_proxy").then(|| url.clone()));
+        let settings = AmazonS3Builder::new().with_endpoint("http://s3.invalid").with_skip_signature(true);
+        let store = bucket_of(settings, "vault", Connector { proxies, ca_bundle: None }).expect("a bucket");
+        let request_head = async {
+            let mut lines = BufReader::new(proxy.accept().await.expect("accept").0).lines();
+            let mut head = String::new();
+            while let Some(line) = lines.next_line().await.expect("read").filter(|line| !line.is_empty()) {
+                head += &line;
+            }
+            head
+        };
+        let head = tokio::select! {
+            head = request_head => head,
+            listed = store.list_with_delimiter(None) => panic!("the proxy was not asked: {listed:?}"),
+        };
+        assert!(head.starts_with("GET http://s3.invalid/vault?") && head.contains("Basic bWU6c2VjcmV0"), "{head}");
     }
 }

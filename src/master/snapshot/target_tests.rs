@@ -99,7 +99,7 @@ async fn bucket() -> (Bucket, Target) {
         .with_region("here")
         .with_access_key_id("AKID")
         .with_secret_access_key("secret");
-    let store = Arc::new(s3::bucket_of(settings, "vault").expect("a bucket"));
+    let store = Arc::new(s3::bucket_of(settings, "vault", s3::Connector::default()).expect("a bucket"));
     let folder = object_store::path::Path::from("backups/one");
     (bucket, Target::Store { store, folder, url: "s3://vault/backups/one".into() })
 }

@@ -1,0 +1,75 @@
+//! Builds the Kubernetes API client, with the proxy that kubectl would use.
+//!
+//! kube's own proxy support is not used: it compares `NO_PROXY` with the proxy's URL instead of the server's, proxies loopback, and
+//! rejects lists that Go accepts.
+
+use anyhow::{Context, Result};
+use hyper_util::rt::TokioExecutor;
+use kube::client::retry::RetryPolicy;
+use kube::client::{Body, ConfigExt};
+use kube::config::{KubeConfigOptions, Kubeconfig};
+use rpc::http_proxy::{Connector, Proxy, ProxyRules};
+use tower::retry::RetryLayer;
+use tower::{BoxError, ServiceBuilder};
+
+const PROXY_URL: &str = "the kubeconfig's proxy-url";
+
+/// Returns the `proxy-url` of the cluster of `context`, or of the current context. It wins over the environment.
+///
+/// # Errors
+/// When it is malformed.
+pub fn configured_proxy(kubeconfig: &Kubeconfig, context: Option<&str>) -> Result<Option<Proxy>> {
+    let url = || {
+        let name = context.or(kubeconfig.current_context.as_deref())?;
+        let context = kubeconfig.contexts.iter().find(|known| known.name == name)?.context.as_ref()?;
+        let cluster = kubeconfig.clusters.iter().find(|known| known.name == context.cluster)?.cluster.as_ref()?;
+        cluster.proxy_url.as_deref().filter(|url| !url.is_empty())
+    };
+    Ok(url().map(|url| Proxy::parse(url, PROXY_URL)).transpose()?)
+}
+
+/// Loads a context. In the result, `proxy_url` is the proxy that the kubeconfig or else `environment` selects for its server.
+///
+/// # Errors
+/// When the context is incomplete or the proxy's URL is malformed.
+pub async fn config(
+    mut kubeconfig: Kubeconfig,
+    options: &KubeConfigOptions,
+    environment: ProxyRules,
+) -> Result<kube::Config> {
+    let rules = configured_proxy(&kubeconfig, options.context.as_deref())?.map_or(environment, ProxyRules::always);
+    for cluster in kubeconfig.clusters.iter_mut().filter_map(|named| named.cluster.as_mut()) {
+        // The placeholder keeps kube from parsing `HTTPS_PROXY` by itself.
+        cluster.proxy_url = Some("http://placeholder".to_owned());
+    }
+    let mut config = kube::Config::from_custom_kubeconfig(kubeconfig, options).await?;
+    config.proxy_url =
+        rules.proxy_for(&config.cluster_url)?.map(|proxy| proxy.url_with_credentials().parse()).transpose()?;
+    Ok(config)
+}
+
+/// Creates a client for `config`. Watches, logs, exec and port-forward use its proxy too.
+///
+/// # Errors
+/// When the credentials cannot be used.
+pub fn client(mut config: kube::Config) -> Result<kube::Client> {
+    const TLS_FAILED: &str = "cannot set up TLS with the kubeconfig's certificates";
+    let Some(url) = config.proxy_url.take() else { return kube::Client::try_from(config).context(TLS_FAILED) };
+    let (proxy, environment) = (Proxy::parse(&url.to_string(), PROXY_URL)?, ProxyRules::from_env());
+    // With the environment's rules, an error also names `NO_PROXY` as a cure.
+    let is_from_environment = environment.proxy_for(&config.cluster_url) == Ok(Some(&proxy));
+    let connector = Connector::new(if is_from_environment { environment } else { ProxyRules::always(proxy) });
+    if let Some(authorization) = connector.request_authorization(&config.cluster_url) {
+        config.headers.push((http::header::PROXY_AUTHORIZATION, authorization));
+    }
+    let connector = config.rustls_https_connector_with_connector(connector).context(TLS_FAILED)?;
+    let http = hyper_util::client::legacy::Client::builder(TokioExecutor::new()).build::<_, Body>(connector);
+    let service = ServiceBuilder::new()
+        .layer(config.base_uri_layer())
+        .option_layer(config.default_retry.then(|| RetryLayer::new(RetryPolicy::server_retry())))
+        .option_layer(config.auth_layer()?)
+        .layer(config.extra_headers_layer()?)
+        .map_err(BoxError::from)
+        .service(http);
+    Ok(kube::Client::new(service, config.default_namespace))
+}

@@ -1,0 +1,163 @@
+//! Selects the Docker Engine from `DOCKER_HOST`, `DOCKER_CONTEXT` or the current Docker context, as the `docker` command does.
+//!
+//! The selection is recorded as the setting `docker-host` when a node is created, so the systemd unit and `cluster leave` use the
+//! same engine whatever their environment is.
+//!
+//! **Invariant:** the environment never moves an existing node to another engine, where its pods would run a second time.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail};
+use kubelet::runtime::docker::DEFAULT_HOST;
+use serde_json::Value;
+
+use super::progress::note;
+use super::settings::{Flags, Settings};
+
+const SETTING: &str = "docker-host";
+
+/// An engine that the environment selects.
+#[derive(Debug, PartialEq, Eq)]
+struct Selection {
+    host: String,
+    /// The variable or context that selects it, for messages.
+    origin: String,
+}
+
+/// Sets `docker-host` for a new node from the environment, unless the user has set it.
+///
+/// # Errors
+/// When the selected engine is not a local socket, or the Docker context cannot be read.
+pub fn select(flags: &mut Flags) -> Result<()> {
+    let settings = flags.resolve(&BTreeMap::new())?;
+    if !settings.is_default(SETTING) {
+        return local_socket(settings.text(SETTING).unwrap_or_default(), "the setting docker-host").map(drop);
+    }
+    if let Some(Selection { host, origin }) = from_environment(&variable)? {
+        let host = local_socket(&host, &origin)?;
+        note(format!("using the Docker Engine at {host}, selected by {origin}"));
+        flags.set(SETTING, host);
+    }
+    Ok(())
+}
+
+/// Returns the engine that the environment selects, or the default one.
+///
+/// # Errors
+/// As for [`select`].
+pub fn current() -> Result<String> {
+    from_environment(&variable)?.map_or(Ok(DEFAULT_HOST.to_owned()), |found| local_socket(&found.host, &found.origin))
+}
+
+/// Returns a warning if the environment selects another engine than the one that an existing node uses.
+pub fn mismatch(settings: &Settings) -> Option<String> {
+    let used = settings.text(SETTING).unwrap_or_default();
+    let file = |host: &str| Path::new(host.strip_prefix("unix://").unwrap_or(host)).canonicalize().ok();
+    let problem = match from_environment(&variable) {
+        Ok(None) => return None,
+        Ok(Some(Selection { host, .. }))
+            if host == used || file(&host).is_some_and(|path| Some(path) == file(used)) =>
+        {
+            return None;
+        }
+        Ok(Some(Selection { host, origin })) => format!("{origin} selects the Docker Engine at {host}"),
+        Err(error) => format!("{error:#}"),
+    };
+    Some(format!(
+        "{problem}, but this node keeps its pods on the engine at {used}; to move it, remove the node and create it again"
+    ))
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+fn from_environment(variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<Selection>> {
+    if let Some(host) = variable("DOCKER_HOST") {
+        return Ok(Some(Selection { host, origin: "DOCKER_HOST".to_owned() }));
+    }
+    let home = || variable("HOME").map_or_else(|| PathBuf::from("/root"), PathBuf::from);
+    let config_dir = variable("DOCKER_CONFIG").map_or_else(|| home().join(".docker"), PathBuf::from);
+    let context = match variable("DOCKER_CONTEXT") {
+        Some(name) => Some(name),
+        None => read_json(&config_dir.join("config.json"))?["currentContext"].as_str().map(str::to_owned),
+    };
+    let Some(name) = context.filter(|name| !name.is_empty() && name != "default") else { return Ok(None) };
+    // Without this directory there are no contexts, which the error below says.
+    for entry in std::fs::read_dir(config_dir.join("contexts/meta")).into_iter().flatten().flatten() {
+        let meta = read_json(&entry.path().join("meta.json"))?;
+        if let Some(host) = meta["Endpoints"]["docker"]["Host"].as_str().filter(|_| meta["Name"] == name.as_str()) {
+            return Ok(Some(Selection { host: host.to_owned(), origin: format!("the Docker context {name:?}") }));
+        }
+    }
+    bail!("the Docker context {name:?} does not exist in {}; select an engine with --docker-host", config_dir.display())
+}
+
+/// Returns null for a file that is missing or empty.
+fn read_json(path: &Path) -> Result<Value> {
+    let failed = || format!("cannot read {}; repair it, or select an engine with --docker-host", path.display());
+    match std::fs::read(path) {
+        Ok(bytes) if bytes.trim_ascii().is_empty() => Ok(Value::Null),
+        Ok(bytes) => serde_json::from_slice(&bytes).with_context(failed),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Value::Null),
+        Err(error) => Err(error).with_context(failed),
+    }
+}
+
+/// Returns the address as `unix://` and an absolute path.
+fn local_socket(host: &str, origin: &str) -> Result<String> {
+    match host.strip_prefix("unix://").or(host.starts_with('/').then_some(host)) {
+        Some("") => Ok(DEFAULT_HOST.to_owned()),
+        Some(path) => Ok(format!("unix://{}", std::path::absolute(path)?.display())),
+        None => bail!(
+            "{origin} selects the Docker Engine at {host}, which is not a Unix socket. A node mounts volumes and configures the \
+             network for its engine, so both must be on the same machine: run hactl there, or give --docker-host {DEFAULT_HOST}"
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_engine_is_selected_as_by_the_docker_command() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let home = dir.path().display().to_string();
+        for name in ["current", "other"] {
+            let context = dir.path().join(".docker/contexts/meta").join(format!("hash-of-{name}"));
+            std::fs::create_dir_all(&context).expect("a directory");
+            let meta = serde_json::json!({"Name": name, "Endpoints": {"docker": {"Host": format!("unix:///{name}")}}});
+            std::fs::write(context.join("meta.json"), meta.to_string()).expect("written");
+        }
+        std::fs::write(dir.path().join(".docker/config.json"), r#"{"currentContext": "current"}"#).expect("written");
+        let selected = |variables: &[(&str, &str)]| {
+            let lookup = |name: &str| match name {
+                "HOME" => Some(home.clone()),
+                _ => variables.iter().find(|(set, _)| *set == name).map(|(_, value)| (*value).to_owned()),
+            };
+            from_environment(&lookup).map(|found| found.map_or_else(String::new, |found| found.host)).ok()
+        };
+        assert_eq!(selected(&[]).as_deref(), Some("unix:///current"));
+        assert_eq!(selected(&[("DOCKER_CONTEXT", "other")]).as_deref(), Some("unix:///other"));
+        assert_eq!(
+            selected(&[("DOCKER_CONTEXT", "other"), ("DOCKER_HOST", "unix:///a")]).as_deref(),
+            Some("unix:///a")
+        );
+        assert_eq!(selected(&[("DOCKER_CONTEXT", "default")]).as_deref(), Some(""));
+        assert_eq!(selected(&[("DOCKER_CONFIG", "/nonexistent")]).as_deref(), Some(""));
+        assert_eq!(selected(&[("DOCKER_CONTEXT", "missing")]), None);
+    }
+
+    #[test]
+    fn only_local_sockets_are_accepted() {
+        for host in ["unix:///run/a.sock", "/run/a.sock"] {
+            assert_eq!(local_socket(host, "DOCKER_HOST").expect("a socket"), "unix:///run/a.sock");
+        }
+        for host in ["tcp://192.0.2.1:2376", "ssh://user@host", "host:2375"] {
+            let error = local_socket(host, "DOCKER_HOST").expect_err("a remote engine").to_string();
+            assert!(error.contains("DOCKER_HOST") && error.contains(host), "{error}");
+        }
+    }
+}
