@@ -50,6 +50,21 @@ pub struct NodeRole {
 }
 
 impl Installation {
+    /// # Errors
+    /// When `dir` belongs to a cluster already.
+    pub fn reject_existing(dir: &Path) -> Result<()> {
+        if Self::exists(dir) {
+            let present = Self::load(dir)?;
+            bail!(
+                "{} already belongs to cluster {} as `{}`; `hactl cluster leave` undoes that and keeps volume data, or give another --data-dir",
+                dir.display(),
+                present.cluster_id,
+                present.name
+            );
+        }
+        Ok(())
+    }
+
     pub fn exists(data_dir: &Path) -> bool {
         data_dir.join(FILE).exists()
     }
@@ -92,15 +107,7 @@ impl Draft {
     /// # Errors
     /// When the directory is in use, or holds something other than what `hactl cluster leave` keeps.
     pub fn begin(dir: &Path) -> Result<Self> {
-        if Installation::exists(dir) {
-            let present = Installation::load(dir)?;
-            bail!(
-                "{} already belongs to cluster {} as `{}`; `hactl cluster leave` undoes that and keeps volume data, or give another --data-dir",
-                dir.display(),
-                present.cluster_id,
-                present.name
-            );
-        }
+        Installation::reject_existing(dir)?;
         let created = !dir.exists();
         std::fs::DirBuilder::new()
             .recursive(true)

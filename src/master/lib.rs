@@ -55,6 +55,7 @@ mod store;
 mod streams;
 mod tokensecrets;
 mod trust;
+mod tunnel_probe;
 mod upkeep;
 mod usage;
 pub mod versions;
@@ -66,12 +67,15 @@ pub use error::Error;
 pub use fence::known_epoch;
 pub use latency::sync_times;
 pub use metrics::text as recorded;
+pub use reachability::connect as probe_tcp;
 pub use run::run;
 pub use setup::{
-    Create, Created, Join, JoinMaster, Joined, check_peer_ports, create, join, noted_masters, write_kubeconfig,
+    ClosedPeerPorts, Create, Created, Join, JoinMaster, Joined, check_peer_ports, closed_peer_ports, create, join,
+    noted_masters, probe, write_kubeconfig,
 };
 pub use store::StoreBounds;
 pub use trust::{Offline, renew_offline};
+pub use tunnel_probe::TUNNEL_PROBE;
 
 #[cfg(test)]
 mod tests;

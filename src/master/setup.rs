@@ -163,6 +163,7 @@ pub async fn join(options: &Join) -> Result<Joined, Error> {
         nonce: options.nonce.clone(),
         replaces: options.replaces.clone().unwrap_or_default(),
         epoch: options.epoch,
+        tunnel_probe_address: String::new(),
     };
     let call = |mut client: JoinClient| {
         let request = request.clone();
@@ -229,40 +230,70 @@ pub async fn join(options: &Join) -> Result<Joined, Error> {
 /// # Errors
 /// [`Error::Refused`] names the closed port and the direction; other errors are those of [`join`].
 pub async fn check_peer_ports(options: &Join, listen_peer: &str) -> Result<(), Error> {
-    // Port 0 is chosen only when the master starts.
-    let Some(master) = options.master.as_ref().filter(|master| !master.advertise_peer.ends_with(":0")) else {
-        return Ok(());
-    };
+    let ClosedPeerPorts { incoming, outgoing } = closed_peer_ports(options, listen_peer).await?;
+    let closed = Vec::from_iter(incoming.into_iter().chain(outgoing));
+    if closed.is_empty() { Ok(()) } else { Err(Error::Refused(format!("{}. Nothing was changed", closed.join("; ")))) }
+}
+
+/// The findings of [`closed_peer_ports`], each with its cause and cure.
+#[derive(Debug, Default)]
+pub struct ClosedPeerPorts {
+    /// The joining master's own port cannot be reached.
+    pub incoming: Option<String>,
+    /// The joining master cannot reach these members.
+    pub outgoing: Vec<String>,
+}
+
+/// Has the master verify the token, probe the addresses that are set in `probes`, and describe the cluster. Changes nothing.
+///
+/// # Errors
+/// Those of [`join`]. A master of an earlier version that cannot check gives an empty response instead.
+pub async fn probe(options: &Join, probes: pb::JoinRequest) -> Result<pb::CheckPeerPortResponse, Error> {
     let token = Token::parse(&options.token).map_err(|cause| Error::Invalid(cause.to_string()))?;
-    let _listener = tokio::net::TcpListener::bind(listen_peer).await.map_err(|source| Error::Port {
-        what: "peer",
-        setting: "listen-peer",
-        address: listen_peer.to_owned(),
-        source,
-    })?;
+    let request = pb::JoinRequest {
+        token_id: token.id.clone(),
+        token_secret: token.secret.clone(),
+        master: options.master.is_some(),
+        node: options.node.is_some(),
+        name: options.node.clone().unwrap_or_default(),
+        member_name: options.master.as_ref().map(|master| master.name.clone()).unwrap_or_default(),
+        ..probes
+    };
     let call = |mut client: JoinClient| {
-        let request = pb::JoinRequest {
-            token_id: token.id.clone(),
-            token_secret: token.secret.clone(),
-            master: true,
-            member_name: master.name.clone(),
-            peer_address: master.advertise_peer.clone(),
-            ..Default::default()
-        };
+        let request = request.clone();
         async move {
             match client.check_peer_port(request).await {
-                // A master of an earlier version cannot check.
-                Err(status) if status.code() == tonic::Code::Unimplemented => {
+                // Earlier versions lack the call, or reject it for nodes.
+                Err(status) if matches!(status.code(), tonic::Code::Unimplemented | tonic::Code::InvalidArgument) => {
                     Ok(tonic::Response::new(Default::default()))
                 }
                 response => response,
             }
         }
     };
-    let response = call_with_retries(options, &token, call).await?;
-    let mut closed = Vec::new();
+    call_with_retries(options, &token, call).await
+}
+
+/// As [`check_peer_ports`], but returns the closed ports.
+///
+/// # Errors
+/// Those of [`join`], or [`Error::Port`] when `listen_peer` is in use.
+pub async fn closed_peer_ports(options: &Join, listen_peer: &str) -> Result<ClosedPeerPorts, Error> {
+    // Port 0 is chosen only when the master starts.
+    let Some(master) = options.master.as_ref().filter(|master| !master.advertise_peer.ends_with(":0")) else {
+        return Ok(ClosedPeerPorts::default());
+    };
+    let _listener = tokio::net::TcpListener::bind(listen_peer).await.map_err(|source| Error::Port {
+        what: "peer",
+        setting: "listen-peer",
+        address: listen_peer.to_owned(),
+        source,
+    })?;
+    let probes = pb::JoinRequest { peer_address: master.advertise_peer.clone(), ..Default::default() };
+    let response = probe(options, probes).await?;
+    let mut incoming = None;
     if !response.error.is_empty() {
-        closed.push(format!(
+        incoming = Some(format!(
             "the master at {} cannot connect to this machine's peer port {} ({}): allow incoming TCP port {} here, or correct \
              --advertise",
             options.address,
@@ -279,8 +310,7 @@ pub async fn check_peer_ports(options: &Join, listen_peer: &str) -> Result<(), E
              here to there"
         ))
     });
-    closed.extend(futures::future::join_all(probes).await.into_iter().flatten());
-    if closed.is_empty() { Ok(()) } else { Err(Error::Refused(format!("{}. Nothing was changed", closed.join("; ")))) }
+    Ok(ClosedPeerPorts { incoming, outgoing: futures::future::join_all(probes).await.into_iter().flatten().collect() })
 }
 
 /// What a joiner is told that knows of a later epoch than the master it asks.
@@ -289,6 +319,18 @@ pub(crate) fn of_before(epoch: u64, known: u64) -> String {
         "the cluster went on in epoch {known}, as this machine knows, and the master that was asked is of epoch {epoch}: stop that one, and \
          ask a master of the later epoch"
     )
+}
+
+/// Removes the address from the cause of a connection error, whose message names it already.
+fn without_repeated_address(error: rpc::join::Error) -> rpc::join::Error {
+    match error {
+        rpc::join::Error::Unreachable { address, cause } => {
+            let cause = cause.trim_start_matches(format!("{address}: ").as_str());
+            let cause = cause.replace(format!("{address} did not answer").as_str(), "no response");
+            rpc::join::Error::Unreachable { address, cause }
+        }
+        other => other,
+    }
 }
 
 type JoinClient = pb::cluster_client::ClusterClient<tonic::transport::Channel>;
@@ -304,7 +346,7 @@ where
         let channel = match (rpc::join::connect(&options.address, token).await, lost.take()) {
             (Ok((channel, _)), _) => channel,
             (Err(_), Some(lost)) => return Err(lost),
-            (Err(error), None) => return Err(error.into()),
+            (Err(error), None) => return Err(without_repeated_address(error).into()),
         };
         match call(JoinClient::new(channel)).await {
             Ok(answer) => return Ok(answer.into_inner()),

@@ -35,6 +35,7 @@ mod traffic;
 mod view;
 
 pub use floating::api::hold as hold_virtual_ip;
+pub use mesh::tunnel_port;
 pub use run::{run, teardown};
 
 #[derive(Clone, Debug)]

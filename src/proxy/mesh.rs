@@ -46,6 +46,15 @@ impl Mode {
     }
 }
 
+/// Returns the UDP port on which nodes may receive tunnelled packets with this value of the setting `pod-network`.
+pub fn tunnel_port(pod_network: &str) -> Option<u16> {
+    match Mode::named(pod_network)? {
+        Mode::Auto | Mode::Vxlan => Some(VXLAN_PORT),
+        Mode::WireGuard => Some(WIREGUARD_PORT),
+        Mode::Routes | Mode::None => None,
+    }
+}
+
 /// The cluster's VXLAN network identifier.
 pub fn vni(prefix: &str) -> u32 {
     let [a, b, c, ..] = crate::digest(prefix);

@@ -330,6 +330,11 @@ impl Machine {
         lines[lines.len().saturating_sub(25)..].join("\n")
     }
 
+    /// Returns everything that hactl has written to stdout here.
+    pub fn printed(&self) -> String {
+        std::fs::read_to_string(self.dir.join("hactl.out")).unwrap_or_default()
+    }
+
     pub fn kubeconfig(&self) -> PathBuf {
         self.data_dir().join("admin.kubeconfig")
     }

@@ -17,6 +17,7 @@ mod node;
 mod once;
 mod pod_interference;
 mod pods;
+mod preflight;
 mod registry;
 mod resources;
 mod samples;

@@ -40,6 +40,7 @@ impl Machine {
             answer["token"].as_str().expect("a token"),
             "--docker-host",
             "unix:///nonexistent/docker.sock",
+            "--ignore-preflight-errors=all",
         ]);
         machine.child = Some(joined);
         machine

@@ -14,6 +14,7 @@ fn join(local: &Local, arguments: &[&str]) -> (Output, tempfile::TempDir) {
     let output = Command::new(HACTL)
         .args(["cluster", "join", &local.address("master-1"), "--foreground", "--node-name", "stranger", "--data-dir"])
         .arg(dir.path().join("data"))
+        .arg("--ignore-preflight-errors=all")
         .args(arguments)
         .stdin(Stdio::null())
         .output()
@@ -246,7 +247,7 @@ fn two_machines_with_one_node_name() {
             "--token",
             token,
         ])
-        .args(["--docker-host", "unix:///nonexistent/docker.sock", "--data-dir"])
+        .args(["--docker-host", "unix:///nonexistent/docker.sock", "--ignore-preflight-errors=all", "--data-dir"])
         .arg(&data)
         .stdin(Stdio::null())
         .stdout(Stdio::null())

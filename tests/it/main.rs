@@ -10,6 +10,7 @@ mod interrupted;
 mod members;
 mod newcomer;
 mod ports;
+mod preflight;
 mod recovery;
 mod secrets;
 mod snapshots;

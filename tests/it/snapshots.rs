@@ -162,6 +162,7 @@ impl Machine {
         let child = std::process::Command::new(crate::support::HACTL)
             .args(arguments)
             .args(["--node", "--node-name", "alone", "--docker-host", "unix:///nonexistent/docker.sock"])
+            .env("HACTL_IGNORE_PREFLIGHT_ERRORS", "all")
             .args([
                 "--advertise",
                 &format!("127.0.0.1:{}", self.ports[0]),

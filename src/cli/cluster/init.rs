@@ -10,13 +10,12 @@ use super::super::installation::Installation;
 use super::super::progress::Progress;
 use super::super::run;
 use super::super::settings::Flags;
-use super::{DataDir, prepare, recovery_key, unit};
+use super::preflight::Preflight;
+use super::{DataDir, prepare, readiness, unit};
 
 /// How long the first leader may take.
-const LEADS_WITHIN: Duration = Duration::from_secs(60);
+const LEADS_WITHIN: Duration = Duration::from_secs(120);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How long the printed tokens are valid.
-const TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 
 /// Make a new cluster with this machine as its first master
 #[derive(Debug, clap::Args)]
@@ -36,6 +35,8 @@ pub struct Init {
     #[arg(long)]
     foreground: bool,
     #[command(flatten)]
+    preflight: Preflight,
+    #[command(flatten)]
     flags: Flags,
 }
 
@@ -48,31 +49,38 @@ impl Init {
         let (advertise_api, advertise_peer) = addresses(self.advertise.as_deref(), &settings)?;
         let name = own_name(self.node_name.as_deref())?;
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
-        check(&data_dir, self.foreground)?;
-        let progress = Progress::start("making the cluster");
-        let installation = prepare::init(prepare::Init {
+        let options = prepare::Init {
             data_dir: data_dir.clone(),
             name: name.clone(),
             advertise_api,
             advertise_peer,
             node: self.node.then_some(name),
             flags: self.flags.clone(),
-        })
-        .await?;
+        };
+        self.preflight.init(&options, self.foreground).await?;
+        let progress = Progress::start("making the cluster");
+        let installation = prepare::init_after_preflight(options)?;
         progress.done("made");
-        serve(
-            &data_dir,
-            &installation,
-            self.foreground,
-            &self.flags,
-            announce_first(&data_dir, run::virtual_api(&settings)),
-        )
-        .await
+        let has_unit = installs(self.foreground);
+        let mut is_announced = false;
+        let announce = async {
+            let announce = announce_first(&data_dir, run::virtual_api(&settings));
+            let announced = super::init_secrets::explain_failure(announce, &data_dir, has_unit).await;
+            is_announced = true;
+            announced?;
+            // The first node has no peers whose checks would be worth waiting for.
+            readiness::wait(&data_dir, &installation, !has_unit, Duration::ZERO).await
+        };
+        let outcome = serve(&data_dir, &installation, self.foreground, &self.flags, announce).await;
+        if !is_announced {
+            eprintln!("{}", super::init_secrets::next_steps(&data_dir));
+        }
+        outcome
     }
 }
 
 /// Whether the machine runs by a systemd unit rather than by this process.
-fn installs(foreground: bool) -> bool {
+pub fn installs(foreground: bool) -> bool {
     !foreground && unit::systemd_runs()
 }
 
@@ -128,8 +136,8 @@ async fn announce_first(data_dir: &Path, virtual_api: Option<std::net::SocketAdd
         tokio::time::sleep(LOOK_EVERY).await;
     };
     progress.done("done");
-    let master = super::create_token(&access, true, true, TOKEN_TTL, "printed by init, for masters").await?;
-    let node = super::create_token(&access, false, true, TOKEN_TTL, "printed by init, for nodes").await?;
+    let master = super::init_secrets::create_token(&access, true, "printed by init, for masters").await?;
+    let node = super::init_secrets::create_token(&access, false, "printed by init, for nodes").await?;
     let info =
         status.members.first().and_then(|member| member.member.as_ref()).context("the status names no master")?;
     println!("kubeconfig: {}", kubeconfig.display());
@@ -141,18 +149,7 @@ async fn announce_first(data_dir: &Path, virtual_api: Option<std::net::SocketAdd
     println!("  hactl cluster join {} --master --token {master}", info.api_address);
     println!("On every machine that shall run pods:");
     println!("  hactl cluster join {} --node --token {node}", info.api_address);
-    let key = master::snapshot::RecoveryKey::generate();
-    match recovery_key::set(&access, &key, true).await {
-        Ok(true) => recovery_key::show(&key),
-        Ok(false) => {}
-        Err(error) => {
-            if matches!(error, recovery_key::NotSet::Unknown(_)) {
-                recovery_key::show(&key);
-            }
-            return Err(recovery_key::give_up(None, error));
-        }
-    }
-    Ok(())
+    super::init_secrets::create_recovery_key(&access).await
 }
 
 /// `host:port` of the API and of the peer port.

@@ -10,7 +10,8 @@ use super::super::credentials::{Access, FILE};
 use super::super::installation::Installation;
 use super::super::progress::Progress;
 use super::super::settings::Flags;
-use super::{DataDir, init, prepare};
+use super::preflight::Preflight;
+use super::{DataDir, init, prepare, readiness};
 
 /// How long a new master may take to catch up and vote.
 const VOTES_WITHIN: Duration = Duration::from_secs(600);
@@ -42,6 +43,8 @@ pub struct Join {
     #[command(flatten)]
     data_dir: DataDir,
     #[command(flatten)]
+    preflight: Preflight,
+    #[command(flatten)]
     flags: Flags,
 }
 
@@ -53,7 +56,6 @@ impl Join {
         let settings = self.flags.resolve(&Default::default())?;
         let name = init::own_name(self.node_name.as_deref())?;
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
-        init::check(&data_dir, self.foreground)?;
         let address = advertise::master_address(&self.address)?;
         let master = match self.master {
             true => Some(advertise::addresses(self.advertise.as_deref(), Some(address.as_str()), &settings)?),
@@ -61,8 +63,7 @@ impl Join {
         };
         // Before anything is said or made: most often it was not copied whole.
         rpc::token::Token::parse(&self.token)?;
-        let progress = Progress::start(format!("joining by {address}"));
-        let installation = prepare::join(prepare::Join {
+        let options = prepare::Join {
             data_dir: data_dir.clone(),
             name: name.clone(),
             address,
@@ -71,19 +72,22 @@ impl Join {
             node: (self.node || !self.master).then(|| name.clone()),
             replaces: None,
             flags: self.flags.clone(),
-        })
-        .await?;
-        progress.done("joined");
-        init::serve(&data_dir, &installation, self.foreground, &self.flags, announce(&data_dir, &installation)).await
+        };
+        self.preflight.join(&options, self.foreground).await?;
+        let progress = Progress::start(format!("joining by {}", options.address));
+        let installation = prepare::join_after_preflight(options).await?;
+        progress.done("registered");
+        let announce = async {
+            announce(&data_dir, &installation).await?;
+            readiness::wait(&data_dir, &installation, !init::installs(self.foreground), readiness::PROBLEM_WATCH).await
+        };
+        init::serve(&data_dir, &installation, self.foreground, &self.flags, announce).await
     }
 }
 
-/// Of a master: waits until it votes. A node says itself what it does.
+/// Waits until the installation's master, if it has one, votes.
 pub async fn announce(data_dir: &Path, installation: &Installation) -> Result<()> {
-    let Some(role) = &installation.master else {
-        println!("{} joined cluster {} as node", installation.name, installation.cluster_id);
-        return Ok(());
-    };
+    let Some(role) = &installation.master else { return Ok(()) };
     let access = Access::of(data_dir.join(FILE));
     let mut progress = Progress::start("waiting until this master votes");
     let since = Instant::now();

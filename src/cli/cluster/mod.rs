@@ -3,12 +3,15 @@
 
 mod certs;
 pub mod init;
+mod init_secrets;
 mod join;
 pub mod kubeconfig;
 mod leave;
 mod members;
 mod next;
+mod preflight;
 pub mod prepare;
+mod readiness;
 mod recover;
 pub mod recovery_key;
 mod replace;

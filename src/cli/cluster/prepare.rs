@@ -6,11 +6,13 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
+use ipnet::Ipv4Net;
 
 use super::super::credentials::FILE;
 use super::super::installation::{Draft, Installation, MasterRole, NodeRole};
 use super::super::run;
 use super::super::settings::{FIXED, Flags, Settings};
+use super::preflight::routes;
 
 /// Settings that a joiner takes over unless it was given its own.
 const SHARED: [&str; 8] = [
@@ -51,12 +53,42 @@ pub struct Join {
     pub flags: Flags,
 }
 
+impl Join {
+    /// Returns what the masters are asked for. `nonce` identifies this machine when it asks again.
+    pub fn request(&self, nonce: String) -> master::Join {
+        let master = self.master.clone().map(|(advertise_api, advertise_peer)| master::JoinMaster {
+            name: self.name.clone(),
+            advertise_api,
+            advertise_peer,
+            kubeconfig: self.data_dir.join(FILE),
+        });
+        master::Join {
+            data_dir: self.data_dir.clone(),
+            address: self.address.clone(),
+            token: self.token.clone(),
+            master,
+            node: self.node.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            nonce,
+            replaces: self.replaces.clone(),
+            epoch: 0,
+        }
+    }
+}
+
+/// Checks ports and ranges, then prepares the data dir of a first master.
 pub async fn init(options: Init) -> Result<Installation> {
     let settings = options.flags.resolve(&Default::default())?;
     for name in ["listen-api", "listen-peer"] {
         check_port(settings.text(name).unwrap_or_default(), name)?;
     }
     check_ranges(&settings)?;
+    init_after_preflight(options)
+}
+
+/// As [`init`], for a caller that has made those checks.
+pub fn init_after_preflight(options: Init) -> Result<Installation> {
+    let settings = options.flags.resolve(&Default::default())?;
     run::check_snapshot_dir(&options.data_dir, &settings)?;
     let draft = Draft::begin(&options.data_dir)?;
     let created = master::create(&master::Create {
@@ -90,33 +122,28 @@ pub async fn init(options: Init) -> Result<Installation> {
     Ok(installation)
 }
 
+/// Checks a master's ports, then joins and prepares the data dir.
 pub async fn join(options: Join) -> Result<Installation> {
-    let settings = options.flags.resolve(&Default::default())?;
+    Installation::reject_existing(&options.data_dir)?;
     if options.master.is_some() {
-        run::check_snapshot_dir(&options.data_dir, &settings)?;
+        let settings = options.flags.resolve(&Default::default())?;
         for name in ["listen-api", "listen-peer"] {
             check_port(settings.text(name).unwrap_or_default(), name)?;
         }
+        master::check_peer_ports(&options.request(String::new()), settings.text("listen-peer").unwrap_or_default())
+            .await?;
+    }
+    join_after_preflight(options).await
+}
+
+/// As [`join`], for a caller that has made those checks.
+pub async fn join_after_preflight(options: Join) -> Result<Installation> {
+    let settings = options.flags.resolve(&Default::default())?;
+    if options.master.is_some() {
+        run::check_snapshot_dir(&options.data_dir, &settings)?;
     }
     let draft = Draft::begin(&options.data_dir)?;
-    let master = options.master.clone().map(|(advertise_api, advertise_peer)| master::JoinMaster {
-        name: options.name.clone(),
-        advertise_api,
-        advertise_peer,
-        kubeconfig: options.data_dir.join(FILE),
-    });
-    let asked = master::Join {
-        data_dir: options.data_dir.clone(),
-        address: options.address.clone(),
-        token: options.token,
-        master,
-        node: options.node.clone(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        nonce: draft.nonce()?,
-        replaces: options.replaces,
-        epoch: 0,
-    };
-    master::check_peer_ports(&asked, settings.text("listen-peer").unwrap_or_default()).await?;
+    let asked = options.request(draft.nonce()?);
     let joined = match master::join(&asked).await {
         Ok(joined) => joined,
         Err(error @ master::Error::Lost(_)) => {
@@ -174,7 +201,7 @@ pub fn recorded(given: BTreeMap<String, String>, shared: BTreeMap<String, String
 
 /// # Errors
 /// When another process listens there: found out before anything is made.
-fn check_port(address: &str, setting: &str) -> Result<()> {
+pub fn check_port(address: &str, setting: &str) -> Result<()> {
     match std::net::TcpListener::bind(address) {
         Ok(_) => Ok(()),
         Err(error) => bail!(
@@ -186,73 +213,22 @@ fn check_port(address: &str, setting: &str) -> Result<()> {
 /// # Errors
 /// When the ranges of pods and Services overlap each other or a network of this host.
 fn check_ranges(settings: &Settings) -> Result<()> {
-    let [pods, services, _] = FIXED.map(|name| settings.text(name).unwrap_or_default());
-    if let (Some(of_pods), Some(of_services)) = (parse(pods), parse(services))
-        && overlap(of_pods, of_services)
-    {
-        bail!(
-            "cluster-cidr {pods} and service-cidr {services} overlap: pods and Services need ranges of their own; choose another with \
-             --service-cidr, such as 10.96.0.0/16, or with --cluster-cidr"
-        );
+    routes::check_disjoint(settings)?;
+    match routes::conflicts_of_new_cluster(settings)?.first() {
+        Some(conflict) => bail!("{conflict}"),
+        None => Ok(()),
     }
-    for (cidr, setting) in [(pods, "cluster-cidr"), (services, "service-cidr")] {
-        check_range(cidr, setting)?;
-    }
-    Ok(())
-}
-
-/// # Errors
-/// When a network of this host lies in the range.
-fn check_range(cidr: &str, setting: &str) -> Result<()> {
-    let Some(range) = parse(cidr) else { return Ok(()) };
-    if let Some((name, network)) = routes().into_iter().find(|(_, network)| overlap(range, *network)) {
-        bail!(
-            "{cidr} overlaps {}/{} of the interface {name} of this host; choose another range with --{setting}, such as 10.200.0.0/16",
-            network.0,
-            network.1
-        );
-    }
-    Ok(())
 }
 
 /// A range for the pods of a local cluster that neither `taken` nor a network of this host overlaps. Several clusters live side
 /// by side, and a range shows as taken only once its first node has its bridge: so where the search begins is left to chance.
 pub fn free_range(taken: &str) -> Result<String> {
-    let mut networks: Vec<Network> = routes().into_iter().map(|(_, network)| network).collect();
-    networks.extend(parse(taken));
+    let mut networks: Vec<Ipv4Net> = routes::read()?.into_iter().map(|route| route.network).collect();
+    networks.extend(taken.parse::<Ipv4Net>());
     let first = rand::random::<u8>() % 127;
-    let ranges = (0..127).map(|step| (Ipv4Addr::new(10, 128 + (first + step) % 127, 0, 0), 16));
-    let free = ranges.into_iter().find(|range| !networks.iter().any(|network| overlap(*range, *network)));
-    let (address, length) = free.context("every range of 10.128.0.0/9 is in use here; give --cluster-cidr")?;
-    Ok(format!("{address}/{length}"))
-}
-
-type Network = (Ipv4Addr, u32);
-
-fn parse(cidr: &str) -> Option<Network> {
-    let (address, length) = cidr.split_once('/')?;
-    Some((address.parse().ok()?, length.parse().ok()?))
-}
-
-fn overlap(one: Network, other: Network) -> bool {
-    let shift = 32 - one.1.min(other.1);
-    shift == 32 || u32::from(one.0) >> shift == u32::from(other.0) >> shift
-}
-
-/// The networks this host has a route to, by interface; default routes do not count.
-fn routes() -> Vec<(String, Network)> {
-    let text = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
-    let mut found = Vec::new();
-    for line in text.lines().skip(1) {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let (Some(name), Some(address), Some(mask)) = (fields.first(), fields.get(1), fields.get(7)) else { continue };
-        let number = |text: &str| u32::from_str_radix(text, 16).map(u32::swap_bytes);
-        let (Ok(address), Ok(mask)) = (number(address), number(mask)) else { continue };
-        if mask != 0 {
-            found.push(((*name).to_owned(), (Ipv4Addr::from(address), mask.leading_ones())));
-        }
-    }
-    found
+    let mut ranges = (0..127).map(|step| Ipv4Net::new_assert(Ipv4Addr::new(10, 128 + (first + step) % 127, 0, 0), 16));
+    let free = ranges.find(|range| !networks.iter().any(|network| routes::overlap(*range, *network)));
+    Ok(free.context("every range of 10.128.0.0/9 is in use here; give --cluster-cidr")?.to_string())
 }
 
 #[cfg(test)]
@@ -292,19 +268,5 @@ mod tests {
         assert!(error.contains("198.18.128.0/24 overlap") && error.contains("--service-cidr"), "{error}");
         assert_eq!(ranges("198.18.0.0/16", "198.19.0.0/16"), Ok(()));
         assert!(free_range("10.128.0.0/9").is_err(), "nothing is left beside the Services");
-    }
-
-    #[test]
-    fn overlapping_ranges() {
-        for (one, other, expected) in [
-            ("10.244.0.0/16", "10.244.3.0/24", true),
-            ("10.244.3.0/24", "10.244.0.0/16", true),
-            ("10.244.0.0/16", "10.245.0.0/16", false),
-            ("10.244.0.0/16", "10.0.0.0/8", true),
-            ("192.168.0.0/24", "10.0.0.0/8", false),
-        ] {
-            let (one, other) = (parse(one).expect(one), parse(other).expect(other));
-            assert_eq!(overlap(one, other), expected, "{one:?} {other:?}");
-        }
     }
 }

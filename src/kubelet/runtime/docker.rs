@@ -8,6 +8,7 @@ mod chains;
 mod engine;
 mod exits;
 mod logs;
+mod preflight;
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::Ipv4Addr;
@@ -39,6 +40,8 @@ use super::{
     Attached, Bridge, Container, Credentials, EXEC_OUTPUT_MAX, Error, Event, Exec, Image, Info, LogQuery, Network,
     Pipe, Progress, Resources, Result, Runtime, Spec, State, Stdio, Terminal, Usage, Written, cgroup, label,
 };
+
+pub use preflight::EngineReport;
 
 pub const DEFAULT_HOST: &str = "unix:///var/run/docker.sock";
 

@@ -69,13 +69,29 @@ impl ClusterService {
         Ok(answer)
     }
 
-    /// Connects to the peer port of a master that is about to join, and to those of the members.
+    /// Probes the addresses that a machine which is about to join has given, and the peer ports of the members.
     pub(super) async fn probe_joiner(&self, request: &pb::JoinRequest) -> Result<pb::CheckPeerPortResponse, Status> {
         let root = self.read().await?;
         self.check_token(&root, request)?;
-        if !request.master {
-            return Err(malformed("only a master has a peer port"));
+        if !request.tunnel_probe_address.is_empty() {
+            let address: std::net::SocketAddrV4 = request.tunnel_probe_address.parse().map_err(malformed)?;
+            if !request.node || !crate::tunnel_probe::is_tunnel_address(address) {
+                return Err(Status::permission_denied(format!(
+                    "{address} is not the tunnel address of a joining node"
+                )));
+            }
+            let tunnel_error = crate::tunnel_probe::send(address).await.err().map(|error| error.to_string());
+            let arrived = crate::tunnel_probe::arrives(address.port()).await.unwrap_or_else(|error| {
+                tracing::warn!(%error, "failed to listen for the tunnel probes of a joining node; skipping that check");
+                true
+            });
+            return Ok(pb::CheckPeerPortResponse {
+                tunnel_error: tunnel_error.unwrap_or_default(),
+                tunnel_probe_missed: !arrived,
+                ..Default::default()
+            });
         }
+        let config = &self.0.config;
         // A member at the joiner's address is the one that it replaces.
         let others = self.0.members().into_iter().filter(|member| member.peer_address != request.peer_address);
         let probes = others.map(|member| async move {
@@ -83,11 +99,24 @@ impl ClusterService {
                 member.id == self.0.config.member_id || reachability::connect(&member.peer_address).await.is_ok();
             is_reachable.then_some(member)
         });
-        let (joiner, members) =
-            tokio::join!(reachability::connect(&request.peer_address), futures::future::join_all(probes));
+        let (error, api_error, members) = tokio::join!(
+            probe_master_port(request, &request.peer_address),
+            probe_master_port(request, &request.api_address),
+            futures::future::join_all(probes)
+        );
+        let own_node = root
+            .get(&Key::node(config.name.as_str()))
+            .and_then(|record| serde_json::from_slice::<serde_json::Value>(&record.json()).ok());
         Ok(pb::CheckPeerPortResponse {
-            error: joiner.err().unwrap_or_default(),
+            error,
             reachable_members: members.into_iter().flatten().collect(),
+            api_error,
+            tunnel_error: String::new(),
+            tunnel_probe_missed: false,
+            unix_ms: self.0.now().as_millisecond(),
+            cluster_id: config.cluster_id.clone(),
+            settings: shared_settings(&config.settings),
+            node_address: own_node.as_ref().map(control::network::address_of).unwrap_or_default().to_owned(),
         })
     }
 
@@ -252,6 +281,14 @@ impl ClusterService {
         answer.members = self.0.members();
         Ok(())
     }
+}
+
+/// Returns why a port of a joining master cannot be reached. The result is empty if it can, or if there is no such port.
+async fn probe_master_port(request: &pb::JoinRequest, address: &str) -> String {
+    if !request.master || address.is_empty() {
+        return String::new();
+    }
+    reachability::connect(address).await.err().unwrap_or_default()
 }
 
 /// What the store remembers of a joiner's nonce; empty for a joiner that made none.

@@ -1,0 +1,95 @@
+//! The join tokens and the recovery key that `hactl cluster init` shows.
+//!
+//! The cluster exists before these are made, and `init` cannot be repeated. Every step is therefore retried, and a failure names
+//! the commands that make the same secrets later.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use master::snapshot::RecoveryKey;
+use tokio::time::Instant;
+
+use super::super::credentials::Access;
+use super::recovery_key::{self, NotSet};
+
+/// How long the printed tokens are valid.
+const TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
+/// How long one step is retried.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Creates a join token for nodes, and for masters too if `master` is set.
+///
+/// # Errors
+/// The last error, if no attempt succeeded within a minute.
+pub async fn create_token(access: &Access, master: bool, description: &str) -> Result<String> {
+    let deadline = Instant::now() + STEP_TIMEOUT;
+    loop {
+        match super::create_token(access, master, true, TOKEN_TTL, description).await {
+            Err(_) if Instant::now() < deadline => tokio::time::sleep(RETRY_INTERVAL).await,
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Sets the cluster's first recovery key, and shows it whenever the cluster may have taken it.
+///
+/// # Errors
+/// The last error, if no attempt succeeded within a minute.
+pub async fn create_recovery_key(access: &Access) -> Result<()> {
+    let (key, deadline) = (RecoveryKey::generate(), Instant::now() + STEP_TIMEOUT);
+    let mut is_shown = false;
+    loop {
+        let outcome = recovery_key::set(access, &key, true).await;
+        if !is_shown && matches!(outcome, Ok(true) | Err(NotSet::Unknown(_))) {
+            recovery_key::show(&key);
+            is_shown = true;
+        }
+        match outcome {
+            Ok(_) => return Ok(()),
+            Err(_) if Instant::now() < deadline => tokio::time::sleep(RETRY_INTERVAL).await,
+            Err(error) => return Err(recovery_key::give_up(None, error)),
+        }
+    }
+}
+
+/// Says that the cluster exists, and names the commands that make the tokens and the recovery key.
+pub fn next_steps(data_dir: &Path) -> String {
+    let data_dir = data_dir.display();
+    format!(
+        "The cluster exists; do not run `init` again. Once its master answers, these commands make whatever was not shown \
+         above:\n  hactl cluster token create --master --node --data-dir {data_dir}\n  hactl cluster token create --node \
+         --data-dir {data_dir}\n  hactl cluster recovery-key rotate --data-dir {data_dir}"
+    )
+}
+
+/// Runs the step that shows the secrets. Its failure also says that the cluster exists, and how to get what was not shown.
+///
+/// # Errors
+/// That failure, if the master runs as a unit (`is_unit`). Otherwise this process is the master and must go on, so the failure
+/// is only printed.
+pub async fn explain_failure(step: impl Future<Output = Result<()>>, data_dir: &Path, is_unit: bool) -> Result<()> {
+    let Err(error) = step.await else { return Ok(()) };
+    let error = anyhow!("{error:#}\n{}", next_steps(data_dir));
+    if is_unit {
+        return Err(error);
+    }
+    eprintln!("error: {error}");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_failure_names_the_commands_and_does_not_stop_a_foreground_master() {
+        let step = || async { Err(anyhow!("timed out")) };
+        let error = explain_failure(step(), Path::new("/data"), true).await.expect_err("it failed").to_string();
+        assert!(error.starts_with("timed out\n"), "{error}");
+        assert!(error.contains("token create --node --data-dir /data"), "{error}");
+        assert!(error.contains("recovery-key rotate --data-dir /data"), "{error}");
+        assert!(explain_failure(step(), Path::new("/data"), false).await.is_ok());
+    }
+}

@@ -1,0 +1,384 @@
+//! The preflight checks of `join` that need a master: token, clock, the cluster's ranges, and ports in both directions.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow};
+use ipnet::Ipv4Net;
+use proxy::firewall::Firewall;
+use rpc::pb;
+use tokio::net::{TcpListener, UdpSocket};
+
+use super::super::super::settings::Settings;
+use super::super::prepare;
+use super::routes::{self, Route};
+use super::{Check, Findings, Port, host, master_ports, public_port};
+
+/// A clock that is off by more than this gets a warning.
+const CLOCK_WARNING: Duration = Duration::from_secs(5);
+/// A master's clock decides when tokens, leases and certificates expire for the whole cluster.
+const MASTER_CLOCK_LIMIT: Duration = Duration::from_secs(5 * 60);
+/// Certificates are backdated by this much, so a node that is further behind rejects new ones.
+const NODE_CLOCK_LIMIT: Duration = Duration::from_secs(3600);
+/// The time to wait for a probe after the master has said that it was sent, and how often it is asked for.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBE_ATTEMPTS: usize = 3;
+/// The pause between the probes that this machine sends.
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+const SET_CLOCK: &str = "synchronize the clocks of both (`timedatectl set-ntp true`)";
+
+/// The state that the checks share.
+struct Joiner<'a> {
+    request: master::Join,
+    settings: &'a Settings,
+    firewall: Option<Firewall>,
+    /// The ports that this machine needs open and that no probe has reached or missed.
+    untested: Vec<Port>,
+    findings: &'a mut Findings,
+}
+
+/// Runs the checks. `ports_are_free` says that this machine joins as a master and can listen on its ports.
+///
+/// # Errors
+/// When this machine's routes cannot be read. Everything else is a finding.
+pub(super) async fn check(
+    options: &prepare::Join,
+    settings: &Settings,
+    ports_are_free: bool,
+    findings: &mut Findings,
+) -> Result<()> {
+    let untested = if options.master.is_some() { master_ports(settings) } else { Vec::new() };
+    let (request, firewall) = (options.request(String::new()), proxy::firewall::detect().await);
+    let mut joiner = Joiner { request, settings, firewall, untested, findings };
+    let Some(cluster) = joiner.describe_cluster(ports_are_free).await else { return Ok(()) };
+    let fixed: BTreeMap<String, String> = cluster.settings.clone().into_iter().collect();
+    joiner
+        .findings
+        .require(settings.keeps(&fixed).context("this machine cannot run in that cluster; mend this and join again"));
+    if ports_are_free {
+        joiner.peer_ports().await;
+    }
+    if options.node.is_some() {
+        joiner.other_masters(&cluster.reachable_members).await;
+        // A master of an earlier version does not send its settings.
+        if let Some(pod_network) = fixed.get("pod-network") {
+            let (routes, prefix) = (routes::read()?, rpc::link::interface_prefix(&cluster.cluster_id));
+            ranges(&fixed, &routes, &prefix, joiner.findings);
+            if !routes.iter().any(|route| route.interface.starts_with(&prefix)) {
+                host::tunnel(pod_network, joiner.findings).await;
+                joiner.tunnel(pod_network, &cluster, &routes).await;
+            }
+        }
+    }
+    host::firewall_advice(joiner.firewall.as_ref(), &joiner.untested, joiner.findings);
+    Ok(())
+}
+
+impl Joiner<'_> {
+    /// Asks the master about the cluster, which also checks the token, the clock and a new master's API port.
+    async fn describe_cluster(&mut self, ports_are_free: bool) -> Option<pb::CheckPeerPortResponse> {
+        let port = public_port(self.settings, "listen-api").filter(|_| ports_are_free);
+        // A port that has been taken since it was checked is reported when the master starts.
+        let listener = match port {
+            Some(_) => TcpListener::bind(self.settings.text("listen-api").unwrap_or_default()).await.ok(),
+            None => None,
+        };
+        let advertised =
+            self.request.master.as_ref().filter(|_| listener.is_some()).map(|master| master.advertise_api.clone());
+        let probes = pb::JoinRequest { api_address: advertised.clone().unwrap_or_default(), ..Default::default() };
+        let sent_ms = now_ms();
+        let cluster = match master::probe(&self.request, probes).await {
+            Ok(cluster) => cluster,
+            Err(error) => {
+                let message = match error {
+                    master::Error::Lost(why) => format!(
+                        "the master at {} cannot serve requests now ({why}): see `hactl cluster status` there",
+                        self.request.address
+                    ),
+                    other => explain(&other.to_string()),
+                };
+                self.findings.require(Err(anyhow!(message)));
+                return None;
+            }
+        };
+        if cluster.unix_ms == 0 {
+            // The master has an earlier version and made none of these checks.
+            return Some(cluster);
+        }
+        clock(cluster.unix_ms, sent_ms..now_ms(), self.request.master.is_some(), self.findings);
+        if let Some((address, port)) = advertised.zip(port) {
+            self.untested.retain(|untested| *untested != (port, "tcp"));
+            if !cluster.api_error.is_empty() {
+                let message = format!(
+                    "the master at {} cannot connect to this machine's API port {address} ({}), which users and nodes need: allow \
+                     incoming TCP port {port} here, or correct --advertise{}",
+                    self.request.address,
+                    cluster.api_error,
+                    self.open_command((port, "tcp"))
+                );
+                // Only a node needs this port, so a firewall may be right to keep a plain master out.
+                self.report(Check::Reachability, !cluster.node_address.is_empty(), message);
+            }
+        }
+        Some(cluster)
+    }
+
+    async fn peer_ports(&mut self) {
+        let port = public_port(self.settings, "listen-peer").map(|port| (port, "tcp"));
+        self.untested.retain(|untested| Some(*untested) != port);
+        match master::closed_peer_ports(&self.request, self.settings.text("listen-peer").unwrap_or_default()).await {
+            Ok(master::ClosedPeerPorts { incoming, outgoing }) => {
+                let command = port.map(|port| self.open_command(port)).unwrap_or_default();
+                for message in incoming.map(|message| message + &command).into_iter().chain(outgoing) {
+                    self.findings.error(Check::Reachability, message);
+                }
+            }
+            Err(error) => self.findings.require(Err(error.into())),
+        }
+    }
+
+    /// Warns of living masters that this node could not fail over to.
+    async fn other_masters(&mut self, members: &[pb::MemberInfo]) {
+        // The only master has just responded, under whatever address.
+        let others = members.iter().filter(|member| members.len() > 1 && member.api_address != self.request.address);
+        let probes = others.map(|pb::MemberInfo { name, api_address, .. }| async move {
+            let why = master::probe_tcp(api_address).await.err()?;
+            Some(format!(
+                "this machine cannot connect to the API of master {name} at {api_address} ({why}), so the node cannot fail over to \
+                 it: allow that TCP port from here to there"
+            ))
+        });
+        for message in futures::future::join_all(probes).await.into_iter().flatten() {
+            self.findings.warning(Check::Reachability, message);
+        }
+    }
+
+    /// Tests the tunnel's port in both directions, if the master that described `cluster` has a node of its own.
+    async fn tunnel(&mut self, pod_network: &str, cluster: &pb::CheckPeerPortResponse, routes: &[Route]) {
+        let Some(port) = proxy::tunnel_port(pod_network) else { return };
+        self.untested.push((port, "udp"));
+        let peer: Option<Ipv4Addr> = cluster.node_address.parse().ok();
+        let Some(own) = self.own_address(&cluster.reachable_members, routes).await else { return };
+        // Another program's port has been reported already.
+        let Ok(socket) = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).await else { return };
+        // Nodes need to accept the tunnel only from other nodes, and `auto` uses none within one link.
+        let is_same_link = |peer: Ipv4Addr| {
+            routes.iter().any(|route| route.is_on_link && route.network.contains(&peer) && route.network.contains(&own))
+        };
+        let Some(peer) = peer.filter(|peer| pod_network != "auto" || !is_same_link(*peer)) else { return };
+        let result = match self.exchange_probes(&socket, SocketAddr::from((own, port)), peer).await {
+            Ok(result) => result,
+            Err(error) => {
+                return self.findings.warning(Check::Tunnel, format!("UDP port {port} could not be tested: {error:#}"));
+            }
+        };
+        self.untested.pop();
+        if !result.incoming {
+            let message = format!(
+                "UDP packets from the node at {peer} do not arrive at {own}:{port}, so their pods could not reach each other: \
+                 allow UDP port {port} between all nodes, also in security groups, or correct --node-ip{}",
+                self.open_command((port, "udp"))
+            );
+            self.findings.error(Check::Tunnel, message);
+        }
+        if !result.outgoing {
+            let message = format!(
+                "UDP packets from this machine do not arrive at the node at {peer}:{port}, so their pods could not reach each \
+                 other: allow UDP port {port} in that machine's firewall (with ufw: `ufw allow {port}/udp`) and in security groups"
+            );
+            self.findings.error(Check::Tunnel, message);
+        }
+    }
+
+    /// Returns the address that this node will announce, unless that is only known once it runs.
+    async fn own_address(&self, members: &[pb::MemberInfo], routes: &[Route]) -> Option<Ipv4Addr> {
+        let address = match self.settings.parsed("node-ip") {
+            Some(address) => address,
+            None => {
+                // Connecting a UDP socket sends nothing, but selects the source address.
+                let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await.ok()?;
+                socket.connect(master_on_link(members, routes).unwrap_or(self.request.address.as_str())).await.ok()?;
+                socket.local_addr().ok()?.ip()
+            }
+        };
+        match address {
+            IpAddr::V4(address) if !address.is_loopback() => Some(address),
+            _ => None,
+        }
+    }
+
+    /// Exchanges probes with the master's node at `peer`. `socket` listens on `own`.
+    async fn exchange_probes(&self, socket: &UdpSocket, own: SocketAddr, peer: Ipv4Addr) -> Result<TunnelResult> {
+        // The tunnel too sends from other ports, so a stateful firewall never takes its packets for responses.
+        let sender = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
+        let mut result = TunnelResult::default();
+        for _ in 0..PROBE_ATTEMPTS {
+            let probes = pb::JoinRequest { tunnel_probe_address: own.to_string(), ..Default::default() };
+            let response = tokio::select! {
+                response = master::probe(&self.request, probes) => response?,
+                never = keep_sending(&sender, SocketAddr::from((peer, own.port()))) => match never {},
+            };
+            let why = response.tunnel_error;
+            anyhow::ensure!(why.is_empty(), "the master cannot send to {own}: {why}");
+            result.outgoing |= !response.tunnel_probe_missed;
+            if !result.incoming {
+                result.incoming =
+                    tokio::time::timeout(PROBE_TIMEOUT, receive_probe(socket)).await.ok().transpose()?.is_some();
+            }
+            if result.incoming && result.outgoing {
+                break;
+            }
+        }
+        Ok(result)
+    }
+
+    /// Returns the end of a message about a closed port of this machine.
+    fn open_command(&self, (port, protocol): Port) -> String {
+        let advice = |firewall: &Firewall| {
+            format!("; {firewall} is active here, so run `{}`", firewall.open_port_command(port, protocol))
+        };
+        self.firewall.as_ref().map(advice).unwrap_or_default()
+    }
+
+    fn report(&mut self, check: Check, is_error: bool, message: String) {
+        if is_error { self.findings.error(check, message) } else { self.findings.warning(check, message) }
+    }
+}
+
+/// Returns the API address of a master on a link of this machine. The node will announce its address on that link, even if it joins
+/// through a public address or a load balancer.
+fn master_on_link<'a>(members: &'a [pb::MemberInfo], routes: &[Route]) -> Option<&'a str> {
+    let is_on_link = |master: std::net::SocketAddrV4| {
+        routes.iter().any(|route| route.is_on_link && route.network.contains(master.ip()))
+    };
+    let mut addresses = members.iter().map(|member| member.api_address.as_str());
+    addresses.find(|address| address.parse::<std::net::SocketAddrV4>().is_ok_and(is_on_link))
+}
+
+/// The directions in which tunnel probes have arrived.
+#[derive(Default)]
+struct TunnelResult {
+    incoming: bool,
+    outgoing: bool,
+}
+
+async fn keep_sending(socket: &UdpSocket, destination: SocketAddr) -> std::convert::Infallible {
+    loop {
+        // A probe that cannot be sent is reported as one that did not arrive.
+        let _ = socket.send_to(master::TUNNEL_PROBE, destination).await;
+        tokio::time::sleep(PROBE_INTERVAL).await;
+    }
+}
+
+async fn receive_probe(socket: &UdpSocket) -> std::io::Result<()> {
+    let mut buffer = [0; 64];
+    loop {
+        let length = socket.recv(&mut buffer).await?;
+        if &buffer[..length] == master::TUNNEL_PROBE {
+            return Ok(());
+        }
+    }
+}
+
+fn now_ms() -> i64 {
+    jiff::Timestamp::now().as_millisecond()
+}
+
+/// Adds the likely cause to an error about the validity period of the master's certificate.
+fn explain(error: &str) -> String {
+    let words = ["not valid yet", "NotValidYet", "certificate expired", "certificate: Expired"];
+    if !words.iter().any(|word| error.contains(word)) {
+        return error.to_owned();
+    }
+    format!(
+        "the master's certificate is not valid at this machine's time, {:.0}: {SET_CLOCK} ({error})",
+        jiff::Timestamp::now()
+    )
+}
+
+/// Compares the clocks. The master read `master_ms` at some point of `request_ms`, so a slow link is never taken for an offset.
+fn clock(master_ms: i64, request_ms: std::ops::Range<i64>, is_master: bool, findings: &mut Findings) {
+    let (offset_ms, direction) = match master_ms {
+        _ if master_ms < request_ms.start => (request_ms.start.abs_diff(master_ms), "ahead of"),
+        _ if master_ms > request_ms.end => (request_ms.end.abs_diff(master_ms), "behind"),
+        _ => return,
+    };
+    let offset = Duration::from_millis(offset_ms);
+    let message = format!("this machine's clock is {} s {direction} the master's: {SET_CLOCK}", offset.as_secs());
+    if offset > if is_master { MASTER_CLOCK_LIMIT } else { NODE_CLOCK_LIMIT } {
+        findings.error(Check::Clock, message);
+    } else if offset > CLOCK_WARNING {
+        findings.warning(Check::Clock, message);
+    }
+}
+
+/// Compares the cluster's ranges with the routes of a new node. The names of the cluster's own interfaces start with `prefix`.
+fn ranges(fixed: &BTreeMap<String, String>, routes: &[Route], prefix: &str, findings: &mut Findings) {
+    let is_own = |route: &Route| route.interface.starts_with(prefix);
+    // Routes to pods through a gateway are normal where another node of the cluster runs, or where the operator routes.
+    let expects_routes =
+        routes.iter().any(is_own) || fixed.get("pod-network").is_some_and(|mode| mode == "none" || mode == "cloud");
+    for name in routes::RANGES {
+        let Some(range) = fixed.get(name).and_then(|range| range.parse::<Ipv4Net>().ok()) else { continue };
+        let overlapping = routes.iter().filter(|route| !is_own(route) && routes::overlap(range, route.network));
+        let Some(Route { interface, network, is_on_link }) = overlapping.max_by_key(|route| route.is_on_link) else {
+            continue;
+        };
+        let cause =
+            format!("the cluster's {name} {range} overlaps {network} of the interface {interface} of this host");
+        if *is_on_link {
+            let cure = "remove or renumber that network (`docker network ls` shows Docker's), because a cluster's ranges cannot change";
+            findings.error(Check::Ranges, format!("{cause}: {cure}"));
+        } else if !expects_routes {
+            findings.warning(
+                Check::Ranges,
+                format!("{cause}: this machine will no longer reach other hosts in that range"),
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn counts(check: impl FnOnce(&mut Findings)) -> (usize, usize) {
+        let mut findings = Findings::default();
+        check(&mut findings);
+        (findings.errors.len(), findings.warnings.len())
+    }
+
+    #[test]
+    fn only_a_certain_and_large_clock_offset_is_an_error() {
+        const MINUTE: i64 = 60_000;
+        for (master_ms, is_master, expected) in [
+            (20_000, true, (0, 0)),
+            (-MINUTE, true, (0, 1)),
+            (10 * MINUTE, true, (1, 0)),
+            (10 * MINUTE, false, (0, 1)),
+            (-90 * MINUTE, false, (1, 0)),
+        ] {
+            assert_eq!(counts(|findings| clock(master_ms, 0..30_000, is_master, findings)), expected, "{master_ms}");
+        }
+        assert!(explain("invalid peer certificate: certificate not valid yet").contains("timedatectl"));
+    }
+
+    #[test]
+    fn only_a_foreign_attached_network_in_the_range_is_an_error() {
+        let fixed = BTreeMap::from([("cluster-cidr".to_owned(), "10.244.0.0/16".to_owned())]);
+        let route = |interface: &str, network: &str, is_on_link| Route {
+            interface: interface.into(),
+            network: network.parse().expect(network),
+            is_on_link,
+        };
+        for (routes, expected) in [
+            (vec![route("eth0", "10.0.0.0/24", true)], (0, 0)),
+            (vec![route("cni0", "10.244.0.0/24", true), route("tun0", "10.0.0.0/8", false)], (1, 0)),
+            (vec![route("tun0", "10.0.0.0/8", false)], (0, 1)),
+            (vec![route("hownn1", "10.244.0.0/24", true), route("eth0", "10.244.1.0/24", false)], (0, 0)),
+        ] {
+            assert_eq!(counts(|findings| ranges(&fixed, &routes, "hown", findings)), expected, "{routes:?}");
+        }
+    }
+}

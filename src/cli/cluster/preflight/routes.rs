@@ -1,0 +1,114 @@
+//! Compares the ranges of pods and Services with the routes of this machine.
+
+use std::net::Ipv4Addr;
+
+use anyhow::{Context, Result, bail};
+use ipnet::Ipv4Net;
+use kubelet::interfaces::Interfaces;
+
+use super::super::super::settings::Settings;
+
+const ROUTE_TABLE: &str = "/proc/net/route";
+/// A route with a shorter prefix is a default route in effect. VPN clients add `0.0.0.0/1` and `128.0.0.0/1`.
+const MIN_PREFIX_LENGTH: u8 = 8;
+/// The settings with the cluster's ranges.
+pub const RANGES: [&str; 2] = ["cluster-cidr", "service-cidr"];
+
+/// An IPv4 route of the main table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Route {
+    pub interface: String,
+    pub network: Ipv4Net,
+    /// The network is that of an address of this machine, and not behind a gateway or a VPN.
+    pub is_on_link: bool,
+}
+
+/// Returns this machine's routes, without default routes.
+///
+/// # Errors
+/// When the kernel's table cannot be read.
+pub fn read() -> Result<Vec<Route>> {
+    let table = std::fs::read_to_string(ROUTE_TABLE).with_context(|| format!("cannot read {ROUTE_TABLE}"))?;
+    Ok(parse(&table, &Interfaces::read().context("failed to read this machine's addresses")?))
+}
+
+fn parse(table: &str, interfaces: &Interfaces) -> Vec<Route> {
+    let route = |line: &str| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let address =
+            |index: usize| Some(Ipv4Addr::from(u32::from_str_radix(fields.get(index)?, 16).ok()?.to_ne_bytes()));
+        let network = Ipv4Net::with_netmask(address(1)?, address(7)?).ok()?;
+        // The routes into a VPN have no gateway either.
+        let is_on_link = address(2)?.is_unspecified() && interfaces.0.iter().any(|(_, own)| own.trunc() == network);
+        Some(Route { interface: (*fields.first()?).to_owned(), network, is_on_link })
+    };
+    table.lines().filter_map(route).filter(|route| route.network.prefix_len() >= MIN_PREFIX_LENGTH).collect()
+}
+
+/// Tells whether two ranges have an address in common.
+pub fn overlap(one: Ipv4Net, other: Ipv4Net) -> bool {
+    one.contains(&other) || other.contains(&one)
+}
+
+/// # Errors
+/// When the ranges of pods and Services overlap each other.
+pub fn check_disjoint(settings: &Settings) -> Result<()> {
+    if let [Some(pods), Some(services)] = RANGES.map(|name| settings.parsed::<Ipv4Net>(name))
+        && overlap(pods, services)
+    {
+        bail!(
+            "cluster-cidr {pods} and service-cidr {services} overlap: pods and Services need ranges of their own; choose another with \
+             --service-cidr, such as 10.96.0.0/16, or with --cluster-cidr"
+        );
+    }
+    Ok(())
+}
+
+/// Returns a message for each range of a new cluster that overlaps a route of this machine.
+///
+/// # Errors
+/// When the routes cannot be read.
+pub fn conflicts_of_new_cluster(settings: &Settings) -> Result<Vec<String>> {
+    let routes = read()?;
+    let conflict = |name: &str| {
+        let range: Ipv4Net = settings.parsed(name)?;
+        let Route { interface, network, .. } = routes.iter().find(|route| overlap(range, route.network))?;
+        Some(format!(
+            "{range} overlaps {network} of the interface {interface} of this host; choose another range with --{name}, such as \
+             10.200.0.0/16"
+        ))
+    };
+    Ok(RANGES.into_iter().filter_map(conflict).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[cfg(target_endian = "little")]
+    fn default_routes_and_their_halves_are_left_out() {
+        let table = "Iface Destination Gateway Flags RefCnt Use Metric Mask\n\
+                     eth0 00000000 0100A8C0 0003 0 0 0 00000000\n\
+                     tun0 00000000 0100080A 0003 0 0 0 00000080\n\
+                     tun0 0000000A 0100080A 0003 0 0 0 000000FF\n\
+                     wg0 0000F40A 00000000 0001 0 0 0 0000FFFF\n\
+                     eth0 0000A8C0 00000000 0001 0 0 0 00FFFFFF\n";
+        let interfaces = Interfaces(vec![("eth0".to_owned(), "192.168.0.5/24".parse().expect("an address"))]);
+        let found: Vec<String> =
+            parse(table, &interfaces).iter().map(|route| format!("{} {}", route.network, route.is_on_link)).collect();
+        assert_eq!(found, ["10.0.0.0/8 false", "10.244.0.0/16 false", "192.168.0.0/24 true"]);
+    }
+
+    #[test]
+    fn overlapping_ranges() {
+        for (one, other, expected) in [
+            ("10.244.0.0/16", "10.244.3.0/24", true),
+            ("10.244.3.0/24", "10.244.0.0/16", true),
+            ("10.244.0.0/16", "10.245.0.0/16", false),
+            ("10.244.0.0/16", "10.0.0.0/8", true),
+        ] {
+            assert_eq!(overlap(one.parse().expect(one), other.parse().expect(other)), expected, "{one} {other}");
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Waits, at the end of `init` and `join`, until this machine's Node is Ready, and prints the problems that it reports.
+//!
+//! The Node is read with the node's own certificate, because a machine that is only a node has no kubeconfig.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use control::json;
+use http_body_util::BodyExt;
+use rpc::client::Masters;
+use rpc::pki;
+use serde_json::Value;
+use tower::ServiceExt;
+
+use super::super::installation::{Installation, NodeRole};
+use super::super::progress::{Progress, note};
+
+/// The limit for a node that has not reported yet, which is normal on a slow machine.
+const READY_TIMEOUT: Duration = Duration::from_secs(300);
+/// The limit for a node that keeps reporting the same reason for not being Ready.
+const SAME_REASON_TIMEOUT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a node that has joined is watched for the results of its first network checks.
+pub const PROBLEM_WATCH: Duration = Duration::from_secs(15);
+
+/// Waits for the installation's node, if it has one. Then watches it for problems for `watch`, and prints those.
+///
+/// With `is_server`, this process runs the node. It then prints the error instead of returning it, so that the node stays up and
+/// becomes Ready once the cause is fixed.
+///
+/// # Errors
+/// When the Node does not become Ready in time; with the reason that it reports.
+pub async fn wait(data_dir: &Path, installation: &Installation, is_server: bool, watch: Duration) -> Result<()> {
+    let Some(role) = &installation.node else { return Ok(()) };
+    let result = async {
+        let reader = NodeReader::new(data_dir, role)?;
+        let node = wait_until_ready(&reader).await?;
+        // A server logs its problems by itself.
+        let problems = watch_problems(&reader, &node, if is_server { Duration::ZERO } else { watch }).await;
+        let verdict = if problems.is_empty() { "is Ready" } else { "is Ready, but reports problems" };
+        println!("node {} of cluster {} {verdict}", role.name, installation.cluster_id);
+        problems.iter().for_each(|problem| note(format!("warning: {problem}")));
+        anyhow::Ok(())
+    };
+    match result.await {
+        Err(error) if is_server => note(format!("error: {error:#}")),
+        result => result?,
+    }
+    Ok(())
+}
+
+async fn wait_until_ready(reader: &NodeReader) -> Result<Value> {
+    let mut progress = Progress::start("waiting until the node is Ready");
+    let (started, mut last, mut unchanged_since) = (Instant::now(), String::new(), Instant::now());
+    loop {
+        let (reason, is_reported) = match reader.get().await {
+            Ok(node) if json::condition_status(&node, "Ready") == "True" => {
+                progress.done("done");
+                return Ok(node);
+            }
+            Ok(node) => (not_ready_reason(&node), json::condition_status(&node, "Ready") == "False"),
+            Err(error) => (format!("{error:#}"), false),
+        };
+        if reason != last {
+            (last, unchanged_since) = (reason, Instant::now());
+        }
+        if started.elapsed() > READY_TIMEOUT || is_reported && unchanged_since.elapsed() > SAME_REASON_TIMEOUT {
+            bail!(
+                "node {} is registered but not Ready after {} s: {last}. hactl keeps running, and the node becomes Ready once that is \
+                 fixed (see `journalctl -u hactl`); `hactl cluster leave` removes it",
+                reader.name,
+                started.elapsed().as_secs()
+            );
+        }
+        // The whole message would not fit on the line.
+        progress.detail(last.split(':').next().unwrap_or_default());
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the problems that the node has after `duration`.
+async fn watch_problems(reader: &NodeReader, node: &Value, duration: Duration) -> BTreeSet<String> {
+    let mut found = problems(node);
+    if duration.is_zero() {
+        return found;
+    }
+    let (mut progress, started) = (Progress::start("waiting for the node's network checks"), Instant::now());
+    while started.elapsed() < duration {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        match reader.get().await {
+            Ok(node) => {
+                found = problems(&node);
+                progress.detail("");
+            }
+            Err(_) => progress.detail("the masters do not respond"),
+        }
+    }
+    progress.done("done");
+    found
+}
+
+fn not_ready_reason(node: &Value) -> String {
+    let ready = json::condition(node, "Ready")
+        .map(|ready| format!("{}: {}", json::text(ready, "reason"), json::text(ready, "message")));
+    Vec::from_iter(ready.into_iter().chain(problems(node))).join("; ")
+}
+
+/// Returns the conditions that are True and stand for a fault.
+fn problems(node: &Value) -> BTreeSet<String> {
+    let is_fault = |kind: &str| kind.ends_with("Problem") || kind.ends_with("Pressure");
+    let conditions = json::items(node, "status.conditions").iter();
+    conditions
+        .filter(|condition| condition["status"] == "True" && is_fault(json::text(condition, "type")))
+        .map(|condition| format!("{}: {}", json::text(condition, "type"), json::text(condition, "message")))
+        .collect()
+}
+
+/// Reads this machine's Node from any master.
+struct NodeReader {
+    masters: Masters,
+    name: String,
+}
+
+impl NodeReader {
+    fn new(data_dir: &Path, role: &NodeRole) -> Result<Self> {
+        let dir = pki::Dir::of(data_dir);
+        let certificate = rpc::tls::Certificate::new(&dir.credential(pki::files::NODE)?, "node")?;
+        let tls = rpc::tls::api_client(&dir.bundles()?.client, Some(&certificate))?;
+        Ok(Self { masters: Masters::new(role.masters.clone(), tls), name: role.name.clone() })
+    }
+
+    async fn get(&self) -> Result<Value> {
+        let get = async {
+            let (_, channel) = self.masters.connect().await?;
+            let request = http::Request::get(format!("/api/v1/nodes/{}", self.name)).body(tonic::body::Body::empty())?;
+            let (head, body) = channel.oneshot(request).await?.into_parts();
+            let object: Value = serde_json::from_slice(&body.collect().await?.to_bytes())?;
+            ensure!(
+                head.status.is_success(),
+                "the master responds {}: {}",
+                head.status,
+                json::text(&object, "message")
+            );
+            anyhow::Ok(object)
+        };
+        let result = tokio::time::timeout(REQUEST_TIMEOUT, get)
+            .await
+            .context("the master does not respond")
+            .and_then(|result| result);
+        result.inspect_err(|_| self.masters.move_on())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reason_includes_the_raised_problems() {
+        let node = serde_json::json!({"status": {"conditions": [
+            {"type": "Ready", "status": "False", "reason": "NetworkNotReady", "message": "no bridge"},
+            {"type": "PodNetworkProblem", "status": "True", "message": "open UDP port 8472"},
+            {"type": "ClockProblem", "status": "False", "message": "fine"},
+        ]}});
+        assert_eq!(not_ready_reason(&node), "NetworkNotReady: no bridge; PodNetworkProblem: open UDP port 8472");
+    }
+}

@@ -1,0 +1,69 @@
+//! Tells `hactl cluster init` and `join` whether a Docker Engine can run a node's pods.
+
+use bollard::models::SystemInfo;
+
+use super::{Docker, engine};
+use crate::runtime::Result;
+
+/// The findings about an engine. Each message gives the cause and the cure.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct EngineReport {
+    /// Reasons why pods cannot run.
+    pub errors: Vec<String>,
+    /// Features that will not work.
+    pub warnings: Vec<String>,
+    /// The engine pulls images through a proxy or a mirror.
+    pub has_proxy: bool,
+}
+
+impl Docker {
+    /// Examines the engine without changing it.
+    ///
+    /// # Errors
+    /// When the engine cannot be reached.
+    pub async fn preflight(&self) -> Result<EngineReport> {
+        Ok(report(&self.client().await?.info().await.map_err(|error| self.error(error))?))
+    }
+}
+
+fn report(info: &SystemInfo) -> EngineReport {
+    let mut errors = Vec::from_iter(engine::unsupported(info));
+    if info.operating_system.as_deref().is_some_and(|name| name.contains("Docker Desktop")) {
+        errors.push(
+            "Docker Desktop runs containers in a virtual machine whose network and files hactl cannot reach; install Docker Engine \
+             and select it with --docker-host"
+                .to_owned(),
+        );
+    }
+    let mut warnings = Vec::new();
+    if info.memory_limit == Some(false) {
+        warnings.push(
+            "the memory cgroup controller is off, so memory limits are not enforced; add `cgroup_enable=memory` to the kernel's \
+             command line"
+                .to_owned(),
+        );
+    }
+    let has_mirror =
+        info.registry_config.as_ref().and_then(|config| config.mirrors.as_ref()).is_some_and(|all| !all.is_empty());
+    EngineReport {
+        errors,
+        warnings,
+        has_proxy: has_mirror || info.https_proxy.as_ref().is_some_and(|url| !url.is_empty()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_engine_that_cannot_run_pods_is_an_error() {
+        assert_eq!(report(&SystemInfo::default()), EngineReport::default());
+        let info = SystemInfo {
+            operating_system: Some("Docker Desktop".into()),
+            memory_limit: Some(false),
+            ..Default::default()
+        };
+        assert_eq!((report(&info).errors.len(), report(&info).warnings.len()), (1, 1));
+    }
+}
