@@ -167,6 +167,8 @@ async fn a_cloned_data_dir_is_refused() {
 
     // Begun while the original was away, the copy ends when that one is back.
     local.ok(&["local", "kill", &original]);
+    // The first copy may have missed a write since, and would be rejected as outdated.
+    let clone = copied(&local, &original, "second-clone");
     let log = std::fs::File::create(local.dir().join("clone.log")).expect("log");
     let started = Command::new(HACTL)
         .args(["run", "--data-dir", path(&clone)])
