@@ -293,7 +293,7 @@ pub fn encode_append_answer(answer: &AppendAnswer) -> Bytes {
     encode_reply(answer, String::new(), 0)
 }
 
-/// What a follower responds to a heartbeat.
+/// A follower's response to a heartbeat.
 pub struct HeartbeatResponse {
     pub answer: AppendAnswer,
     /// Why it takes no entries, if it takes none.

@@ -34,7 +34,7 @@ pub struct Join {
     /// Its name [default: the host name]
     #[arg(long, value_name = "NAME")]
     node_name: Option<String>,
-    /// Of a master: the address or name that others reach this machine at [default: that towards ADDRESS]
+    /// For a master: the address or name at which others reach this machine [default: that towards ADDRESS]
     #[arg(long, value_name = "HOST")]
     advertise: Option<String>,
     /// Become the server instead of installing a systemd unit (the default where systemd does not run)
