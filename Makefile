@@ -1,5 +1,6 @@
 # make cluster   build hactl, start a highly available cluster on this machine, deploy the sample application
 # make test      every test of the workspace
+# make lint      check the format and the lints
 # make test-stability   restart, kill and stop hactl under a database for 12 minutes, then power a machine off (chaos/README.md)
 # make test-hosts   run hactl behind ufw, firewalld and nftables, and upgrade Docker under it (docs/network.md)
 # make fuzz      look for inputs that break the decoder TARGET, for MINUTES (docs/fuzzing.md)
@@ -12,8 +13,12 @@ DIR ?= $(HOME)/.hactl/local
 MASTERS ?= 3
 NODES ?= 2
 
-# One build cache for all checkouts: RocksDB compiles once.
+# One build cache for all checkouts.
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/hactl/target
+# One RocksDB for all profiles. The directory's name changes with the version and with the script that compiles it.
+ROCKSDB_KEY := $(firstword $(shell grep -A1 '^name = "librocksdb-sys"' Cargo.lock | cat - deploy/build-rocksdb | cksum))
+export ROCKSDB_LIB_DIR := $(abspath $(CARGO_TARGET_DIR))/rocksdb-$(ROCKSDB_KEY)
+export ROCKSDB_STATIC := 1
 export PATH := $(HOME)/.cargo/bin:$(PATH)
 HACTL = $(CARGO_TARGET_DIR)/release/hactl
 # Whoever may not talk to Docker gets root for the cluster's processes; they write iptables rules as well.
@@ -21,36 +26,43 @@ ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 # The tests make network namespaces and mounts, besides; what is compiled stays its user's.
 AS_ROOT = $(shell [ "$$(id -u)" = 0 ] || echo "--config 'target.\"cfg(unix)\".runner=\"sudo -E\"'")
 
-.PHONY: setup cluster test test-stability test-hosts fuzz image clean
+.PHONY: setup rocksdb cluster test lint test-stability test-hosts fuzz image clean
 
 setup:
 	@sh deploy/setup
 
-cluster: setup
+rocksdb: setup
+	@sh deploy/build-rocksdb $(ROCKSDB_LIB_DIR)
+
+cluster: rocksdb
 	cargo build --release --locked --package hactl
 	$(ROOT) $(HACTL) local up --masters $(MASTERS) --nodes $(NODES) --dir $(DIR)
 	@$(ROOT) sh deploy/sample $(HACTL) $(DIR)
 
-test: setup
+test: rocksdb
 	cargo test --workspace --locked $(AS_ROOT)
 
+lint: rocksdb
+	cargo fmt --all --check
+	cargo clippy --workspace --all-targets --locked -- -D warnings
+
 # It judges a limit of 15 s, so run it on a machine that has nothing else to do. `--all-targets` reuses what `make test` compiled.
-test-stability: setup
+test-stability: rocksdb
 	cargo build --workspace --all-targets --locked
 	$(ROOT) $(CARGO_TARGET_DIR)/debug/chaos run --scenario stability --target systemd
 
-test-hosts: setup
+test-hosts: rocksdb
 	cargo test --workspace --locked $(AS_ROOT) --test e2e -- --ignored --test-threads 1 hosts::
 
 TARGET ?= json
 MINUTES ?= 10
 
 # With the features of all of the workspace, so that what `make test` compiled is used again.
-fuzz: setup
+fuzz: rocksdb
 	RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/src/apiserver/fuzz/rustc cargo build --locked --workspace --features apiserver/fuzz --bin fuzz
 	$(CARGO_TARGET_DIR)/debug/fuzz $(TARGET) $(MINUTES)
 
-image: setup
+image: rocksdb
 	cargo build --release --locked --package hactl
 	sh deploy/image $(HACTL) | $(ROOT) docker import --change 'ENTRYPOINT ["hactl"]' - hactl
 
