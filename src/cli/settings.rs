@@ -429,7 +429,7 @@ pub const ALL: &[Setting] = &[
         "image-gc-high",
         Unit::Percent,
         "85%",
-        "Use of the engine's disk from which on dead containers are removed, and images that the node pulled and no container uses, the longest unused first",
+        "Use of the engine's disk above which the node removes images that it pulled and no container uses, the longest unused first",
     ),
     row(Group::Node, "image-gc-low", Unit::Percent, "80%", "Use of the disk down to which they are removed"),
     row(Group::Node, "image-gc-age", Unit::Duration, "2m", "How long an image stays at least after its last use"),

@@ -205,6 +205,7 @@ fn look(shared: &Shared, disks: &[PathBuf], thresholds: Thresholds) -> BTreeMap<
 
 /// First what nobody needs.
 async fn relieve_disk(shared: &Arc<Shared>, disks: &[PathBuf], thresholds: Thresholds) -> Result<()> {
+    sweep::remove_dead(shared).await?;
     sweep::free(shared, u64::MAX, UNUSED_AGE).await?;
     match look(shared, disks, thresholds).get(&Short::Disk) {
         Some(amounts) => evict_one(shared, STORAGE, *amounts).await,

@@ -1,5 +1,6 @@
-//! Makes room on the engine's disk when it is nearly full: dead containers go that are kept only for their logs, then images
-//! that no container uses, the longest unused first.
+//! Makes room on the engine's disk when it is nearly full, by removing images that no container uses, the longest
+//! unused first. As in Kubernetes, dead containers and their logs are removed only under disk pressure
+//! ([`remove_dead`]).
 //!
 //! Only names that this kubelet gave are taken away, and with its last name an image goes: the engine and its other images are its
 //! owner's. Not here: which images are whose (`pulled`). **Invariant:** what any container was made of stays.
@@ -65,9 +66,6 @@ async fn sweep(shared: &Shared, node_uid: &str, bounds: Bounds) -> Result<()> {
 
 /// Removes images that have not been used for so long until that many bytes are free; how many there are.
 pub async fn free(shared: &Shared, wanted: u64, age: Duration) -> Result<u64> {
-    if wanted > 0 {
-        remove_dead(shared).await?;
-    }
     remember(shared).await?;
     let (turn, data_dir) = (shared.unpacking.lock().await, shared.data_dir.clone());
     // What cannot be removed now is tried again.
@@ -87,9 +85,10 @@ pub async fn free(shared: &Shared, wanted: u64, age: Duration) -> Result<u64> {
     Ok(freed)
 }
 
-/// Those of pods that have ended, and those that were started again since. The newest of a living pod says what comes next.
-async fn remove_dead(shared: &Shared) -> Result<()> {
+/// Removes the exited containers of pods that have ended, and those that were started again since. Their logs are lost.
+pub async fn remove_dead(shared: &Shared) -> Result<()> {
     let all = shared.runtime.list(None).await?;
+    let mut result = Ok(());
     for dead in all.iter().filter(|one| one.state == State::Exited) {
         let same = |other: &Container| {
             [label::POD_UID, label::CONTAINER].iter().all(|name| other.label(name) == dead.label(name))
@@ -97,10 +96,11 @@ async fn remove_dead(shared: &Shared) -> Result<()> {
         let is_followed =
             all.iter().any(|other| other.attempt() > dead.attempt() && other.state != State::Created && same(other));
         if is_followed || verdict::is_noted(&shared.record(dead.label(label::POD_UID))) {
-            shared.runtime.remove(&dead.id).await?;
+            // One container that cannot be removed must not keep the others.
+            result = result.and(shared.runtime.remove(&dead.id).await);
         }
     }
-    Ok(())
+    result
 }
 
 /// Notes which images are in use now, and forgets those that are gone.

@@ -113,3 +113,20 @@ async fn a_sandbox_that_was_restarted_from_outside_is_replaced() {
     assert!(runtime.all_running().iter().all(|one| one.id != sandbox.id));
     node.stop().await;
 }
+
+#[tokio::test]
+async fn image_garbage_collection_keeps_dead_containers_and_their_logs() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = hollow_node(&dir, Saved::default(), Duration::ZERO).await;
+    let mut job = pod("a", spec("Never"));
+    job["spec"]["containers"][0]["command"] = json!(["true"]);
+    node.assign(true, &[("pods", &job)]).await;
+    node.status("a", "a pod that succeeded", |status| status["phase"] == "Succeeded").await;
+    let containers = async || runtime.list(None).await.expect("a list").iter().filter(|one| !one.is_sandbox()).count();
+
+    crate::sweep::free(&node.shared, u64::MAX, Duration::ZERO).await.expect("collected");
+    assert_eq!(containers().await, 3);
+    crate::sweep::remove_dead(&node.shared).await.expect("removed");
+    assert_eq!(containers().await, 0);
+    node.stop().await;
+}
