@@ -215,8 +215,7 @@ fn admit(
     cx: &mut control::Context,
     root: &State,
 ) -> Result<()> {
-    call.warnings.add(admitted(call, operation, object, old, cx, |request| admission::mutate(request, root))?);
-    Ok(())
+    admitted(call, operation, object, old, cx, |request| admission::mutate(request, root))
 }
 
 fn judge(

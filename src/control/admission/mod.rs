@@ -222,17 +222,17 @@ impl Row {
     }
 }
 
-/// Completes the object. Default it before and after. Returns warnings for the client.
+/// Completes the object. Default it before and after.
 ///
 /// # Errors
 /// What forbids the write, or cannot be completed.
-pub fn mutate(request: &mut Request<'_>, root: &State) -> Result<Vec<String>, Denied> {
+pub fn mutate(request: &mut Request<'_>, root: &State) -> Result<(), Denied> {
     for row in ROWS {
         if let (true, Rule::Mutate(rule)) = (row.is_for(request), &row.rule) {
             rule(request, root)?;
         }
     }
-    Ok(priorities::warning(request).into_iter().collect())
+    Ok(())
 }
 
 /// Judges the completed object.

@@ -94,15 +94,6 @@ pub(super) fn of_pod(request: &mut Request<'_>, root: &State) -> Result<(), Deni
     Ok(())
 }
 
-/// What whoever asks for priority should know.
-pub(super) fn warning(request: &Request<'_>) -> Option<String> {
-    let pod = request.kind.group.is_empty() && request.kind.plural == "pods";
-    let matters = meta::int(request.object, &["spec", "priority"]).is_some_and(|priority| priority > 0);
-    let new = pod && request.operation == Operation::Create;
-    (new && matters)
-        .then(|| "pods of higher priority are scheduled first, but none is preempted for them yet".to_owned())
-}
-
 pub(super) fn one_default(request: &Request<'_>, root: &State) -> Result<(), Denied> {
     if !meta::flag(request.object, &["globalDefault"]) {
         return Ok(());

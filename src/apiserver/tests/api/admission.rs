@@ -83,8 +83,7 @@ async fn pods_are_admitted_or_told_why_not() {
     assert_eq!(made.status, StatusCode::CREATED, "{}", made.text);
     let made = api.post(PODS, pod("high", json!({"priorityClassName": "high"}))).await;
     assert_eq!((made.status, &made.body["spec"]["priority"]), (StatusCode::CREATED, &json!(1000)), "{}", made.text);
-    let warned = made.headers.get("warning").and_then(|text| text.to_str().ok()).unwrap_or_default();
-    assert!(warned.contains("none is preempted for them yet"), "{warned}");
+    assert_eq!(made.headers.get("warning"), None);
 }
 
 #[tokio::test]
