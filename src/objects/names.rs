@@ -238,6 +238,14 @@ pub fn check_annotations(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
+/// Returns whether the `localhostProfile` of an AppArmor or seccomp profile selects no confinement.
+///
+/// Docker and the kernel reserve the name `unconfined`, which AppArmor also accepts with a namespace (`:ns:unconfined`)
+/// or in a stack.
+pub fn is_unconfined_profile(name: &str) -> bool {
+    name.split(|c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c)).any(|part| part == "unconfined")
+}
+
 /// Whether a resource is one that a node's owner counts, such as `example.com/gpu`: in whole numbers, never overcommitted.
 pub fn is_extended_resource(name: &str) -> bool {
     name.contains('/') && !name.contains("kubernetes.io/")

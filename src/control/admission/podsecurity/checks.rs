@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use objects::meta;
+use objects::{meta, names};
 use serde_json::Value;
 
 use super::policy::{Level, Standard};
@@ -150,7 +150,9 @@ fn against_whose(reason: &'static str, whose: &[String], what: &str) -> Option<V
 
 /// Whether a profile of AppArmor or seccomp is neither the engine's nor one of the machine's, and which.
 fn is_foreign<'a>(profile: &'a Value, types: &mut BTreeSet<&'a str>) -> bool {
-    let kind = meta::text(profile, &["type"]);
+    // Kubernetes accepts `localhostProfile: unconfined`, although it has the effect of the type `Unconfined`.
+    let is_unconfined = names::is_unconfined_profile(meta::text(profile, &["localhostProfile"]));
+    let kind = if is_unconfined { "Unconfined" } else { meta::text(profile, &["type"]) };
     let foreign = !profile.is_null() && !matches!(kind, "RuntimeDefault" | "Localhost");
     if foreign {
         types.insert(kind);
@@ -165,11 +167,16 @@ fn annotations(pod: Pod<'_>, is_meant: impl Fn(&str) -> bool, is_fine: impl Fn(&
     bad.map(|(name, value)| format!("{name}={value:?}")).collect()
 }
 
+/// Returns whether the value of an AppArmor or seccomp annotation names a confining profile on the node.
+fn is_local_profile(value: &str) -> bool {
+    value.strip_prefix("localhost/").is_some_and(|name| !names::is_unconfined_profile(name))
+}
+
 fn app_armor(pod: Pod<'_>, _: u32) -> Option<Violation> {
     const ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
     let mut types = BTreeSet::new();
     let mut whose = pod.whose(|context| is_foreign(&context["appArmorProfile"], &mut types));
-    let is_fine = |value: &str| matches!(value, "" | "runtime/default") || value.starts_with("localhost/");
+    let is_fine = |value: &str| matches!(value, "" | "runtime/default") || is_local_profile(value);
     let annotations = annotations(pod, |name| name.starts_with(ANNOTATION), is_fine);
     if !annotations.is_empty() {
         whose.push(plural("annotation", "annotations", annotations.len()).to_owned());
@@ -375,14 +382,13 @@ fn seccomp(pod: Pod<'_>, minor: u32) -> Option<Violation> {
     if minor >= 19 {
         return foreign_seccomp(pod);
     }
-    let containers: Vec<&str> = pod.which(|_| true);
+    let containers = BTreeSet::from_iter(pod.which(|_| true));
     let is_meant = |name: &str| {
         let of_container = name.strip_prefix("container.seccomp.security.alpha.kubernetes.io/");
         name == "seccomp.security.alpha.kubernetes.io/pod"
             || of_container.is_some_and(|name| containers.contains(&name))
     };
-    let is_fine =
-        |value: &str| matches!(value, "runtime/default" | "docker/default") || value.starts_with("localhost/");
+    let is_fine = |value: &str| matches!(value, "runtime/default" | "docker/default") || is_local_profile(value);
     let bad = annotations(pod, is_meant, is_fine);
     let detail = || format!("forbidden {} {}", plural("annotation", "annotations", bad.len()), bad.join(", "));
     (!bad.is_empty()).then(|| Violation { reason: "seccompProfile", detail: detail() })

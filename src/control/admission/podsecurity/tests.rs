@@ -274,3 +274,24 @@ fn a_namespace_says_what_makes_sense_and_hears_whom_it_forbids() {
         assert_eq!(raised(from, to), Vec::<String>::new(), "{from:?} {to:?}");
     }
 }
+
+#[test]
+fn a_localhost_profile_named_unconfined_is_forbidden() {
+    for level in [Level::Baseline, Level::Restricted] {
+        let is_allowed = |pod: &Value| violations(Standard { level, minor: None }, Pod::of(pod)).is_empty();
+        for (name, expected) in [("unconfined", false), (":ns:unconfined", false), ("profiles/web", true)] {
+            for field in ["appArmorProfile", "seccompProfile"] {
+                let context = json!({"securityContext": {field: {"type": "Localhost", "localhostProfile": name}}});
+                assert_eq!(is_allowed(&pod(context.clone(), good())), expected, "{field} {name}");
+                let mut debugger = good();
+                patch::merge(&mut debugger, &context).expect("an object");
+                let debugged = pod(json!({"ephemeralContainers": [debugger]}), good());
+                assert_eq!(is_allowed(&debugged), expected, "{field} {name}");
+            }
+            let mut annotated = pod(json!({}), good());
+            annotated["metadata"]["annotations"] =
+                json!({"container.apparmor.security.beta.kubernetes.io/app": format!("localhost/{name}")});
+            assert_eq!(is_allowed(&annotated), expected, "{name}");
+        }
+    }
+}
