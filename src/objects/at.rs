@@ -2,12 +2,10 @@
 
 use serde_json::Value;
 
-use crate::{FieldError, Reason};
+use crate::error::abbreviated;
+use crate::{Errors, FieldError, Reason};
 
 static NULL: Value = Value::Null;
-
-/// The errors found so far.
-pub type Errors = Vec<FieldError>;
 
 /// A place in an object: its path and the value there (null where there is none).
 #[derive(Clone, Debug)]
@@ -101,7 +99,7 @@ impl<'a> At<'a> {
     }
 
     pub fn invalid(&self, message: impl Into<String>) -> FieldError {
-        self.error(Reason::Invalid, message).with_value(self.value.clone())
+        self.error(Reason::Invalid, message).with_value(abbreviated(self.value))
     }
 
     /// An error about a value that does not stand in the object as such, like a map's key.
@@ -116,7 +114,7 @@ impl<'a> At<'a> {
     pub fn unsupported(&self, supported: &[&str]) -> FieldError {
         let list: Vec<String> = supported.iter().map(|s| format!("{s:?}")).collect();
         self.error(Reason::NotSupported, format!("supported values: {}", list.join(", ")))
-            .with_value(self.value.clone())
+            .with_value(abbreviated(self.value))
     }
 
     pub fn too_long(&self, bytes_max: usize) -> FieldError {

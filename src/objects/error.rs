@@ -1,6 +1,15 @@
 //! One thing wrong with one field, worded as Kubernetes words it.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
+
+use crate::size;
+
+/// The number of errors reported for one object. A request of a few megabytes can have millions.
+const ERRORS_MAX: usize = 100;
+/// The size of the field path, the message and the value of one error; the rest is left out.
+const TEXT_BYTES_MAX: usize = 4096;
 
 /// What is wrong, as `Status.details.causes[].reason` names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,11 +69,11 @@ pub struct FieldError {
 
 impl FieldError {
     pub fn new(field: impl Into<String>, reason: Reason, message: impl Into<String>) -> Self {
-        Self { field: field.into(), reason, message: message.into(), value: None }
+        Self { field: truncated(&field.into()), reason, message: truncated(&message.into()), value: None }
     }
 
     pub fn with_value(mut self, value: Value) -> Self {
-        self.value = Some(Box::new(value));
+        self.value = Some(Box::new(abbreviated(&value)));
         self
     }
 
@@ -92,15 +101,71 @@ impl std::fmt::Display for FieldError {
 
 impl std::error::Error for FieldError {}
 
-/// Several errors in one message: one as it is, more in brackets, equal ones once.
-pub fn aggregate(errors: &[FieldError]) -> String {
-    let mut lines: Vec<String> = Vec::new();
-    for error in errors {
-        let line = error.to_string();
-        if !lines.contains(&line) {
-            lines.push(line);
+fn truncated(text: &str) -> String {
+    if text.len() <= TEXT_BYTES_MAX {
+        return text.to_owned();
+    }
+    format!("{}...", &text[..text.floor_char_boundary(TEXT_BYTES_MAX - "...".len())])
+}
+
+/// Returns the value to show in an error. The cost does not depend on the size of the value.
+pub(crate) fn abbreviated(value: &Value) -> Value {
+    match value {
+        Value::String(text) => truncated(text).into(),
+        _ if size::estimate(value, TEXT_BYTES_MAX) > TEXT_BYTES_MAX => "<value omitted>".into(),
+        _ => value.clone(),
+    }
+}
+
+/// The first 100 errors found in an object. Later ones are dropped: the object is invalid either way.
+#[derive(Clone, Debug, Default)]
+pub struct Errors {
+    errors: Vec<FieldError>,
+    /// Errors below `spec` are dropped, and do not use up the limit.
+    ignores_spec: bool,
+}
+
+impl Errors {
+    pub fn push(&mut self, error: FieldError) {
+        let is_ignored = self.ignores_spec && error.field.starts_with("spec");
+        if !is_ignored && !self.is_full() {
+            self.errors.push(error);
         }
     }
+
+    pub(crate) fn ignore_spec(&mut self, ignores_spec: bool) {
+        self.ignores_spec = ignores_spec;
+    }
+
+    pub fn into_vec(self) -> Vec<FieldError> {
+        self.errors
+    }
+
+    /// Whether errors may have been dropped.
+    pub(crate) fn is_full(&self) -> bool {
+        self.errors.len() >= ERRORS_MAX
+    }
+}
+
+impl Extend<FieldError> for Errors {
+    fn extend<I: IntoIterator<Item = FieldError>>(&mut self, errors: I) {
+        errors.into_iter().for_each(|error| self.push(error));
+    }
+}
+
+impl std::ops::Deref for Errors {
+    type Target = [FieldError];
+
+    fn deref(&self) -> &[FieldError] {
+        &self.errors
+    }
+}
+
+/// Several errors in one message: one as it is, more in brackets, equal ones once.
+pub fn aggregate(errors: &[FieldError]) -> String {
+    let mut seen = BTreeSet::new();
+    let mut lines: Vec<String> =
+        errors.iter().map(ToString::to_string).filter(|line| seen.insert(line.clone())).collect();
     match lines.len() {
         1 => lines.remove(0),
         _ => format!("[{}]", lines.join(", ")),

@@ -24,7 +24,8 @@ pub mod quota;
 pub mod schedule;
 pub mod schemas;
 pub mod selector;
+mod size;
 
-pub use at::{At, Errors};
-pub use error::{FieldError, Reason, aggregate};
+pub use at::At;
+pub use error::{Errors, FieldError, Reason, aggregate};
 pub use kinds::{Column, Kind, Kinds, Part, Requester, Review, Subresource, View};

@@ -163,9 +163,12 @@ const SPEAKING: &[&str] = &["downwardAPI", "emptyDir", "labelSelector", "namespa
 /// numbers and booleans, which may stand for pointers, only a few well known ones count as empty.
 pub fn alike(one: &Value, other: &Value) -> bool {
     match (one, other) {
-        (Value::Object(one), Value::Object(other)) => one.keys().chain(other.keys()).all(|key| {
-            members_alike(key, one.get(key).unwrap_or(&Value::Null), other.get(key).unwrap_or(&Value::Null))
-        }),
+        (Value::Object(one), Value::Object(other)) => {
+            // Visiting a member of both twice would double the work at every level.
+            one.keys().chain(other.keys().filter(|key| !one.contains_key(*key))).all(|key| {
+                members_alike(key, one.get(key).unwrap_or(&Value::Null), other.get(key).unwrap_or(&Value::Null))
+            })
+        }
         (Value::Array(one), Value::Array(other)) => {
             one.len() == other.len() && one.iter().zip(other).all(|(one, other)| alike(one, other))
         }

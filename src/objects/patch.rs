@@ -4,9 +4,12 @@
 //! name merges as a map or is replaced as a list. Directives: `$patch`, `$retainKeys`, `$setElementOrder/<list>`,
 //! `$deleteFromPrimitiveList/<list>`.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use json_patch::PatchOperation;
 use serde_json::{Map, Value};
 
-use crate::Kind;
+use crate::{Kind, meta, size};
 
 /// A JSON Patch of more operations is refused.
 const OPERATIONS_MAX: usize = 10_000;
@@ -15,8 +18,8 @@ const COPIED_MAX: usize = 3 << 20;
 /// Items that the operations of one JSON Patch push aside together: one that comes first moves all others of its list.
 const MOVED_MAX: usize = 20_000_000;
 
-/// Longer lists are not merged: it takes time that grows with their square.
-const MERGED_MAX: usize = 5_000;
+/// Bytes of list items that one strategic merge patch changes again, because several of its items have the same key.
+const REMERGED_BYTES_MAX: usize = 3 << 20;
 
 const DIRECTIVE: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
@@ -156,20 +159,34 @@ pub fn json_patch(doc: &mut Value, patch: &Value) -> Result<(), PatchError> {
             at.parent().and_then(|list| changed.pointer(list.as_str())).and_then(Value::as_array).map_or(0, Vec::len)
         };
         moved += length(operation.path());
-        if let json_patch::PatchOperation::Move(from) = operation {
+        if let PatchOperation::Move(from) = operation {
             moved += length(&from.from);
         }
         if moved > MOVED_MAX {
             return Err(PatchError::Failed("the patch changes long lists too often".to_owned()));
         }
-        if let json_patch::PatchOperation::Copy(copy) = operation {
-            copied += changed.pointer(copy.from.as_str()).map_or(0, |value| weight(value, COPIED_MAX));
-            if copied > COPIED_MAX {
-                return Err(PatchError::Failed("the patch copies more than fits an object".to_owned()));
-            }
+        let levels = operation.path().count();
+        // A move to a deeper place is paid for like a copy, because the moved value has to be measured.
+        let source = match operation {
+            PatchOperation::Copy(copy) => changed.pointer(copy.from.as_str()),
+            PatchOperation::Move(shift) if levels > shift.from.count() => changed.pointer(shift.from.as_str()),
+            _ => None,
+        };
+        copied += source.map_or(0, |value| size::estimate(value, COPIED_MAX));
+        if copied > COPIED_MAX {
+            return Err(PatchError::Failed("the patch copies more than fits an object".to_owned()));
+        }
+        let placed = match operation {
+            PatchOperation::Add(add) => Some(&add.value),
+            PatchOperation::Replace(replace) => Some(&replace.value),
+            _ => source,
+        };
+        // Cloning or dropping a value recurses, so the depth is limited after every operation.
+        if placed.is_some_and(|value| levels + size::depth(value) > size::DEPTH_MAX) {
+            return Err(PatchError::Failed(format!("the patch nests more than {} levels deep", size::DEPTH_MAX)));
         }
         // Clients test so that a member is absent.
-        if let json_patch::PatchOperation::Test(test) = operation
+        if let PatchOperation::Test(test) = operation
             && test.value.is_null()
             && changed.pointer(test.path.as_str()).is_none()
             && test.path.parent().is_some_and(|parent| changed.pointer(parent.as_str()).is_some_and(Value::is_object))
@@ -181,18 +198,6 @@ pub fn json_patch(doc: &mut Value, patch: &Value) -> Result<(), PatchError> {
     }
     *doc = changed;
     Ok(())
-}
-
-/// About how many bytes a value takes; not counted much beyond `limit`.
-fn weight(value: &Value, limit: usize) -> usize {
-    const EACH: usize = 8;
-    let add = |sum: usize, more: usize| if sum > limit { sum } else { sum + more };
-    match value {
-        Value::String(text) => EACH + text.len(),
-        Value::Array(list) => list.iter().fold(EACH, |sum, item| add(sum, weight(item, limit))),
-        Value::Object(map) => map.iter().fold(EACH, |sum, (key, item)| add(sum, key.len() + weight(item, limit))),
-        _ => EACH,
-    }
 }
 
 /// Applies a merge patch (RFC 7386).
@@ -216,12 +221,16 @@ fn merge_value(doc: &mut Value, patch: &Value) {
         *doc = Value::Object(Map::new());
     }
     let Value::Object(doc) = doc else { return };
-    for (key, value) in patch {
-        if value.is_null() {
-            doc.shift_remove(key);
-        } else {
-            merge_value(doc.entry(key.as_str()).or_insert(Value::Null), value);
-        }
+    remove_nulled(doc, patch);
+    for (key, value) in patch.iter().filter(|(_, value)| !value.is_null()) {
+        merge_value(doc.entry(key.as_str()).or_insert(Value::Null), value);
+    }
+}
+
+/// Removes the members that the patch sets to null, in one pass: removing one member moves all that follow it.
+fn remove_nulled(doc: &mut Map<String, Value>, patch: &Map<String, Value>) {
+    if patch.values().any(Value::is_null) {
+        doc.retain(|key, _| !patch.get(key).is_some_and(Value::is_null));
     }
 }
 
@@ -233,15 +242,17 @@ pub fn strategic(kind: &Kind, doc: &mut Value, patch: &Value) -> Result<(), Patc
     let (Value::Object(original), Value::Object(patch)) = (&*doc, patch) else {
         return Err(malformed("a strategic merge patch must be an object"));
     };
-    let merged = merge_map(original.clone(), patch, kind.lists())?;
+    let merged = merge_map(original.clone(), patch, kind.lists(), &mut 0)?;
     *doc = Value::Object(merged);
     Ok(())
 }
 
+/// `remerged` counts towards [`REMERGED_BYTES_MAX`].
 fn merge_map(
     mut doc: Map<String, Value>,
     patch: &Map<String, Value>,
     of: &Type,
+    remerged: &mut usize,
 ) -> Result<Map<String, Value>, PatchError> {
     match patch.get(DIRECTIVE).map(|directive| directive.as_str().unwrap_or("")) {
         None | Some("merge") => {}
@@ -253,43 +264,32 @@ fn merge_map(
         retain_keys(&mut doc, patch, keys)?;
     }
     for (directive, order) in patch.iter().filter(|(key, _)| key.starts_with(ELEMENT_ORDER)) {
-        set_element_order(&mut doc, patch, &directive[ELEMENT_ORDER.len()..], order, of)?;
+        set_element_order(&mut doc, patch, &directive[ELEMENT_ORDER.len()..], order, of, remerged)?;
     }
+    remove_nulled(&mut doc, patch);
     for (key, value) in patch {
         if let Some(list) = key.strip_prefix(DELETE_FROM) {
             delete_from(&mut doc, list, value)?;
             continue;
         }
         let ordered = patch.contains_key(&format!("{ELEMENT_ORDER}{key}"));
-        if key.starts_with('$') || (ordered && value.is_array()) {
+        if key.starts_with('$') || value.is_null() || (ordered && value.is_array()) {
             continue;
         }
-        merge_member(&mut doc, key, value, of)?;
+        let place = doc.entry(key.as_str()).or_insert(Value::Null);
+        *place = match (place.take(), value) {
+            (Value::Object(original), Value::Object(value)) => {
+                merge_map(original, value, of.object(key), remerged)?.into()
+            }
+            (_, Value::Object(value)) => merge_map(Map::new(), value, of.object(key), remerged)?.into(),
+            (Value::Array(original), Value::Array(value)) => {
+                merge_list(&original, value, of.member(key), remerged)?.into()
+            }
+            (_, Value::Array(value)) => merge_list(&[], value, of.member(key), remerged)?.into(),
+            (_, scalar) => scalar.clone(),
+        };
     }
     Ok(doc)
-}
-
-fn merge_member(doc: &mut Map<String, Value>, key: &str, value: &Value, of: &Type) -> Result<(), PatchError> {
-    let merged = match value {
-        Value::Null => {
-            doc.shift_remove(key);
-            return Ok(());
-        }
-        Value::Object(value) => {
-            let original = match doc.get(key) {
-                Some(Value::Object(original)) => original.clone(),
-                _ => Map::new(),
-            };
-            Value::Object(merge_map(original, value, of.object(key))?)
-        }
-        Value::Array(value) => {
-            let original = doc.get(key).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
-            Value::Array(merge_list(original, value, of.member(key))?)
-        }
-        scalar => scalar.clone(),
-    };
-    doc.insert(key.to_owned(), merged);
-    Ok(())
 }
 
 /// A map of a patch that replaces: no directives, no nulls, and its lists without deletions.
@@ -306,20 +306,21 @@ fn without_directives(patch: &Map<String, Value>) -> Map<String, Value> {
 fn retain_keys(doc: &mut Map<String, Value>, patch: &Map<String, Value>, keys: &Value) -> Result<(), PatchError> {
     let bad =
         || malformed("bad patch format for retainKeys: must be a list that contains all fields present in the patch");
-    let keys: Vec<&str> =
+    let keys: BTreeSet<&str> =
         keys.as_array().ok_or_else(bad)?.iter().map(|k| k.as_str().ok_or_else(bad)).collect::<Result<_, _>>()?;
-    let named = |key: &str| key.starts_with('$') || keys.contains(&key);
+    let named = |key: &str| key.starts_with('$') || keys.contains(key);
     if patch.iter().any(|(key, value)| !value.is_null() && !named(key)) {
         return Err(bad());
     }
-    doc.retain(|key, _| keys.contains(&key.as_str()));
+    doc.retain(|key, _| keys.contains(key.as_str()));
     Ok(())
 }
 
 fn delete_from(doc: &mut Map<String, Value>, list: &str, values: &Value) -> Result<(), PatchError> {
     let values = values.as_array().ok_or_else(|| malformed(format!("{DELETE_FROM}{list} must be a list")))?;
     if let Some(Value::Array(present)) = doc.get_mut(list) {
-        present.retain(|item| !values.contains(item));
+        let values: BTreeSet<_> = values.iter().map(|value| identity(value, None)).collect();
+        present.retain(|item| !values.contains(&identity(item, None)));
     }
     Ok(())
 }
@@ -331,9 +332,9 @@ fn set_element_order(
     key: &str,
     order: &Value,
     of: &Type,
+    remerged: &mut usize,
 ) -> Result<(), PatchError> {
     let order = order.as_array().ok_or_else(|| malformed(format!("{ELEMENT_ORDER}{key} must be a list")))?;
-    mergeable(order.len())?;
     let member = of.member(key);
     let original = doc.get(key).and_then(Value::as_array).cloned();
     let change = patch.get(key).and_then(Value::as_array);
@@ -342,7 +343,7 @@ fn set_element_order(
     }
     let original = original.unwrap_or_default();
     let merged = match change {
-        Some(change) => merge_list(&original, change, member)?,
+        Some(change) => merge_list(&original, change, member, remerged)?,
         None => original.clone(),
     };
     let merged = if member.is_some() { in_order(merged, order, &original, merge_key(member)) } else { merged };
@@ -357,36 +358,28 @@ fn merge_key(member: Option<&Member>) -> Option<&'static str> {
     }
 }
 
-fn merge_list(original: &[Value], patch: &[Value], member: Option<&Member>) -> Result<Vec<Value>, PatchError> {
-    if member.is_some() {
-        mergeable(original.len() + patch.len())?;
-    }
+fn merge_list(
+    original: &[Value],
+    patch: &[Value],
+    member: Option<&Member>,
+    remerged: &mut usize,
+) -> Result<Vec<Value>, PatchError> {
     match member {
         Some(Merge(key, of)) => {
-            let merged = merge_items(original, patch, key, of)?;
+            let merged = merge_items(original, patch, key, of, remerged)?;
             match merged {
                 Merged::Replaced(list) => Ok(list),
                 Merged::Items(list, changed) => Ok(in_order(list, &changed, original, Some(key))),
             }
         }
         Some(Set) => {
-            let mut merged: Vec<Value> = Vec::new();
-            for item in original.iter().chain(patch) {
-                if !merged.contains(item) {
-                    merged.push(item.clone());
-                }
-            }
+            let mut seen = BTreeSet::new();
+            let merged =
+                original.iter().chain(patch).filter(|item| seen.insert(identity(item, None))).cloned().collect();
             Ok(in_order(merged, patch, original, None))
         }
         _ => Ok(patch.to_vec()),
     }
-}
-
-fn mergeable(items: usize) -> Result<(), PatchError> {
-    if items <= MERGED_MAX {
-        return Ok(());
-    }
-    Err(malformed(format!("a list of {items} items cannot be merged: at most {MERGED_MAX}")))
 }
 
 enum Merged {
@@ -395,8 +388,14 @@ enum Merged {
     Items(Vec<Value>, Vec<Value>),
 }
 
-fn merge_items(original: &[Value], patch: &[Value], key: &str, of: &Type) -> Result<Merged, PatchError> {
-    let mut list = original.to_vec();
+fn merge_items(
+    original: &[Value],
+    patch: &[Value],
+    key: &str,
+    of: &Type,
+    remerged: &mut usize,
+) -> Result<Merged, PatchError> {
+    let mut deleted = BTreeSet::new();
     let mut changes = Vec::new();
     let mut replace = false;
     for item in patch {
@@ -406,8 +405,7 @@ fn merge_items(original: &[Value], patch: &[Value], key: &str, of: &Type) -> Res
         match directive {
             Some("replace") => replace = true,
             Some("delete") => {
-                let value = key_of(item, key)?;
-                list.retain(|present| present.get(key) != Some(value));
+                deleted.insert(key_of(item, key)?);
             }
             Some("merge") | None => changes.push(item.clone()),
             Some(other) => return Err(malformed(format!("unknown patch type found: {other}"))),
@@ -416,36 +414,58 @@ fn merge_items(original: &[Value], patch: &[Value], key: &str, of: &Type) -> Res
     if replace {
         return Ok(Merged::Replaced(changes));
     }
+    let is_kept = |item: &&Value| identity(item, Some(key)).is_none_or(|identity| !deleted.contains(&identity));
+    let mut list: Vec<Value> = original.iter().filter(is_kept).cloned().collect();
+    let mut positions = positions(&list, Some(key));
+    let mut changed = BTreeSet::new();
     for item in &changes {
-        let value = key_of(item, key)?;
-        let Value::Object(change) = item else { continue };
-        match list.iter_mut().find(|present| present.get(key) == Some(value)) {
-            Some(Value::Object(present)) => *present = merge_map(std::mem::take(present), change, of)?,
-            _ => list.push(Value::Object(merge_map(Map::new(), change, of)?)),
+        let position = *positions.entry(key_of(item, key)?).or_insert(list.len());
+        if position == list.len() {
+            list.push(Map::new().into());
+        }
+        if !changed.insert(position) {
+            *remerged += size::estimate(&list[position], REMERGED_BYTES_MAX);
+            if *remerged > REMERGED_BYTES_MAX {
+                return Err(malformed(format!(
+                    "items with the same {key} change more than {REMERGED_BYTES_MAX} bytes repeatedly"
+                )));
+            }
+        }
+        if let (Value::Object(present), Value::Object(change)) = (&mut list[position], item) {
+            *present = merge_map(std::mem::take(present), change, of, remerged)?;
         }
     }
     Ok(Merged::Items(list, changes))
 }
 
 /// What an item is known by. One that is null would be another item each time the patch is applied.
-fn key_of<'a>(item: &'a Value, key: &str) -> Result<&'a Value, PatchError> {
-    let value = item.get(key).filter(|value| !value.is_null());
+fn key_of(item: &Value, key: &str) -> Result<String, PatchError> {
+    let value = identity(item, Some(key)).filter(|_| !item[key].is_null());
     value.ok_or_else(|| malformed(format!("map: {item} does not contain declared merge key: {key}")))
 }
 
 /// Orders a merged list: items that `order` names stand in its order; the others keep the server's order among
 /// themselves, each standing before the first named item that the server had behind it.
 fn in_order(list: Vec<Value>, order: &[Value], server: &[Value], key: Option<&str>) -> Vec<Value> {
-    let index = |place: &[Value], item: &Value| place.iter().position(|other| same(other, item, key));
-    let (mut named, mut others): (Vec<_>, Vec<_>) = list.into_iter().partition(|item| index(order, item).is_some());
-    named.sort_by_cached_key(|item| index(order, item));
-    others.sort_by_cached_key(|item| index(server, item).unwrap_or(usize::MAX));
+    let (order, server) = (positions(order, key), positions(server, key));
+    // Each item with its position on the server.
+    let (mut named, mut others) = (Vec::new(), Vec::new());
+    for item in list {
+        let identity = identity(&item, key);
+        let position = |positions: &BTreeMap<String, usize>| positions.get(identity.as_ref()?).copied();
+        match position(&order) {
+            Some(rank) => named.push((rank, (position(&server), item))),
+            None => others.push((position(&server), item)),
+        }
+    }
+    named.sort_by_key(|(rank, _)| *rank);
+    others.sort_by_key(|(position, _)| position.unwrap_or(usize::MAX));
     let mut out = Vec::with_capacity(named.len() + others.len());
-    let mut named = named.into_iter().peekable();
+    let mut named = named.into_iter().map(|(_, item)| item).peekable();
     let mut others = others.into_iter().peekable();
     loop {
         let other_first = match (others.peek(), named.peek()) {
-            (Some(other), Some(name)) => match (index(server, other), index(server, name)) {
+            (Some(other), Some(name)) => match (other.0, name.0) {
                 (Some(other), Some(name)) => other < name,
                 _ => false,
             },
@@ -453,15 +473,18 @@ fn in_order(list: Vec<Value>, order: &[Value], server: &[Value], key: Option<&st
             (None, Some(_)) => false,
             (None, None) => return out,
         };
-        out.extend(if other_first { others.next() } else { named.next() });
+        out.extend(if other_first { others.next() } else { named.next() }.map(|(_, item)| item));
     }
 }
 
-fn same(a: &Value, b: &Value, key: Option<&str>) -> bool {
-    match key {
-        Some(key) => a.get(key).is_some() && a.get(key) == b.get(key),
-        None => a == b,
-    }
+/// Returns the text that identifies an item: its merge key, or in a set all of it. `None` if it lacks the key.
+fn identity(item: &Value, key: Option<&str>) -> Option<String> {
+    key.map_or(Some(item), |key| item.get(key)).cloned().map(meta::canonical)
+}
+
+/// Maps each identity to the index of its first item.
+fn positions(list: &[Value], key: Option<&str>) -> BTreeMap<String, usize> {
+    list.iter().enumerate().rev().filter_map(|(index, item)| Some((identity(item, key)?, index))).collect()
 }
 
 #[cfg(test)]
@@ -509,15 +532,29 @@ mod tests {
     }
 
     #[test]
-    fn lists_too_long_to_merge_are_refused() {
-        let names: Vec<String> = (0..=MERGED_MAX).map(|n| format!("a.b/{n}")).collect();
-        let doc = json!({"metadata": {"finalizers": ["x.y/z"]}});
-        for patch in [
-            json!({"metadata": {"finalizers": names}}),
-            json!({"metadata": {"$setElementOrder/finalizers": names, "finalizers": ["x.y/z"]}}),
-        ] {
-            assert!(matches!(apply("", "configmaps", doc.clone(), &patch), Err(PatchError::Malformed(_))));
-        }
+    fn one_large_item_is_not_merged_again_and_again() {
+        let doc = json!({"spec": {"containers": [{"name": "c", "args": vec!["x"; 100_000]}]}});
+        let patch = |times| json!({"spec": {"containers": vec![json!({"name": "c", "env": []}); times]}});
+        assert!(apply("", "pods", doc.clone(), &patch(3)).is_ok());
+        assert!(matches!(apply("", "pods", doc, &patch(5000)), Err(PatchError::Malformed(_))));
+    }
+
+    #[test]
+    fn operations_cannot_nest_without_limit() {
+        let nested = (0..50).fold(json!({}), |inner, _| json!({"a": inner}));
+        let bottom = format!("/new{}/a", "/a".repeat(50));
+        let wrap = [
+            json!({"op": "add", "path": "/new", "value": nested}),
+            json!({"op": "move", "from": "/old", "path": bottom}),
+            json!({"op": "move", "from": "/new", "path": "/old"}),
+        ];
+        let patched = |operations: Vec<Value>| json_patch(&mut json!({"old": 0}), &operations.into());
+        let too_deep = Err(PatchError::Failed("the patch nests more than 128 levels deep".to_owned()));
+        assert_eq!(patched(wrap.to_vec()), Ok(()));
+        assert_eq!(patched(wrap.iter().cycle().take(3000).cloned().collect()), too_deep);
+        let copy =
+            |levels: usize| json!({"op": "copy", "from": "/new", "path": format!("/new{}", "/a".repeat(levels))});
+        assert_eq!(patched(vec![wrap[0].clone(), copy(51), copy(102)]), too_deep);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::{At, FieldError, names};
+use crate::{At, Errors, FieldError, names};
 
 /// Each object of a list and each event of a watch is held against all conditions: a selector of a request has no more.
 const CONDITIONS_MAX: usize = 1_000;
@@ -99,9 +99,9 @@ impl LabelSelector {
         if !at.is_set() {
             return Ok(Self::nothing());
         }
-        let mut errors = Vec::new();
+        let mut errors = Errors::default();
         validate(at, &mut errors);
-        if let Some(error) = errors.into_iter().next() {
+        if let Some(error) = errors.into_vec().into_iter().next() {
             return Err(error);
         }
         let mut requirements = Vec::new();
@@ -165,7 +165,7 @@ impl std::fmt::Display for LabelSelector {
 }
 
 /// Checks a `metav1.LabelSelector` object.
-pub fn validate(at: &At<'_>, errors: &mut Vec<FieldError>) {
+pub fn validate(at: &At<'_>, errors: &mut Errors) {
     let labels = at.field("matchLabels");
     names::check_labels(&labels, errors);
     for expression in at.field("matchExpressions").items() {

@@ -1,6 +1,7 @@
 //! Which fields a value has, and which differ between two.
 
 use std::collections::BTreeMap;
+use std::slice::from_ref;
 use std::sync::LazyLock;
 
 use serde_json::{Map, Value};
@@ -65,6 +66,15 @@ fn member<'v>(of: Type<'_>, map: Option<&'v Map<String, Value>>, name: &str) -> 
     }
 }
 
+/// The difference at one path, apart from what is below it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Change {
+    None,
+    Added,
+    Changed,
+    Removed,
+}
+
 /// The difference between two values. No path is in two of the sets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Comparison {
@@ -76,9 +86,7 @@ pub(super) struct Comparison {
 impl Comparison {
     /// None is an object that is not there yet, or no more.
     pub fn between(of: Type<'_>, old: Option<&Value>, new: Option<&Value>) -> Comparison {
-        let mut comparison = Comparison::default();
-        comparison.look(of, &mut Vec::new(), old.or(Some(&EMPTY)), new.or(Some(&EMPTY)));
-        comparison
+        Comparison::look(of, old.or(Some(&EMPTY)), new.or(Some(&EMPTY))).1
     }
 
     /// The paths that have another value than before.
@@ -91,10 +99,13 @@ impl Comparison {
         Comparison { added: keep(self.added), changed: keep(self.changed), removed: keep(self.removed) }
     }
 
-    fn look(&mut self, of: Type<'_>, path: &mut Vec<Element>, old: Option<&Value>, new: Option<&Value>) {
+    /// Returns the change of the value itself and the changes below it. The sets are built from the leaves up: inserting
+    /// whole paths would cost a long key once per field below it.
+    fn look(of: Type<'_>, old: Option<&Value>, new: Option<&Value>) -> (Change, Comparison) {
+        let mut below = Comparison::default();
         // Most of an object is as it was: it is not taken apart.
         if old.is_some() && old == new {
-            return;
+            return (Change::None, below);
         }
         let empty = old.is_none_or(is_hollow) && new.is_none_or(is_hollow);
         match of.shape([old, new]) {
@@ -102,67 +113,60 @@ impl Comparison {
                 let (olds, news) = (old.and_then(Value::as_object), new.and_then(Value::as_object));
                 for name in olds.into_iter().flat_map(Map::keys) {
                     let (old, new) = (olds.and_then(|olds| olds.get(name)), member(of, news, name));
-                    self.step(of.member(name), path, Element::field(name), old, new);
+                    below.attach(&Element::field(name), Comparison::look(of.member(name), old, new));
                 }
                 let added = |name: &&String| !olds.is_some_and(|olds| olds.contains_key(*name));
                 for name in news.into_iter().flat_map(Map::keys).filter(added) {
                     let (old, new) = (member(of, olds, name), news.and_then(|news| news.get(name)));
-                    self.step(of.member(name), path, Element::field(name), old, new);
+                    below.attach(&Element::field(name), Comparison::look(of.member(name), old, new));
                 }
             }
             Shape::List(items) if !empty => {
-                self.look_at_lists(items, path, old.and_then(Value::as_array), new.and_then(Value::as_array));
+                below.look_at_lists(items, old.and_then(Value::as_array), new.and_then(Value::as_array));
             }
-            _ if old.is_some() && new.is_some() && old != new => return self.changed.insert(path),
+            _ if old.is_some() && new.is_some() => return (Change::Changed, below),
             _ => {}
         }
-        if old.is_none() {
-            self.added.insert(path);
-        } else if new.is_none() {
-            self.removed.insert(path);
+        match (old, new) {
+            (None, _) => (Change::Added, below),
+            (_, None) => (Change::Removed, below),
+            _ => (Change::None, below),
         }
     }
 
-    fn step(
-        &mut self,
-        of: Type<'_>,
-        path: &mut Vec<Element>,
-        element: Element,
-        old: Option<&Value>,
-        new: Option<&Value>,
-    ) {
-        path.push(element);
-        self.look(of, path, old, new);
-        path.pop();
+    fn attach(&mut self, element: &Element, (change, below): (Change, Comparison)) {
+        for (set, kind, below) in [
+            (&mut self.added, Change::Added, below.added),
+            (&mut self.changed, Change::Changed, below.changed),
+            (&mut self.removed, Change::Removed, below.removed),
+        ] {
+            if change == kind || !below.is_empty() {
+                set.attach(element.clone(), change == kind, below);
+            }
+        }
     }
 
     /// Items of which there are several of one key are looked at together, as one value.
-    fn look_at_lists(
-        &mut self,
-        items: Items<'_>,
-        path: &mut Vec<Element>,
-        old: Option<&Vec<Value>>,
-        new: Option<&Vec<Value>>,
-    ) {
+    fn look_at_lists(&mut self, items: Items<'_>, old: Option<&Vec<Value>>, new: Option<&Vec<Value>>) {
         let (olds, news) = (by_element(items, old), by_element(items, new));
         let added = news.keys().filter(|element| !olds.contains_key(*element));
         for element in olds.keys().chain(added) {
             let (old, new) = (of_element(&olds, element), of_element(&news, element));
-            path.push(element.clone());
+            let look =
+                |old: &[&Value], new: &[&Value]| Comparison::look(items.of, old.first().copied(), new.first().copied());
             match (old, new) {
-                ([] | [_], [] | [_]) => self.look(items.of, path, old.first().copied(), new.first().copied()),
-                ([_, _, ..], [_, _, ..]) if old != new => self.changed.insert(path),
+                ([] | [_], [] | [_]) => self.attach(element, look(old, new)),
+                ([_, _, ..], [_, _, ..]) if old != new => self.changed.insert(from_ref(element)),
                 ([_, _, ..], [_, _, ..]) => {}
                 ([_, _, ..], _) => {
-                    self.look(items.of, path, None, new.first().copied());
-                    self.removed.insert(path);
+                    self.attach(element, look(&[], new));
+                    self.removed.insert(from_ref(element));
                 }
                 (_, _) => {
-                    self.look(items.of, path, old.first().copied(), None);
-                    self.added.insert(path);
+                    self.attach(element, look(old, &[]));
+                    self.added.insert(from_ref(element));
                 }
             }
-            path.pop();
         }
     }
 }

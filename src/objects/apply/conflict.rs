@@ -4,6 +4,9 @@ use super::managers::{Entry, Managers};
 use super::path::{self, Element};
 use super::set::FieldSet;
 
+/// The total size of the managers and paths of the reported conflicts; further conflicts are left out.
+const REPORTED_BYTES_MAX: usize = 256 << 10;
+
 /// Why a configuration is not applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
@@ -52,11 +55,18 @@ fn describe(conflicts: &[Conflict]) -> String {
 /// What `others` own of the fields that are written.
 pub(super) fn conflicts(others: &Managers, written: &FieldSet) -> Vec<Conflict> {
     let mut others: Vec<&Entry> = others.entries().collect();
-    others.sort_by_key(|entry| entry.who());
-    let of = |entry: &Entry| {
+    others.sort_by_cached_key(|entry| entry.who());
+    let (mut conflicts, mut bytes) = (Vec::new(), 0);
+    for entry in others {
         let manager = entry.who();
-        let paths = entry.fields.intersection(written).paths();
-        paths.into_iter().map(move |path| Conflict { manager: manager.clone(), path })
-    };
-    others.into_iter().flat_map(of).collect()
+        let goes_on = entry.fields.intersection(written).visit(&mut Vec::new(), &mut |path| {
+            bytes += manager.len() + path::display(path).len();
+            conflicts.push(Conflict { manager: manager.clone(), path: path.to_vec() });
+            bytes <= REPORTED_BYTES_MAX
+        });
+        if !goes_on {
+            break;
+        }
+    }
+    conflicts
 }

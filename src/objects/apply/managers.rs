@@ -3,6 +3,7 @@
 //! **Invariant:** no two entries are of the same manager, operation, version and subresource, and none is empty.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use serde_json::{Map, Value};
@@ -45,8 +46,16 @@ pub struct Entry {
 impl Entry {
     /// Whether both are the same manager's. Who applies is the same in all versions.
     pub fn is_of(&self, other: &Entry) -> bool {
-        (&self.manager, self.operation, &self.subresource) == (&other.manager, other.operation, &other.subresource)
-            && (self.operation == Operation::Apply || self.api_version == other.api_version)
+        self.identity() == other.identity()
+    }
+
+    fn identity(&self) -> (&str, Operation, &str, &str) {
+        let version = if self.operation == Operation::Apply { "" } else { self.api_version.as_str() };
+        (&self.manager, self.operation, &self.subresource, version)
+    }
+
+    fn is_ancient(&self) -> bool {
+        self.manager == ANCIENT && self.subresource.is_empty()
     }
 
     /// How messages name the manager: `"kubectl" with subresource "status" using apps/v1`.
@@ -124,11 +133,13 @@ impl Managers {
     /// # Errors
     /// What is wrong with an entry.
     pub fn from_json(json: Option<&Value>) -> Result<Managers, String> {
-        let mut managers = Managers::default();
-        for entry in json.and_then(Value::as_array).into_iter().flatten() {
-            managers.put(Entry::from_json(entry)?);
-        }
-        Ok(managers)
+        let listed = json.and_then(Value::as_array).into_iter().flatten();
+        let mut entries: Vec<Entry> = listed.rev().map(Entry::from_json).collect::<Result<_, _>>()?;
+        // The sort is stable, so the last entry that the list has for a manager is the one that stays.
+        entries.sort_by(|a, b| a.identity().cmp(&b.identity()));
+        entries.dedup_by(|a, b| a.is_of(b));
+        entries.retain(|entry| !entry.fields.is_empty());
+        Ok(Managers(entries))
     }
 
     /// None where there are no entries.
@@ -187,18 +198,24 @@ impl Managers {
 
     /// Puts the oldest updates of a version together until there are no more than [`UPDATERS_MAX`], or one per version.
     pub fn cap(&mut self) {
-        let is_update = |entry: &&Entry| entry.operation == Operation::Update;
-        while self.0.iter().filter(is_update).count() > UPDATERS_MAX {
-            self.0.sort_by(Entry::order);
-            let same = |a: &Entry, b: &Entry| a.operation == b.operation && a.api_version == b.api_version;
-            let younger = self.0.iter().enumerate().position(|(at, entry)| {
-                entry.operation == Operation::Update && self.0[..at].iter().any(|older| same(older, entry))
-            });
-            let Some(younger) = younger.map(|at| self.0.remove(at)) else { return };
-            let Some(older) = self.0.iter().position(|older| same(older, &younger)) else { return };
-            let mut both = Entry { manager: ANCIENT.to_owned(), subresource: String::new(), ..younger };
-            both.fields.extend(&self.0.remove(older).fields);
-            self.add(both);
+        let updates = self.0.iter().filter(|entry| entry.operation == Operation::Update).count();
+        let mut excess = updates.saturating_sub(UPDATERS_MAX);
+        self.0.sort_by(Entry::order);
+        // The index of the oldest update of each version.
+        let mut oldest: BTreeMap<String, usize> = BTreeMap::new();
+        for entry in std::mem::take(&mut self.0) {
+            if entry.operation == Operation::Update {
+                let index = *oldest.entry(entry.api_version.clone()).or_insert(self.0.len());
+                if let Some(older) = self.0.get_mut(index)
+                    && (excess > 0 || (older.is_ancient() && entry.is_ancient()))
+                {
+                    older.fields.extend(&entry.fields);
+                    (older.manager, older.subresource, older.time) = (ANCIENT.to_owned(), String::new(), entry.time);
+                    excess = excess.saturating_sub(1);
+                    continue;
+                }
+            }
+            self.0.push(entry);
         }
     }
 }

@@ -129,18 +129,7 @@ impl<'a> Write<'a> {
 pub fn apply(live: Option<&Value>, applied: &Value, write: &Write<'_>, force: bool) -> Result<Value, ApplyError> {
     check(applied, write).map_err(ApplyError::Malformed)?;
     let managers = owners_before(live, write);
-    let mut new = match attempt(live, applied, write, managers.clone(), force) {
-        Err(ApplyError::Conflicts(conflicts)) if write.manager == KUBECTL => {
-            let taken_over = last_applied(live, write);
-            let rest: Vec<Conflict> =
-                conflicts.into_iter().filter(|conflict| !taken_over.has(&conflict.path)).collect();
-            if !rest.is_empty() {
-                return Err(ApplyError::Conflicts(rest));
-            }
-            attempt(live, applied, write, managers, true)?
-        }
-        other => other?,
-    };
+    let mut new = attempt(live, applied, write, managers, force)?;
     if write.manager == KUBECTL && !meta::annotation(&new, LAST_APPLIED).is_empty() {
         let mut kept = applied.clone();
         meta::remove(&mut kept, &["metadata", "annotations", LAST_APPLIED]);
@@ -196,7 +185,10 @@ fn attempt(
     let comparison = write.compare(live, &new);
     let written = comparison.written();
     if !force {
-        let conflicts = conflict::conflicts(&managers, &written);
+        let mut conflicts = conflict::conflicts(&managers, &written);
+        if !conflicts.is_empty() && write.manager == KUBECTL {
+            conflicts = conflict::conflicts(&managers, &written.difference(&last_applied(live, write)));
+        }
         if !conflicts.is_empty() {
             return Err(ApplyError::Conflicts(conflicts));
         }

@@ -154,19 +154,26 @@ impl FieldSet {
     /// All paths: those that end at a level before those that go on.
     pub fn paths(&self) -> Vec<Vec<Element>> {
         let mut paths = Vec::new();
-        self.collect(&mut Vec::new(), &mut paths);
+        self.visit(&mut Vec::new(), &mut |path| {
+            paths.push(path.to_vec());
+            true
+        });
         paths
     }
 
-    fn collect(&self, here: &mut Vec<Element>, paths: &mut Vec<Vec<Element>>) {
-        for (element, _) in self.0.iter().filter(|(_, node)| node.is_in) {
-            paths.push(here.iter().chain([element]).cloned().collect());
-        }
-        for (element, node) in &self.0 {
+    /// Calls `each` with the paths below `here`, in the order of [`Self::paths`], until it returns false.
+    pub(super) fn visit(&self, here: &mut Vec<Element>, each: &mut dyn FnMut(&[Element]) -> bool) -> bool {
+        let ends = self.0.iter().filter(|(_, node)| node.is_in).map(|(element, _)| (element, None));
+        let continuations = self.0.iter().map(|(element, node)| (element, Some(&node.below)));
+        ends.chain(continuations).all(|(element, below)| {
             here.push(element.clone());
-            node.below.collect(here, paths);
+            let goes_on = match below {
+                Some(below) => below.visit(here, each),
+                None => each(here),
+            };
             here.pop();
-        }
+            goes_on
+        })
     }
 
     /// Reads `FieldsV1`. Steps of a kind that this version does not know are left out.

@@ -22,7 +22,7 @@ fn same_but_times(old: &Value, new: &Value) -> bool {
     let timeless = |json: &Value| -> Option<Vec<Entry>> {
         let managers = Managers::from_json(Some(json)).ok()?;
         let mut entries: Vec<Entry> = managers.entries().map(|entry| Entry { time: None, ..entry.clone() }).collect();
-        entries.sort_by_key(|entry| (entry.operation, entry.who(), entry.api_version.clone()));
+        entries.sort_by_cached_key(|entry| (entry.operation, entry.who(), entry.api_version.clone()));
         Some(entries)
     };
     timeless(old).is_some_and(|old| Some(old) == timeless(new))

@@ -1,5 +1,6 @@
 //! IP addresses and networks in objects.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -42,6 +43,13 @@ pub(super) fn endpoint(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
+/// Whether the API accepts `text` as the address of an endpoint.
+pub fn is_endpoint_address(text: &str) -> bool {
+    let mut errors = Errors::default();
+    endpoint(&At::root(&text.into()), &mut errors);
+    errors.is_empty()
+}
+
 fn is_link_local_multicast(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => ip.octets()[..3] == [224, 0, 0],
@@ -55,7 +63,7 @@ fn is_mapped(ip: IpAddr) -> bool {
 }
 
 /// The network here. What is none, or says more than its network, is an error, unless it is `known`: it was there before.
-pub(super) fn network(at: &At<'_>, known: &[&str], errors: &mut Errors) -> Option<IpNet> {
+pub(super) fn network(at: &At<'_>, known: &BTreeSet<&str>, errors: &mut Errors) -> Option<IpNet> {
     let parsed = at.text().parse::<IpNet>().ok();
     let wrong = match parsed {
         None => Some("must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)"),
@@ -63,7 +71,7 @@ pub(super) fn network(at: &At<'_>, known: &[&str], errors: &mut Errors) -> Optio
         Some(network) if network.addr() != network.network() => Some("must not have bits set beyond the prefix length"),
         Some(_) => None,
     };
-    if !known.contains(&at.text()) {
+    if !known.contains(at.text()) {
         errors.extend(wrong.map(|why| at.invalid(why)));
     }
     parsed

@@ -3,6 +3,8 @@
 //! Who asks is the caller's to write ([`Kind::prepare_create`] drops what the client says of it): `username`, `uid`,
 //! `groups` and `extra` of the spec. Nothing of the spec changes after that.
 
+use std::collections::BTreeSet;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
@@ -122,19 +124,18 @@ fn validate(new: &At<'_>, old: Option<&At<'_>>, errors: &mut Errors) {
         validate_spec(&new.field("spec"), errors);
     }
     let conditions = new.fields(&["status", "conditions"]);
-    let mut seen: Vec<&str> = Vec::new();
+    let mut seen = BTreeSet::new();
     for condition in conditions.items() {
         let (kind, status) = (condition.field("type"), condition.field("status"));
         if kind.is_empty() {
             errors.push(kind.required(""));
-        } else if seen.contains(&kind.text()) {
+        } else if !seen.insert(kind.text()) {
             errors.push(kind.duplicate(kind.text()));
         }
         match kind.text() {
             "Approved" | "Denied" | "Failed" => status.one_of(&["True"], true, errors),
             _ => status.one_of(&["False", "True", "Unknown"], true, errors),
         }
-        seen.push(kind.text());
     }
     if DECISIONS.iter().all(|kind| seen.contains(kind)) {
         errors.push(conditions.invalid("Approved and Denied conditions are mutually exclusive"));
@@ -147,10 +148,10 @@ fn validate(new: &At<'_>, old: Option<&At<'_>>, errors: &mut Errors) {
 /// Decisions and certificates are not taken back.
 fn keep(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     let conditions = new.fields(&["status", "conditions"]);
-    let has = |kind: &str| conditions.items().any(|one| one.field("type").text() == kind);
+    let present: BTreeSet<&str> = conditions.items().map(|one| one.field("type").text()).collect();
     for before in old.fields(&["status", "conditions"]).items() {
         let kind = before.field("type").text();
-        if matches!(kind, "Approved" | "Denied" | "Failed") && !has(kind) {
+        if matches!(kind, "Approved" | "Denied" | "Failed") && !present.contains(kind) {
             errors.push(conditions.forbidden(format!("updates may not remove a condition of type {kind:?}")));
         }
     }
@@ -170,13 +171,12 @@ fn validate_spec(spec: &At<'_>, errors: &mut Errors) {
     if usages.is_empty() {
         errors.push(usages.required(""));
     }
-    let mut seen: Vec<&str> = Vec::new();
+    let mut seen = BTreeSet::new();
     for usage in usages.items() {
         usage.one_of(USAGES, true, errors);
-        if seen.contains(&usage.text()) {
+        if !seen.insert(usage.text()) {
             errors.push(usage.error(Reason::Duplicate, "").with_value(usage.text().into()));
         }
-        seen.push(usage.text());
     }
     signer(&spec.field("signerName"), errors);
     let expiration = spec.field("expirationSeconds");

@@ -5,7 +5,13 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use super::lenient::Lenient;
-use crate::{FieldError, Reason, meta};
+use crate::{FieldError, Reason, meta, size};
+
+/// The list items that are objects, in all lists of one object together. The two bytes of `{}` become kilobytes as a
+/// typed struct and again with its defaults.
+const LIST_OBJECTS_MAX: usize = 25_000;
+/// The same limit for decoding. It is higher, so that an object stays writable after the server has added to it.
+const DECODED_LIST_OBJECTS_MAX: usize = 40_000;
 
 /// What the typed struct of a kind knows.
 #[derive(Clone, Copy)]
@@ -52,6 +58,9 @@ pub(super) fn decode(
     if !object.is_object() {
         return Err(FieldError::new("", Reason::TypeInvalid, "must be an object"));
     }
+    if size::list_objects(object) > DECODED_LIST_OBJECTS_MAX {
+        return Err(too_many_list_objects());
+    }
     meta::set(object, &["apiVersion"], api_version.into());
     meta::set(object, &["kind"], kind.into());
     let known = (typed.pass)(object).map_err(|mut error| {
@@ -60,8 +69,19 @@ pub(super) fn decode(
         error
     })?;
     let mut unknown = Vec::new();
-    prune(object, &known, "", &mut unknown);
+    prune(object, &known, &mut String::new(), &mut unknown);
     Ok(unknown)
+}
+
+/// Rejects an object with too many list items, unless `old` had at least as many.
+pub(super) fn check_list_objects(new: &Value, old: Option<&Value>) -> Option<FieldError> {
+    let count = size::list_objects(new);
+    (count > LIST_OBJECTS_MAX && count > old.map_or(0, size::list_objects)).then(too_many_list_objects)
+}
+
+fn too_many_list_objects() -> FieldError {
+    let message = format!("all lists together must have at most {LIST_OBJECTS_MAX} items that are objects");
+    FieldError::new("", Reason::TooMany, message)
 }
 
 /// What is said of an object that cannot be one of its kind: of the version, without the group.
@@ -72,7 +92,9 @@ pub fn unfit(api_version: &str, kind: &str, why: &str) -> String {
 
 /// Keeps of `input` what `known` has too, with `known`'s leaves; names the rest. Null means absent, but as an entry of a map
 /// of strings or quantities, which is there and says nothing.
-fn prune(input: &mut Value, known: &Value, path: &str, unknown: &mut Vec<String>) {
+fn prune(input: &mut Value, known: &Value, path: &mut String, unknown: &mut Vec<String>) {
+    // One buffer serves all paths: a copy for each value would cost a long key once per value below it.
+    let length = path.len();
     match (input, known) {
         (Value::Object(input), Value::Object(known)) => input.retain(|key, value| match known.get(key) {
             Some(known) if value.is_null() => {
@@ -83,7 +105,9 @@ fn prune(input: &mut Value, known: &Value, path: &str, unknown: &mut Vec<String>
                 says_nothing
             }
             Some(known) => {
-                prune(value, known, &place(path, key), unknown);
+                path.extend([if length == 0 { "" } else { "." }, key.as_str()]);
+                prune(value, known, path, unknown);
+                path.truncate(length);
                 true
             }
             None => {
@@ -95,7 +119,9 @@ fn prune(input: &mut Value, known: &Value, path: &str, unknown: &mut Vec<String>
         }),
         (Value::Array(input), Value::Array(known)) if input.len() == known.len() => {
             for (i, (value, known)) in input.iter_mut().zip(known).enumerate() {
-                prune(value, known, &format!("{path}[{i}]"), unknown);
+                path.push_str(&format!("[{i}]"));
+                prune(value, known, path, unknown);
+                path.truncate(length);
             }
         }
         (input, known) => *input = known.clone(),

@@ -1,5 +1,7 @@
 //! EndpointSlice: some of the addresses behind a Service.
 
+use std::collections::BTreeSet;
+
 use jiff::Timestamp;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::Value;
@@ -81,16 +83,15 @@ fn validate(new: &At<'_>, old: Option<&At<'_>>, errors: &mut Errors) {
     }
     let ports = new.field("ports");
     too_many(&ports, PORTS_MAX, errors);
-    let mut seen: Vec<&str> = Vec::new();
+    let mut seen = BTreeSet::new();
     for port in ports.items() {
         let name = port.field("name");
         if !name.is_empty() {
             errors.extend(names::label(name.text()).into_iter().map(|message| name.invalid(message)));
         }
-        if seen.contains(&name.text()) {
+        if !seen.insert(name.text()) {
             errors.push(name.duplicate(name.text()));
         }
-        seen.push(name.text());
         port.field("protocol").one_of(&["SCTP", "TCP", "UDP"], true, errors);
         let number = port.field("port");
         if let Some(n) = number.int() {

@@ -3,10 +3,15 @@
 //!
 //! Not here: a null member of a struct, which is an absent one already for the structs of `k8s-openapi`.
 
+use jiff::Timestamp;
 use serde::de::value::{MapDeserializer, SeqDeserializer};
-use serde::de::{Deserializer, IntoDeserializer, Visitor};
+use serde::de::{Deserializer, Error as _, IntoDeserializer, Visitor};
 use serde::forward_to_deserialize_any;
 use serde_json::{Error, Value};
+
+const BREAKS: [char; 2] = ['\r', '\n'];
+/// The start of the year 0. RFC 3339 has no earlier time, and a Go client cannot decode a list that holds one.
+const TIME_MIN: Timestamp = Timestamp::constant(-62_167_219_200, 0);
 
 /// A value, and all that is in it.
 #[derive(Clone, Copy)]
@@ -43,7 +48,6 @@ impl<'de> Deserializer<'de> for Lenient<'de> {
 
     /// Of a string that the struct does not keep as one: bytes, or a time.
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        const BREAKS: [char; 2] = ['\r', '\n'];
         match self.0 {
             Value::String(text) if text.contains(BREAKS) => visitor.visit_string(text.replace(BREAKS, "")),
             _ => self.deserialize_any(visitor),
@@ -53,6 +57,11 @@ impl<'de> Deserializer<'de> for Lenient<'de> {
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Result<V::Value, Error> {
         if name == "Quantity" && self.0.is_null() {
             return visitor.visit_newtype_struct(0_i64.into_deserializer());
+        }
+        let time = self.0.as_str().filter(|_| matches!(name, "Time" | "MicroTime"));
+        // The struct reports a malformed time. It reads the text without line breaks.
+        if time.is_some_and(|text| text.replace(BREAKS, "").parse().is_ok_and(|time: Timestamp| time < TIME_MIN)) {
+            return Err(Error::custom("a time must not be before the year 0"));
         }
         visitor.visit_newtype_struct(self)
     }

@@ -1,5 +1,7 @@
 //! LimitRange: how much one pod, container or claim of a namespace may ask for, and gets when it asks for nothing.
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::core::v1::LimitRange;
 use serde_json::Value;
 
@@ -50,17 +52,16 @@ fn fill(limit: &mut Value, field: &str, other: &str) {
 }
 
 fn validate(new: &At<'_>, _old: Option<&At<'_>>, errors: &mut Errors) {
-    let mut seen: Vec<&str> = Vec::new();
+    let mut seen = BTreeSet::new();
     for limit in new.fields(&["spec", "limits"]).items() {
         let kind = limit.field("type");
         errors.extend(names::qualified_name(kind.text()).into_iter().map(|message| kind.invalid(message)));
         if !kind.text().contains('/') && !TYPES.contains(&kind.text()) {
             errors.push(kind.invalid("must be a standard limit type or fully qualified"));
         }
-        if seen.contains(&kind.text()) {
+        if !seen.insert(kind.text()) {
             errors.push(kind.duplicate(kind.text()));
         }
-        seen.push(kind.text());
         validate_limit(&limit, kind.text(), errors);
     }
 }
@@ -75,13 +76,11 @@ fn validate_limit(limit: &At<'_>, kind: &str, errors: &mut Errors) {
     if kind == "PersistentVolumeClaim" && !bounded {
         errors.push(limit.required("either minimum or maximum storage value is required, but neither was provided"));
     }
-    let mut resources: Vec<&str> = Vec::new();
+    let mut resources = BTreeSet::new();
     for (resource, at) in AMOUNTS.iter().flat_map(|field| limit.field(field).entries()) {
         errors.extend(names::qualified_name(resource).into_iter().map(|m| at.invalid_value(resource, m)));
         amount::quantity(&at, errors);
-        if !resources.contains(&resource) {
-            resources.push(resource);
-        }
+        resources.insert(resource);
     }
     for resource in resources {
         validate_order(limit, resource, errors);

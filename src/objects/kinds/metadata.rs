@@ -1,10 +1,14 @@
 //! The rules of `metadata`, the same for every kind.
 
+use std::collections::BTreeSet;
+
 use super::Kind;
 use crate::{At, Errors, names};
 
 /// Finalizers that need no domain.
 const STANDARD_FINALIZERS: &[&str] = &["kubernetes", "orphan", "foregroundDeletion"];
+/// The labels of one object. Every selector that is matched against the object, whoever wrote it, reads through them.
+const LABELS_MAX: usize = 1000;
 
 pub(super) fn validate(kind: &Kind, new: &At<'_>, old: Option<&At<'_>>, errors: &mut Errors) {
     let metadata = new.field("metadata");
@@ -14,6 +18,11 @@ pub(super) fn validate(kind: &Kind, new: &At<'_>, old: Option<&At<'_>>, errors: 
         errors.push(metadata.field("generation").invalid("must be greater than or equal to 0"));
     }
     names::check_labels(&metadata.field("labels"), errors);
+    let count = |object: &At<'_>| object.fields(&["metadata", "labels"]).value.as_object().map_or(0, |all| all.len());
+    if count(new) > LABELS_MAX.max(old.map_or(0, count)) {
+        errors
+            .push(metadata.field("labels").invalid_value(count(new), format!("must have at most {LABELS_MAX} items")));
+    }
     names::check_annotations(&metadata.field("annotations"), errors);
     owners(&metadata.field("ownerReferences"), errors);
     finalizers(&metadata.field("finalizers"), errors);
@@ -91,7 +100,7 @@ fn finalizers(at: &At<'_>, errors: &mut Errors) {
 
 fn update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     if old.field("deletionTimestamp").is_set() {
-        let before: Vec<&str> = old.field("finalizers").items().map(|f| f.value.as_str().unwrap_or("")).collect();
+        let before: BTreeSet<&str> = old.field("finalizers").items().map(|f| f.value.as_str().unwrap_or("")).collect();
         let finalizers = new.field("finalizers");
         let added: Vec<&str> = finalizers.items().map(|f| f.text()).filter(|f| !before.contains(f)).collect();
         if !added.is_empty() {

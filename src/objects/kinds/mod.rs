@@ -34,6 +34,7 @@ mod poddisruptionbudget;
 mod podtemplate;
 mod printed;
 mod priorityclass;
+mod quantities;
 mod rbac;
 mod replicaset;
 mod replicationcontroller;
@@ -45,6 +46,7 @@ mod secret;
 mod service;
 mod serviceaccount;
 mod statefulset;
+mod status;
 mod storageclass;
 mod template;
 #[cfg(test)]
@@ -63,6 +65,7 @@ use crate::selector::{FieldSelector, LabelSelector};
 use crate::{At, Errors, FieldError, meta, names, patch};
 use decode::{Typed, decode};
 
+pub use address::is_endpoint_address;
 pub use decode::unfit;
 pub use node::{GIVEN_UP, PODS_UNREACHABLE, RESTARTING};
 pub use pod::{Amounts, References, amounts, annotations, pod_amounts, pod_references};
@@ -343,28 +346,41 @@ impl Kind {
         (self.rules.default)(object);
     }
 
-    /// Everything wrong with `new`, and with the change from `old`.
+    /// Everything wrong with `new`, and with the change from `old`; at most 100 errors.
     pub fn validate(&self, new: &Value, old: Option<&Value>) -> Vec<FieldError> {
-        let mut errors = Vec::new();
-        let new = At::root(new);
-        let old = old.map(At::root);
-        metadata::validate(self, &new, old.as_ref(), &mut errors);
-        if self.is_workload() {
-            workload::validate(&new, &mut errors);
-        }
-        (self.rules.validate)(&new, old.as_ref(), &mut errors);
-        errors
+        let mut errors = Errors::default();
+        self.validate_object(new, old, &mut errors);
+        errors.extend(decode::check_list_objects(new, old));
+        errors.into_vec()
     }
 
-    /// Everything wrong with `new`, and with the change of one part from `old`.
+    /// Everything wrong with `new`, and with the change of one part from `old`. A spec that stays as it is, or is only
+    /// scaled, is not validated again, so that a new rule does not make a stored object unwritable.
     pub fn validate_update(&self, new: &Value, old: &Value, part: Part) -> Vec<FieldError> {
-        let mut errors = self.validate(new, Some(old));
-        if part == Part::Status {
-            // The spec is the old one, which the rules of its time let pass.
-            errors.retain(|error| !error.field.starts_with("spec"));
+        let mut errors = Errors::default();
+        errors.ignore_spec(matches!(part, Part::Status | Part::Scale) || new.get("spec") == old.get("spec"));
+        self.validate_object(new, Some(old), &mut errors);
+        errors.ignore_spec(false);
+        let (new, old) = (At::root(new), At::root(old));
+        match part {
+            Part::Status => status::validate(self, &new, &old, &mut errors),
+            Part::Scale => scale::validate_replicas(&new.fields(&["spec", "replicas"]), &mut errors),
+            _ => errors.extend(decode::check_list_objects(new.value, Some(old.value))),
         }
-        (self.rules.validate_part)(&At::root(new), &At::root(old), part, &mut errors);
-        errors
+        (self.rules.validate_part)(&new, &old, part, &mut errors);
+        errors.into_vec()
+    }
+
+    fn validate_object(&self, new: &Value, old: Option<&Value>, errors: &mut Errors) {
+        let (new, old) = (At::root(new), old.map(At::root));
+        metadata::validate(self, &new, old.as_ref(), errors);
+        if self.is_workload() {
+            workload::validate(&new, errors);
+        }
+        (self.rules.validate)(&new, old.as_ref(), errors);
+        if errors.is_empty() {
+            quantities::validate(new.value, old.map(|old| old.value), errors);
+        }
     }
 
     /// Makes a client's object a new one: the generation is 1, the status the first one. The name is there or generated

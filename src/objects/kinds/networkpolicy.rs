@@ -1,5 +1,7 @@
 //! NetworkPolicy: which traffic the pods it selects take and send; unselected pods take and send all.
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use serde_json::{Value, json};
 
@@ -104,7 +106,7 @@ fn port(at: &At<'_>, errors: &mut Errors) {
 }
 
 /// Every network that a policy names.
-fn networks<'a>(policy: &At<'a>) -> Vec<&'a str> {
+fn networks<'a>(policy: &At<'a>) -> BTreeSet<&'a str> {
     let rules = |(direction, peers)| {
         let rules = policy.fields(&["spec", direction]).items();
         rules.flat_map(move |rule| rule.field(peers).items()).map(|peer| peer.field("ipBlock"))
@@ -114,7 +116,7 @@ fn networks<'a>(policy: &At<'a>) -> Vec<&'a str> {
 }
 
 /// Pods, namespaces or both; or else a network.
-fn peer(at: &At<'_>, known: &[&str], errors: &mut Errors) {
+fn peer(at: &At<'_>, known: &BTreeSet<&str>, errors: &mut Errors) {
     let block = at.field("ipBlock");
     let selectors: Vec<At<'_>> =
         ["podSelector", "namespaceSelector"].iter().map(|field| at.field(field)).filter(At::is_set).collect();
@@ -131,7 +133,7 @@ fn peer(at: &At<'_>, known: &[&str], errors: &mut Errors) {
     }
 }
 
-fn ip_block(block: &At<'_>, known: &[&str], errors: &mut Errors) {
+fn ip_block(block: &At<'_>, known: &BTreeSet<&str>, errors: &mut Errors) {
     let cidr = block.field("cidr");
     if cidr.is_empty() {
         errors.push(cidr.required(""));

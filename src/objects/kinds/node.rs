@@ -1,5 +1,7 @@
 //! Node: a machine that runs pods.
 
+use std::collections::BTreeSet;
+
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
@@ -74,18 +76,17 @@ fn default(object: &mut Value) {
 
 fn validate(new: &At<'_>, old: Option<&At<'_>>, errors: &mut Errors) {
     let spec = new.field("spec");
-    let mut seen: Vec<(&str, &str)> = Vec::new();
+    let mut seen = BTreeSet::new();
     for taint in spec.field("taints").items() {
         let (key, value, effect) = (taint.field("key"), taint.field("value"), taint.field("effect"));
         errors.extend(names::qualified_name(key.text()).into_iter().map(|message| key.invalid(message)));
         errors.extend(names::label_value(value.text()).into_iter().map(|message| value.invalid(message)));
         effect.one_of(&["NoSchedule", "PreferNoSchedule", "NoExecute"], true, errors);
-        if seen.contains(&(key.text(), effect.text())) {
+        if !seen.insert((key.text(), effect.text())) {
             let mut error = taint.duplicate(taint.value.clone());
             error.message = "taints must be unique by key and effect pair".to_owned();
             errors.push(error);
         }
-        seen.push((key.text(), effect.text()));
     }
     for cidr in spec.field("podCIDRs").items() {
         if cidr.text().parse::<ipnet::IpNet>().is_err() {

@@ -1,5 +1,7 @@
 //! ResourceQuota: how much a namespace may ask for, altogether or of the pods in some scope.
 
+use std::collections::BTreeSet;
+
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ResourceQuota;
 use serde_json::{Value, json};
@@ -91,10 +93,10 @@ fn validate(new: &At<'_>, old: Option<&At<'_>>, errors: &mut Errors) {
         }
     }
     let scopes = spec.field("scopes");
-    let named: Vec<&str> = scopes.items().map(|scope| scope.text()).collect();
+    let named: BTreeSet<&str> = scopes.items().map(|scope| scope.text()).collect();
     validate_scopes(&scopes, &named, &hard, errors);
     let expressions = spec.fields(&["scopeSelector", "matchExpressions"]);
-    let named: Vec<&str> = expressions.items().map(|one| one.field("scopeName").text()).collect();
+    let named: BTreeSet<&str> = expressions.items().map(|one| one.field("scopeName").text()).collect();
     validate_scopes(&expressions, &named, &hard, errors);
     for at in expressions.items() {
         expression(&at, errors);
@@ -104,12 +106,11 @@ fn validate(new: &At<'_>, old: Option<&At<'_>>, errors: &mut Errors) {
     }
 }
 
-fn validate_scopes(at: &At<'_>, scopes: &[&str], hard: &At<'_>, errors: &mut Errors) {
+fn validate_scopes(at: &At<'_>, scopes: &BTreeSet<&str>, hard: &At<'_>, errors: &mut Errors) {
     for scope in scopes {
         if !SCOPES.contains(scope) {
             errors.push(at.invalid("unsupported scope"));
-        }
-        if hard.entries().any(|(resource, _)| is_standard(resource) && !covers(scope, resource)) {
+        } else if hard.entries().any(|(resource, _)| is_standard(resource) && !covers(scope, resource)) {
             errors.push(at.invalid("unsupported scope applied to resource"));
         }
     }

@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::{Column, printed};
+use crate::{At, Errors};
 
 pub static COLUMNS: &[Column] = &[
     Column { format: "", ..printed::NAME },
@@ -25,4 +26,12 @@ pub fn row(scale: &Value, now: Timestamp) -> Vec<Value> {
         printed::count(scale, &["status", "replicas"]),
         printed::age(scale, now),
     ]
+}
+
+/// A Scale does not pass through the typed struct of its object, so the range of `int32` is checked here.
+pub(super) fn validate_replicas(replicas: &At<'_>, errors: &mut Errors) {
+    replicas.non_negative(errors);
+    if replicas.int().is_some_and(|count| count > i64::from(i32::MAX)) {
+        errors.push(replicas.invalid(format!("must be less than or equal to {}", i32::MAX)));
+    }
 }

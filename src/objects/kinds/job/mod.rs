@@ -12,7 +12,7 @@ use super::{Column, Fields, Kind, Rules, Typed, printed, spec_changed, template}
 use crate::selector::{self, LabelSelector};
 use crate::{At, Errors, meta, names, patch};
 
-pub(super) use policy::default as default_policy;
+pub(super) use policy::{default as default_policy, number_of_indexes};
 pub(super) use spec::validate as validate_spec;
 
 const BACKOFF_LIMIT: i64 = 6;

@@ -1,5 +1,7 @@
 //! When a job gives up or is content early: `podFailurePolicy`, `podReplacementPolicy` and `successPolicy`.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use crate::{At, Errors, Reason, meta, names};
@@ -22,7 +24,8 @@ pub(super) fn validate(spec: &At<'_>, errors: &mut Errors) {
     let failure = spec.field("podFailurePolicy");
     let rules = failure.field("rules");
     too_many(&rules, RULES_MAX, errors);
-    for rule in rules.items() {
+    // Each rule is compared with all containers.
+    for rule in rules.items().take(RULES_MAX) {
         failure_rule(spec, &rule, errors);
     }
     let replacement = spec.field("podReplacementPolicy");
@@ -84,15 +87,14 @@ fn exit_codes(spec: &At<'_>, codes: &At<'_>, errors: &mut Errors) {
         errors.push(values.invalid("at least one value is required"));
     }
     too_many(&values, EXIT_CODES_MAX, errors);
-    let mut seen = Vec::new();
+    let mut seen = BTreeSet::new();
     for value in values.items() {
         if operator.text() == "In" && value.int() == Some(0) {
             errors.push(value.invalid("must not be 0 for the In operator"));
         }
-        if seen.contains(&value.value) {
+        if !seen.insert(value.int()) {
             errors.push(value.duplicate(value.value.clone()));
         }
-        seen.push(value.value);
     }
     if !values.items().map(|value| value.int()).is_sorted() {
         errors.push(values.invalid("must be ordered"));
@@ -137,7 +139,7 @@ fn success_rule(spec: &At<'_>, rule: &At<'_>, errors: &mut Errors) {
 }
 
 /// How many `0,2-4` names: ascending, and below the number of completions.
-fn number_of_indexes(text: &str, completions: i64) -> Result<i64, String> {
+pub(in crate::kinds) fn number_of_indexes(text: &str, completions: i64) -> Result<i64, String> {
     let index = |text: &str| match text.parse::<u32>().map(i64::from) {
         Ok(index) if index >= completions => Err(format!("too large index: {text:?}")),
         Ok(index) => Ok(index),

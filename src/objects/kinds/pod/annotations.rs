@@ -105,7 +105,7 @@ mod tests {
     fn check(annotations: Value, spec: Value, before: Option<Value>, expected: &str) {
         let pod = |annotations| json!({"metadata": {"annotations": annotations}, "spec": spec});
         let (new, old) = (pod(annotations), before.map(pod));
-        let mut errors = Vec::new();
+        let mut errors = Errors::default();
         validate(&At::root(&new), old.as_ref().map(At::root).as_ref(), &mut errors);
         let said: String = errors.iter().map(ToString::to_string).collect();
         assert!(said.contains(expected) && said.is_empty() == expected.is_empty(), "{said}");

@@ -1,5 +1,7 @@
 //! The printed row of a pod, cell by cell as `kubectl get pods` of Kubernetes shows it.
 
+use std::collections::BTreeSet;
+
 use jiff::Timestamp;
 use serde_json::Value;
 
@@ -59,13 +61,13 @@ struct Restarts {
 
 impl Restarts {
     fn add(&mut self, status: &Value) {
-        self.count += meta::int(status, &["restartCount"]).unwrap_or(0);
+        self.count = self.count.saturating_add(meta::int(status, &["restartCount"]).unwrap_or(0));
         self.last = self.last.max(meta::time(status, &["lastState", "terminated", "finishedAt"]));
     }
 }
 
 /// The init containers that run beside the others: sidecars.
-fn sidecars(pod: &Value) -> Vec<&str> {
+fn sidecars(pod: &Value) -> BTreeSet<&str> {
     let all = meta::list(pod, &["spec", "initContainers"]).iter();
     all.filter(|one| lifecycle::is_sidecar(one)).map(|one| meta::text(one, &["name"])).collect()
 }
@@ -80,7 +82,9 @@ pub(super) fn row(pod: &Value, now: Timestamp) -> Vec<Value> {
     };
     let text = |path: &[&str]| printed::or_none(meta::text(pod, path).to_owned());
     let gates = meta::list(pod, &["spec", "readinessGates"]);
-    let passed = gates.iter().filter(|gate| is_true(pod, meta::text(gate, &["conditionType"]))).count();
+    let holding = meta::list(pod, &["status", "conditions"]).iter().filter(|condition| condition["status"] == "True");
+    let holding: BTreeSet<&str> = holding.map(|condition| meta::text(condition, &["type"])).collect();
+    let passed = gates.iter().filter(|gate| holding.contains(meta::text(gate, &["conditionType"]))).count();
     let ip = match meta::list(pod, &["status", "podIPs"]).first() {
         Some(ip) => printed::or_none(meta::text(ip, &["ip"]).to_owned()),
         None => text(&["status", "podIP"]),
@@ -161,7 +165,7 @@ impl Sum {
         let mut of_sidecars = Restarts::default();
         for (i, status) in meta::list(pod, &["status", "initContainerStatuses"]).iter().enumerate() {
             self.restarts.add(status);
-            let is_sidecar = sidecars.contains(&meta::text(status, &["name"]));
+            let is_sidecar = sidecars.contains(meta::text(status, &["name"]));
             if is_sidecar {
                 of_sidecars.add(status);
             }

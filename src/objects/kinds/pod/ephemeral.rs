@@ -1,5 +1,7 @@
 //! Ephemeral containers: what `kubectl debug` adds to a living pod by a subresource of its own, and nobody takes away again.
 
+use std::collections::BTreeMap;
+
 use super::update::ONLY;
 use super::validate::{names_of, unique_name, validate_container};
 use crate::{At, Errors, Part, Reason, meta};
@@ -20,14 +22,14 @@ const REFUSED: &[&str] = &[
 
 /// Each by itself, and its place among the pod's other containers.
 pub(super) fn validate(spec: &At<'_>, errors: &mut Errors) {
-    let others = [names_of(spec, "containers"), names_of(spec, "initContainers")].concat();
+    let others = &names_of(spec, "containers") | &names_of(spec, "initContainers");
     let mut taken = others.clone();
     let volumes = names_of(spec, "volumes");
     for container in spec.field(LIST).items() {
         unique_name(&container, &mut taken, errors);
         validate_container(&container, &volumes, errors);
         let target = container.field("targetContainerName");
-        if !target.is_empty() && !others.contains(&target.text()) {
+        if !target.is_empty() && !others.contains(target.text()) {
             errors.push(target.error(Reason::NotFound, "").with_value(target.text().into()));
         }
         let refused = REFUSED.iter().map(|field| container.field(field));
@@ -55,9 +57,10 @@ pub(super) fn validate_change(new: &At<'_>, old: &At<'_>, part: Part, errors: &m
         return;
     }
     // A patch keeps no order.
+    let by_name: BTreeMap<&str, At<'_>> = now.items().map(|one| (one.field("name").text(), one)).collect();
     for before in before.items() {
         let name = before.field("name");
-        match now.items().find(|now| now.field("name").text() == name.text()) {
+        match by_name.get(name.text()) {
             Some(now) if meta::alike(now.value, before.value) => {}
             Some(_) => {
                 let why = format!("existing ephemeral containers {:?} may not be changed", name.text());
@@ -107,7 +110,7 @@ mod tests {
                 vec!["ephemeralContainers[0].volumeMounts[0].subPath Forbidden"],
             ),
         ] {
-            let mut errors = Errors::new();
+            let mut errors = Errors::default();
             validate(&At::root(&spec(full(container))), &mut errors);
             assert_eq!(said(errors), want);
         }
@@ -133,7 +136,7 @@ mod tests {
             (&one, &two, Part::Main, Some(" Forbidden")),
             (&one, &none, Part::Main, Some(" Forbidden")),
         ] {
-            let mut errors = Errors::new();
+            let mut errors = Errors::default();
             validate_change(&At::root(new), &At::root(old), part, &mut errors);
             assert_eq!(said(errors), want.map(str::to_owned).into_iter().collect::<Vec<_>>(), "{old} {new}");
         }

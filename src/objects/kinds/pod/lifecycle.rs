@@ -1,6 +1,8 @@
 //! What a pod spec says of its containers' lives, with Kubernetes' messages: init containers and sidecars, hooks, probes,
 //! restarts, the pod's deadline and readiness gates.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use super::validate::{each, names_of, unique_host_ports, unique_name, validate_container};
@@ -61,7 +63,7 @@ fn init_containers(spec: &At<'_>, errors: &mut Errors) {
         validate_container(&container, &volumes, errors);
         restarts(&container, errors);
         // They run one by one, so that each may have the same port.
-        unique_host_ports(&container.field("ports"), &mut Vec::new(), errors);
+        unique_host_ports(&container.field("ports"), &mut BTreeSet::new(), errors);
         if is_sidecar(container.value) {
             health(&container, spec, errors);
         } else {
@@ -210,7 +212,7 @@ mod tests {
                 }
             }
         }
-        let mut errors = Errors::new();
+        let mut errors = Errors::default();
         validate(&At::root(&spec), &mut errors);
         let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
         assert_eq!(errors.len(), expected.len(), "{members}: {errors:#?}");
@@ -317,7 +319,7 @@ mod tests {
             (json!(5), json!(6), Some("must be less than or equal to previous value")),
             (json!(5), json!(null), Some("must not update from a positive integer to nil value")),
         ] {
-            let mut errors = Errors::new();
+            let mut errors = Errors::default();
             validate_deadline_change(&At::root(&new), &At::root(&old), &mut errors);
             let said: Vec<&str> = errors.iter().map(|error| error.message.as_str()).collect();
             assert_eq!(said, expected.into_iter().collect::<Vec<_>>(), "{old} {new}");

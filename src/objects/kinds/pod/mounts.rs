@@ -1,5 +1,7 @@
 //! What a container must say of the volumes it mounts, with Kubernetes' messages.
 
+use std::collections::BTreeSet;
+
 use super::volumes::descending;
 use crate::{At, Errors, Reason};
 
@@ -7,25 +9,24 @@ const PROPAGATIONS: &[&str] = &["Bidirectional", "HostToContainer", "None"];
 const RECURSIVE: &[&str] = &["Disabled", "Enabled", "IfPossible"];
 
 /// `volumes`: the names of the pod's.
-pub(super) fn validate(container: &At<'_>, volumes: &[&str], errors: &mut Errors) {
+pub(super) fn validate(container: &At<'_>, volumes: &BTreeSet<&str>, errors: &mut Errors) {
     let mounts = container.field("volumeMounts");
     let privileged = container.fields(&["securityContext", "privileged"]).bool();
-    let mut seen: Vec<&str> = Vec::new();
+    let mut seen = BTreeSet::new();
     for mount in mounts.items() {
         let name = mount.field("name");
         if name.is_empty() {
             errors.push(name.required(""));
-        } else if !volumes.contains(&name.text()) {
+        } else if !volumes.contains(name.text()) {
             errors.push(name.error(Reason::NotFound, "").with_value(name.text().into()));
         }
         let path = mount.field("mountPath");
         if path.is_empty() {
             errors.push(path.required(""));
         }
-        if seen.contains(&path.text()) {
+        if !seen.insert(path.text()) {
             errors.push(path.invalid("must be unique"));
         }
-        seen.push(path.text());
         // Kubernetes names the list here, not its item.
         let of_list = |field: &str| At::new(format!("{}.{field}", mounts.path), mount.field(field).value);
         descending(&of_list("subPath"), errors);
@@ -100,8 +101,8 @@ mod tests {
         ] {
             crate::patch::merge(&mut mount, &json!({"name": "v", "mountPath": "/m"})).expect("an object");
             let container: Value = json!({"volumeMounts": [mount], "securityContext": {"privileged": privileged}});
-            let mut errors = Errors::new();
-            validate(&At::new("c", &container), &["v"], &mut errors);
+            let mut errors = Errors::default();
+            validate(&At::new("c", &container), &["v"].into(), &mut errors);
             let said: Vec<String> = errors.iter().map(ToString::to_string).collect();
             let fits =
                 if expected.is_empty() { said.is_empty() } else { said.len() == 1 && said[0].contains(expected) };

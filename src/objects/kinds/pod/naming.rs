@@ -133,7 +133,7 @@ mod tests {
                 "spec.dnsConfig.options[0]: Required value: must not be empty",
             ),
         ] {
-            let mut errors = Errors::new();
+            let mut errors = Errors::default();
             validate(&At::new("spec", &spec), &mut errors);
             let said: Vec<String> = errors.iter().map(ToString::to_string).collect();
             let fits =

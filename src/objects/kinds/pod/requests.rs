@@ -41,9 +41,10 @@ fn held(pod: &Value) -> Amounts {
     let Some(pending) = super::condition(pod, "PodResizePending") else { return asked(pod) };
     let mut given = pod.clone();
     for (list, statuses) in [("containers", "containerStatuses"), ("initContainers", "initContainerStatuses")] {
+        let statuses = meta::list(pod, &["status", statuses]).iter().rev();
+        let statuses: BTreeMap<&str, &Value> = statuses.map(|status| (meta::text(status, &["name"]), status)).collect();
         for container in meta::list_mut(&mut given, &["spec", list]) {
-            let status =
-                meta::list(pod, &["status", statuses]).iter().find(|status| status["name"] == container["name"]);
+            let status = statuses.get(meta::text(container, &["name"])).copied();
             meta::set(
                 container,
                 &["resources", "requests"],
@@ -70,11 +71,14 @@ pub(super) fn asked(pod: &Value) -> Amounts {
 pub fn pod_amounts(pod: &Value, list: &str) -> Amounts {
     let (mut sidecars, mut peak) = (Amounts::new(), Amounts::new());
     for container in meta::list(pod, &["spec", "initContainers"]) {
-        let mut together = sidecars.clone();
-        add(&mut together, &amounts(container, &["resources", list]));
+        // Resources that only the sidecars name cannot peak here: they are part of the sum below.
+        let mut together = amounts(container, &["resources", list]);
+        for (resource, amount) in &mut together {
+            *amount = sidecars.get(resource).copied().unwrap_or(Quantity::ZERO) + *amount;
+        }
         raise(&mut peak, &together);
         if is_sidecar(container) {
-            sidecars = together;
+            sidecars.extend(together);
         }
     }
     let mut all = sidecars;

@@ -1,5 +1,7 @@
 //! What a pod says of where it wants to run: affinities, spread constraints and gates.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use super::Fields;
@@ -12,6 +14,8 @@ const OF_PODS: [&str; 2] = ["podAffinity", "podAntiAffinity"];
 const NODE_TERMS: [&str; 4] = ["affinity", "nodeAffinity", REQUIRED, "nodeSelectorTerms"];
 /// Of each list that speaks of other pods: the scheduler counts pods for every one.
 const TERMS_MAX: usize = 32;
+/// The length of `matchLabelKeys` and of `mismatchLabelKeys`. Each key becomes a requirement of the term's selector.
+const LABEL_KEYS_MAX: usize = 64;
 
 pub(super) fn validate(spec: &At<'_>, errors: &mut Errors) {
     let (nodes, terms) = (spec.fields(&["affinity", "nodeAffinity"]), spec.fields(&NODE_TERMS));
@@ -35,7 +39,7 @@ pub(super) fn validate(spec: &At<'_>, errors: &mut Errors) {
     for constraint in bounded(&spec.field("topologySpreadConstraints"), errors) {
         spread(&constraint, errors);
     }
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for gate in spec.field("schedulingGates").items() {
         let name = gate.field("name");
         each(&name, names::qualified_name(name.text()), errors);
@@ -100,6 +104,9 @@ fn pod_term(term: &At<'_>, errors: &mut Errors) {
     }
     for keys in ["matchLabelKeys", "mismatchLabelKeys"].map(|field| term.field(field)) {
         keys.items().for_each(|key| each(&key, names::qualified_name(key.text()), errors));
+        if keys.len() > LABEL_KEYS_MAX {
+            errors.push(keys.invalid_value(keys.len(), format!("must have at most {LABEL_KEYS_MAX} items")));
+        }
         if !keys.is_empty() && !term.field("labelSelector").is_set() {
             errors.push(keys.forbidden("must not be specified when labelSelector is not set"));
         }
@@ -123,8 +130,8 @@ fn spread(constraint: &At<'_>, errors: &mut Errors) {
 
 /// Gates may be taken out, and while there is one the choice of nodes may be narrowed. Takes what may change out of `rest`.
 pub(super) fn validate_change(new: &At<'_>, old: &At<'_>, rest: &mut Value, errors: &mut Errors) {
-    let gates = meta::list(old.value, &["schedulingGates"]);
-    for gate in new.field("schedulingGates").items().filter(|gate| !gates.contains(gate.value)) {
+    let gates: BTreeSet<&str> = old.field("schedulingGates").items().map(|gate| gate.field("name").text()).collect();
+    for gate in new.field("schedulingGates").items().filter(|gate| !gates.contains(gate.field("name").text())) {
         errors.push(gate.field("name").forbidden("only deletion is allowed"));
     }
     meta::copy(rest, old.value, &["schedulingGates"]);
@@ -153,15 +160,18 @@ pub(super) fn prepare(pod: &mut Value) {
         let gated = json!({"type": "PodScheduled", "status": "False", "reason": "SchedulingGated", "message": message});
         meta::set(pod, &["status", "conditions"], json!([gated]));
     }
-    let (labels, path) = (meta::labels(pod), ["labelSelector", "matchExpressions"]);
+    // The pod is validated later. Whatever validation will reject is not expanded.
+    let (mut labels, path) = (meta::labels(pod), ["labelSelector", "matchExpressions"]);
+    labels.retain(|_, value| names::label_value(value).is_empty());
     for (kind, when) in OF_PODS.into_iter().flat_map(|kind| [(kind, REQUIRED), (kind, PREFERRED)]) {
-        let terms = meta::list_mut(pod, &["spec", "affinity", kind, when]).iter_mut();
+        let terms = meta::list_mut(pod, &["spec", "affinity", kind, when]).iter_mut().take(TERMS_MAX);
         let terms =
             terms.filter_map(|term| if when == PREFERRED { term.get_mut("podAffinityTerm") } else { Some(term) });
         for term in terms.filter(|term| term["labelSelector"].is_object()) {
             let mut all = meta::list(term, &path).to_vec();
             for (list, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
-                let own = meta::list(term, &[list]).iter().filter_map(|key| labels.get_key_value(key.as_str()?));
+                let keys = meta::list(term, &[list]).iter().take(LABEL_KEYS_MAX);
+                let own = keys.filter_map(|key| labels.get_key_value(key.as_str()?));
                 all.extend(own.map(|(key, value)| json!({"key": key, "operator": operator, "values": [value]})));
             }
             if !all.is_empty() {

@@ -224,7 +224,7 @@ mod tests {
             ),
         ] {
             let spec = json!({"securityContext": pod, "hostNetwork": expected.contains("hostNetwork")});
-            let mut errors = Errors::new();
+            let mut errors = Errors::default();
             of_pod(&At::new("spec", &spec), &mut errors);
             of_container(&At::new("container.securityContext", &container), &mut errors);
             let said: Vec<String> = errors.iter().map(ToString::to_string).collect();

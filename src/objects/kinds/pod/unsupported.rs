@@ -397,7 +397,7 @@ mod tests {
             (container(json!({"resources": {"limits": {"cpu": "1"}}})), None),
             (container(json!({"volumeDevices": [{"name": "a"}]})), Some("spec.containers[0].volumeDevices")),
         ] {
-            let mut errors = Vec::new();
+            let mut errors = Errors::default();
             validate(&At::new("spec", &spec), &mut errors);
             let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
             assert_eq!(fields, expected.into_iter().collect::<Vec<_>>(), "{spec}");

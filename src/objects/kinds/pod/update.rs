@@ -1,6 +1,8 @@
 //! What may change in a living pod: images, tolerations (more of them), and little else. Its resources change by
 //! [`super::resize`], and its node is given by the scheduler and `pods/binding` alone, by ways of their own.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use super::lifecycle;
@@ -39,16 +41,13 @@ fn images(pod_spec: &mut Value, old: &Value, list: &str) {
 }
 
 fn tolerations(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    let plain = |toleration: &Value| {
-        let mut toleration = toleration.clone();
-        meta::remove(&mut toleration, &["tolerationSeconds"]);
-        toleration
-    };
-    for before in old.items() {
-        if !new.items().any(|now| meta::alike(&plain(now.value), &plain(before.value))) {
-            errors.push(new.forbidden("existing toleration can not be modified except its tolerationSeconds"));
-            return;
-        }
+    let [now, before] = [new, old].map(|list| {
+        let identities =
+            list.items().map(|one| ["key", "operator", "value", "effect"].map(|name| one.field(name).text()));
+        identities.collect::<BTreeSet<_>>()
+    });
+    if !before.is_subset(&now) {
+        errors.push(new.forbidden("existing toleration can not be modified except its tolerationSeconds"));
     }
 }
 
@@ -100,7 +99,7 @@ mod tests {
             (&with("tty", json!(true)), &written, "spec.containers differs"),
             (&tolerates, &written, "existing toleration can not be modified"),
         ] {
-            let mut errors = Errors::new();
+            let mut errors = Errors::default();
             validate(&At::new("spec", new), &At::new("spec", old), &mut errors);
             let all: Vec<&str> = errors.iter().map(|error| error.message.as_str()).collect();
             assert!(all.len() == usize::from(!said.is_empty()) && all.join(" ").contains(said), "{new} {all:?}");

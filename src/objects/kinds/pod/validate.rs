@@ -1,11 +1,15 @@
 //! What a pod spec must say, field by field, with Kubernetes' messages. The same for a pod and for a template.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use super::{ephemeral, lifecycle, mounts, naming, security, unsupported, volumes};
 use crate::quantity::Quantity;
 use crate::{At, Errors, names};
 
+/// The containers of all kinds in one pod. Parts of a node's work for a pod are quadratic in their number.
+const CONTAINERS_MAX: usize = 512;
 const PROTOCOLS: &[&str] = &["SCTP", "TCP", "UDP"];
 const ENV_FIELDS: &[&str] = &[
     "metadata.name",
@@ -95,17 +99,16 @@ fn validate_toleration(toleration: &At<'_>, errors: &mut Errors) {
 }
 
 /// A name that is a label, and no other item's of the same list.
-pub(super) fn unique_name<'a>(item: &At<'a>, seen: &mut Vec<&'a str>, errors: &mut Errors) {
+pub(super) fn unique_name<'a>(item: &At<'a>, seen: &mut BTreeSet<&'a str>, errors: &mut Errors) {
     let name = item.field("name");
     if name.is_empty() {
         errors.push(name.required(""));
         return;
     }
     each(&name, names::label(name.text()), errors);
-    if seen.contains(&name.text()) {
+    if !seen.insert(name.text()) {
         errors.push(name.duplicate(name.text()));
     }
-    seen.push(name.text());
 }
 
 pub(super) fn quantity(at: &At<'_>, errors: &mut Errors) -> Option<Quantity> {
@@ -123,7 +126,7 @@ pub(super) fn quantity(at: &At<'_>, errors: &mut Errors) -> Option<Quantity> {
 }
 
 /// The names of the items of a list.
-pub(super) fn names_of<'a>(spec: &At<'a>, list: &str) -> Vec<&'a str> {
+pub(super) fn names_of<'a>(spec: &At<'a>, list: &str) -> BTreeSet<&'a str> {
     spec.field(list).items().map(|item| item.value.get("name").and_then(Value::as_str).unwrap_or("")).collect()
 }
 
@@ -149,9 +152,14 @@ fn containers(spec: &At<'_>, errors: &mut Errors) {
     if list.is_empty() {
         errors.push(list.required(""));
     }
+    let count = list.len() + spec.field("initContainers").len() + spec.field("ephemeralContainers").len();
+    if count > CONTAINERS_MAX {
+        let message = format!("must have at most {CONTAINERS_MAX} items, including init and ephemeral containers");
+        errors.push(list.invalid_value(count, message));
+    }
     let known = names_of(spec, "volumes");
-    let mut seen: Vec<&str> = Vec::new();
-    let mut host_ports: Vec<String> = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut host_ports = BTreeSet::new();
     for container in list.items() {
         unique_name(&container, &mut seen, errors);
         validate_container(&container, &known, errors);
@@ -160,7 +168,7 @@ fn containers(spec: &At<'_>, errors: &mut Errors) {
 }
 
 /// What is asked of containers of every kind.
-pub(super) fn validate_container(container: &At<'_>, volumes: &[&str], errors: &mut Errors) {
+pub(super) fn validate_container(container: &At<'_>, volumes: &BTreeSet<&str>, errors: &mut Errors) {
     let image = container.field("image");
     if image.is_empty() {
         errors.push(image.required(""));
@@ -177,15 +185,14 @@ pub(super) fn validate_container(container: &At<'_>, volumes: &[&str], errors: &
 }
 
 fn ports(ports: &At<'_>, errors: &mut Errors) {
-    let mut seen: Vec<&str> = Vec::new();
+    let mut seen = BTreeSet::new();
     for port in ports.items() {
         let name = port.field("name");
         if !name.is_empty() {
             each(&name, names::port_name(name.text()), errors);
-            if seen.contains(&name.text()) {
+            if !seen.insert(name.text()) {
                 errors.push(name.duplicate(name.text()));
             }
-            seen.push(name.text());
         }
         let number = port.field("containerPort");
         match number.int().unwrap_or(0) {
@@ -200,15 +207,14 @@ fn ports(ports: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn unique_host_ports(ports: &At<'_>, seen: &mut Vec<String>, errors: &mut Errors) {
+pub(super) fn unique_host_ports(ports: &At<'_>, seen: &mut BTreeSet<String>, errors: &mut Errors) {
     for port in ports.items() {
         let host = port.field("hostPort");
         let Some(number) = host.int().filter(|n| *n != 0) else { continue };
         let key = format!("{}/{}/{number}", port.field("protocol").text(), port.field("hostIP").text());
-        if seen.contains(&key) {
+        if !seen.insert(key.clone()) {
             errors.push(host.duplicate(key.as_str()));
         }
-        seen.push(key);
     }
 }
 

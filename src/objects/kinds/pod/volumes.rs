@@ -1,5 +1,7 @@
 //! What the volumes of a pod spec must say, with Kubernetes' messages.
 
+use std::collections::BTreeSet;
+
 use super::validate::{field_reference, quantity, resource_reference, unique_name};
 use crate::{At, Errors};
 
@@ -15,7 +17,7 @@ const TOKEN_SECONDS_MAX: i64 = 1 << 32;
 const ONE_TYPE: &str = "may not specify more than 1 volume type";
 
 pub(super) fn validate(volumes: &At<'_>, errors: &mut Errors) {
-    let mut seen: Vec<&str> = Vec::new();
+    let mut seen = BTreeSet::new();
     for volume in volumes.items() {
         unique_name(&volume, &mut seen, errors);
         let sources: Vec<At<'_>> = sources(&volume).filter(|(key, _)| *key != "name").map(|(_, at)| at).collect();
@@ -85,7 +87,7 @@ fn named(name: &At<'_>, errors: &mut Errors) {
 
 /// Several sources in one directory: no two may want the same file.
 fn projections(projected: &At<'_>, errors: &mut Errors) {
-    let mut paths: Vec<&str> = Vec::new();
+    let mut paths = BTreeSet::new();
     for entry in projected.field("sources").items() {
         for (number, (kind, source)) in sources(&entry).enumerate() {
             if number > 0 {
@@ -108,10 +110,9 @@ fn projections(projected: &At<'_>, errors: &mut Errors) {
                 _ => Vec::new(),
             };
             for path in files.iter().filter(|path| !path.is_empty()) {
-                if paths.contains(&path.text()) {
+                if !paths.insert(path.text()) {
                     errors.push(path.invalid("conflicting duplicate paths"));
                 }
-                paths.push(path.text());
             }
         }
     }

@@ -1,5 +1,7 @@
 //! What a Service must say.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use super::{is_reachable_outside, needs_health_check};
@@ -76,19 +78,18 @@ fn ipv4(at: &At<'_>, errors: &mut Errors) {
 }
 
 fn validate_ports(ports: &At<'_>, kind: &str, errors: &mut Errors) {
-    let mut seen_names: Vec<&str> = Vec::new();
-    let mut seen: Vec<(i64, &str)> = Vec::new();
-    let mut node_ports: Vec<(i64, &str)> = Vec::new();
+    let mut seen_names = BTreeSet::new();
+    let mut seen = BTreeSet::new();
+    let mut node_ports = BTreeSet::new();
     for port in ports.items() {
         let name = port.field("name");
         if name.is_empty() && ports.len() > 1 {
             errors.push(name.required(""));
         } else if !name.is_empty() {
             errors.extend(names::label(name.text()).into_iter().map(|message| name.invalid(message)));
-            if seen_names.contains(&name.text()) {
+            if !seen_names.insert(name.text()) {
                 errors.push(name.duplicate(name.text()));
             }
-            seen_names.push(name.text());
         }
         let number = port.field("port");
         errors.extend(
@@ -106,10 +107,9 @@ fn validate_ports(ports: &At<'_>, kind: &str, errors: &mut Errors) {
             );
         }
         let key = (number.int().unwrap_or(0), protocol.text());
-        if seen.contains(&key) {
+        if !seen.insert(key) {
             errors.push(port.duplicate(json!({"port": key.0, "protocol": key.1})));
         }
-        seen.push(key);
         let node_port = port.field("nodePort");
         match node_port.int() {
             None | Some(0) => {}
@@ -117,10 +117,9 @@ fn validate_ports(ports: &At<'_>, kind: &str, errors: &mut Errors) {
                 errors.push(node_port.forbidden(format!("may not be used when `type` is '{kind}'")));
             }
             Some(number) => {
-                if node_ports.contains(&(number, protocol.text())) {
+                if !node_ports.insert((number, protocol.text())) {
                     errors.push(node_port.duplicate(number));
                 }
-                node_ports.push((number, protocol.text()));
             }
         }
     }
@@ -152,10 +151,11 @@ fn policies(spec: &At<'_>, errors: &mut Errors) {
 /// What comes from outside: to which addresses, how far it is passed on, and where balancers ask for endpoints.
 fn external_traffic(service: &At<'_>, old: Option<&At<'_>>, errors: &mut Errors) {
     let spec = service.field("spec");
-    let known = old.map(|old| old.fields(&["spec", "externalIPs"]));
+    let known = old.into_iter().flat_map(|old| old.fields(&["spec", "externalIPs"]).items());
+    let known: BTreeSet<&str> = known.map(|ip| ip.text()).collect();
     for ip in spec.field("externalIPs").items() {
         // What was there before was judged by the rules of its time.
-        if !known.iter().flat_map(At::items).any(|known| known.value == ip.value) {
+        if !known.contains(ip.text()) {
             address::endpoint(&ip, errors);
         }
     }
@@ -198,7 +198,7 @@ fn balancer(service: &At<'_>, old: Option<&At<'_>>, errors: &mut Errors) {
         errors.extend(all.into_iter().filter(|at| at.is_set()).map(|at| at.forbidden(ONLY)));
     }
     let known: Vec<At<'_>> = old.map(source_ranges).into_iter().collect();
-    let known: Vec<&str> = known.iter().flat_map(networks).map(|(_, network)| network).collect();
+    let known: BTreeSet<&str> = known.iter().flat_map(networks).map(|(_, network)| network).collect();
     for (path, network) in networks(&ranges) {
         address::network(&At::new(path, &network.into()), &known, errors);
     }

@@ -1,5 +1,7 @@
 //! What a StatefulSet must say, and the little of it that may change.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use crate::kinds::{amount, persistentvolumeclaim, template};
@@ -95,7 +97,8 @@ fn with_claims(spec: &At<'_>) -> Value {
     let claims = spec.field("volumeClaimTemplates");
     let claims: Vec<&str> = claims.items().map(|claim| claim.fields(&["metadata", "name"]).text()).collect();
     let mut volumes = meta::list(&template, &["spec", "volumes"]).to_vec();
-    volumes.retain(|volume| !claims.contains(&meta::text(volume, &["name"])));
+    let replaced = BTreeSet::from_iter(claims.iter().copied());
+    volumes.retain(|volume| !replaced.contains(meta::text(volume, &["name"])));
     volumes.extend(claims.iter().map(|claim| json!({"name": claim, "emptyDir": {}})));
     if !volumes.is_empty() {
         meta::set(&mut template, &["spec", "volumes"], volumes.into());

@@ -189,3 +189,16 @@ fn rows() {
         ("runtimeclasses", json!({}), json!(["x", "runc", "60m"])),
     ]);
 }
+
+#[test]
+fn a_pod_has_a_limited_number_of_containers() {
+    let list = |prefix: &str, count| {
+        Value::from_iter((0..count).map(|number| json!({"name": format!("{prefix}{number}"), "image": "i"})))
+    };
+    let errors = |inits| {
+        let spec = json!({"containers": list("main", 500), "initContainers": list("init", inits)});
+        super::created(super::pods(), super::pod(spec)).1.concat()
+    };
+    assert_eq!(errors(12), "");
+    assert!(errors(13).contains("must have at most 512 items"));
+}

@@ -5,6 +5,7 @@ mod authorization;
 mod autoscaling;
 mod batch;
 mod every;
+mod hostile;
 mod limits;
 mod minimal;
 mod networking;

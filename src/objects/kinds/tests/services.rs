@@ -141,12 +141,13 @@ fn changes() {
 /// Rules become stricter; who reports on what was there before them is not to blame.
 #[test]
 fn a_status_says_nothing_of_the_spec() {
-    let (kind, service) = object("services", spec(json!({"loadBalancerClass": "example.com/lb"})));
+    let (kind, service) = object("services", spec(json!({"type": "LoadBalancer", "loadBalancerClass": "a class"})));
     let (old, errors) = created(kind, service);
     assert_eq!(errors.len(), 1);
-    let mut new = old.clone();
-    super::merge(&mut new, json!({"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}}));
+    let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
     for (part, errors) in [(Part::Status, 0), (Part::Main, 1)] {
+        let mut new = old.clone();
+        super::merge(&mut new, json!({"spec": {"publishNotReadyAddresses": true}, "status": status}));
         kind.prepare_update(&mut new, &old, part);
         assert_eq!(kind.validate_update(&new, &old, part).len(), errors);
     }
