@@ -17,6 +17,9 @@ pub const PARTS_MAX: usize = 20_000;
 /// Comparisons of one string, or one part, with the rules that may cover it.
 pub const COMPARISONS_MAX: usize = 5_000_000;
 
+/// A string counts as one more entry for every so many bytes: it is copied into each part and compared with each rule.
+const BYTES_PER_ENTRY: usize = 256;
+
 /// Rules too many, or with too many entries, to be compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the rules have too many entries to be compared with those held: split them over several roles")]
@@ -27,8 +30,10 @@ pub struct TooMany;
 /// # Errors
 /// When comparing would take too long.
 pub fn uncovered(held: &[&Rule], wanted: &[Rule]) -> Result<Vec<Rule>, TooMany> {
+    let within = |sum: usize, rule: &&Rule| Some(sum + entries(rule)).filter(|sum| *sum <= COMPARISONS_MAX);
+    held.iter().try_fold(0, within).ok_or(TooMany)?;
     let held: Vec<Held<'_>> = held.iter().map(|rule| Held::of(rule)).collect();
-    let each = held.iter().map(|rule| 1 + rule.urls.len()).sum();
+    let each = held.iter().map(|rule| 1 + weight(rule.urls)).sum();
     let affordable = |count: usize| count.saturating_mul(each) <= COMPARISONS_MAX;
     if !affordable(wanted.iter().map(entries).sum()) {
         return Err(TooMany);
@@ -49,35 +54,37 @@ pub fn compact(parts: Vec<Rule>) -> Vec<Rule> {
     for mut part in parts {
         if part.non_resource_urls.is_empty() {
             let verbs = std::mem::take(&mut part.verbs);
-            let present = by_resource.entry(part).or_default();
-            for verb in verbs {
-                if !present.contains(&verb) {
-                    present.push(verb);
-                }
-            }
+            by_resource.entry(part).or_default().extend(verbs);
         } else {
             whole.push(part);
         }
     }
-    whole.extend(by_resource.into_iter().map(|(rule, verbs)| Rule { verbs, ..rule }));
+    for (rule, mut verbs) in by_resource {
+        let mut seen = BTreeSet::new();
+        verbs.retain(|verb| seen.insert(verb.clone()));
+        whole.push(Rule { verbs, ..rule });
+    }
     whole
 }
 
 fn entries(rule: &Rule) -> usize {
     [&rule.api_groups, &rule.resources, &rule.non_resource_urls, &rule.resource_names, &rule.verbs]
         .iter()
-        .map(|list| list.len())
+        .map(|list| weight(list))
         .sum()
 }
 
+fn weight(list: &[String]) -> usize {
+    list.iter().map(|entry| 1 + entry.len() / BYTES_PER_ENTRY).sum()
+}
+
+/// The number of parts; more if entries are long.
 fn part_count(rule: &Rule) -> usize {
-    let of_resources = rule
-        .api_groups
-        .len()
-        .saturating_mul(rule.resources.len())
-        .saturating_mul(rule.resource_names.len().max(1))
-        .saturating_add(rule.non_resource_urls.len());
-    of_resources.saturating_mul(rule.verbs.len())
+    let of_resources = weight(&rule.api_groups)
+        .saturating_mul(weight(&rule.resources))
+        .saturating_mul(weight(&rule.resource_names).max(1))
+        .saturating_add(weight(&rule.non_resource_urls));
+    of_resources.saturating_mul(weight(&rule.verbs))
 }
 
 fn parts(rule: &Rule) -> Vec<Rule> {
@@ -228,6 +235,10 @@ mod tests {
         };
         let (all, other) = (rule("*;*;*"), rule("get;a;b"));
         assert_eq!(uncovered(&[&other], &[huge()]), Err(TooMany));
+        let one = |length| vec!["x".repeat(length)];
+        let verbs = (0..PARTS_MAX).map(|number| number.to_string()).collect();
+        let long = Rule { api_groups: one(1 << 20), resources: one(1), verbs, ..Rule::default() };
+        assert_eq!(uncovered(&[&other], &[long]), Err(TooMany), "each part would copy the long group");
         assert_eq!(uncovered(&[&other, &all], &[huge()]), Ok(Vec::new()), "covered as a whole");
         let held: Vec<&Rule> = std::iter::repeat_n(&all, COMPARISONS_MAX / 800 + 1).collect();
         assert_eq!(uncovered(&held, &[huge()]), Err(TooMany));

@@ -201,7 +201,7 @@ impl Index {
     pub fn allows(&self, user: &User, asked: &Attributes) -> Decision {
         let namespace = if asked.resource.is_empty() { "" } else { &asked.namespace };
         let mut missing = Vec::new();
-        for bound in self.bound_to(user, namespace) {
+        for bound in self.once_per_role(user, namespace) {
             match self.rules(&bound.binding) {
                 Ok(rules) if rules.iter().any(|rule| rule.allows(asked)) => {
                     return Decision { allowed: true, reason: format!("RBAC: allowed by {bound}") };
@@ -217,8 +217,7 @@ impl Index {
     /// All rules that hold for the user in a namespace ("": those that hold everywhere), and what was not found.
     pub fn held(&self, user: &User, namespace: &str) -> (Vec<&Rule>, Vec<String>) {
         let (mut rules, mut missing) = (Vec::new(), Vec::new());
-        let mut seen = BTreeSet::new();
-        for bound in self.bound_to(user, namespace).filter(|bound| seen.insert(&bound.binding.key)) {
+        for bound in self.once_per_role(user, namespace) {
             match self.rules(&bound.binding) {
                 Ok(of_role) => rules.extend(of_role),
                 Err(error) => missing.push(error),
@@ -227,7 +226,14 @@ impl Index {
         (rules, missing)
     }
 
-    /// The same, apart for resources and paths.
+    /// Returns the user's first binding of each role. Many small bindings of one large role must not multiply its rules.
+    fn once_per_role<'a>(&'a self, user: &'a User, namespace: &'a str) -> impl Iterator<Item = &'a Bound> {
+        let mut seen = BTreeSet::new();
+        self.bound_to(user, namespace)
+            .filter(move |bound| bound.binding.role_key.as_ref().is_none_or(|role| seen.insert(role)))
+    }
+
+    /// The rules of [`Self::held`], apart for resources and paths.
     pub fn rules_for(&self, user: &User, namespace: &str) -> Rules {
         let (held, missing) = self.held(user, namespace);
         let mut rules = Rules::default();
