@@ -7,7 +7,7 @@ use imbl::{OrdMap, OrdSet};
 use prost::Message;
 
 use crate::key::{Shared, Sought};
-use crate::{Event, Header, Key, Record, State, hash, visits};
+use crate::{Event, Header, Key, Put, Record, State, hash, visits};
 
 /// Bytes counted per object or event beside its contents: keys, pointers, index entries.
 const OVERHEAD: u64 = 256;
@@ -24,13 +24,16 @@ impl State {
     }
 
     fn reindex(&mut self, key: &Shared, old: Option<&Record>, new: Option<&Record>) {
+        let (old_bytes, new_bytes) = (old.map_or(0, size), new.map_or(0, size));
+        self.bytes = self.bytes - old_bytes + new_bytes;
+        if !key.namespace.is_empty() && old_bytes != new_bytes {
+            self.resize_namespace(&key.namespace, old_bytes, new_bytes);
+        }
         if let Some(record) = old {
             self.hash = self.hash.wrapping_sub(hash::of(key, record));
-            self.bytes -= size(record);
         }
         if let Some(record) = new {
             self.hash = self.hash.wrapping_add(hash::of(key, record));
-            self.bytes += size(record);
         }
         let (old, new) = (old.map(|record| &record.header), new.map(|record| &record.header));
         if !key.namespace.is_empty() {
@@ -51,12 +54,22 @@ impl State {
             return;
         }
         let of = |header: Option<&Header>| header.map_or_else(Vec::new, |header| entries(key, header));
-        let (old, new) = (of(old), of(new));
-        for entry in old.iter().filter(|entry| !new.contains(entry)) {
+        let (mut old, mut new) = (of(old), of(new));
+        old.sort_unstable();
+        new.sort_unstable();
+        for entry in old.iter().filter(|entry| new.binary_search(entry).is_err()) {
             self.index.remove(&(*entry, key.clone()));
         }
-        for entry in new.iter().filter(|entry| !old.contains(entry)) {
+        for entry in new.iter().filter(|entry| old.binary_search(entry).is_err()) {
             self.index.insert((*entry, key.clone()));
+        }
+    }
+
+    fn resize_namespace(&mut self, namespace: &str, old_bytes: u64, new_bytes: u64) {
+        match self.namespace_bytes.get_mut(namespace) {
+            Some(bytes) if *bytes + new_bytes == old_bytes => drop(self.namespace_bytes.remove(namespace)),
+            Some(bytes) => *bytes = *bytes - old_bytes + new_bytes,
+            None => drop(self.namespace_bytes.insert(namespace.into(), new_bytes)),
         }
     }
 
@@ -91,6 +104,20 @@ impl State {
 /// Bytes one version of an object takes.
 pub(crate) fn size(record: &Record) -> u64 {
     (record.body.len() + record.managed_fields.len() + record.header.encoded_len()) as u64 + OVERHEAD
+}
+
+impl Record {
+    /// The bytes that this version counts for in [`State::bytes`].
+    pub fn stored_bytes(&self) -> u64 {
+        size(self)
+    }
+}
+
+impl Put {
+    /// The bytes that the object will count for in [`State::bytes`].
+    pub fn stored_bytes(&self) -> u64 {
+        (self.body.len() + self.managed_fields.len() + self.header.encoded_len()) as u64 + OVERHEAD
+    }
 }
 
 /// Bytes history takes for one event: `new` is either the present version or the next event's `old`.

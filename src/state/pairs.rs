@@ -17,7 +17,11 @@ use prost::encoding::{
 
 /// Strings by strings, each key once, in the order of the keys.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Pairs(Vec<u8>);
+pub struct Pairs(
+    Vec<u8>,
+    /// The offset of the last entry. Entries arrive in order, so that decoding many of them takes linear time.
+    usize,
+);
 
 impl Pairs {
     pub fn new() -> Self {
@@ -48,8 +52,9 @@ impl Pairs {
     /// Sets the value of a key.
     pub fn insert(&mut self, key: impl AsRef<str>, value: impl AsRef<str>) {
         let (key, value) = (key.as_ref(), value.as_ref());
-        let (mut before, mut replaced) = (0, 0);
-        let mut rest = self.iter();
+        let is_last = Iter(&self.0[self.1..]).next().is_some_and(|(last, _)| last < key);
+        let (mut before, mut replaced) = (if is_last { self.0.len() } else { 0 }, 0);
+        let mut rest = Iter(&self.0[before..]);
         while let Some((known, _)) = rest.next() {
             let end = self.0.len() - rest.0.len();
             if known < key {
@@ -64,6 +69,7 @@ impl Pairs {
             encode_varint(text.len() as u64, &mut entry);
             entry.extend_from_slice(text.as_bytes());
         }
+        self.1 = if before + replaced == self.0.len() { before } else { self.1 + entry.len() - replaced };
         self.0.splice(before..before + replaced, entry);
     }
 
@@ -186,6 +192,13 @@ mod tests {
     struct Reference {
         #[prost(btree_map = "string, string", tag = "2")]
         labels: BTreeMap<String, String>,
+    }
+
+    /// Inserting from the front each time would take hours.
+    #[test]
+    fn entries_in_order_are_appended_in_constant_time() {
+        let pairs: Pairs = (0..500_000).map(|number| (format!("{number:06}"), "")).collect();
+        assert_eq!(pairs.len(), 500_000);
     }
 
     proptest! {

@@ -52,6 +52,8 @@ pub struct State {
     pub(crate) claims: OrdMap<Arc<str>, Shared>,
     /// How many objects each namespace holds; no entry for none.
     pub(crate) population: OrdMap<Arc<str>, u64>,
+    /// The bytes of each namespace's objects; no entry for none. Derived from the objects, and never stored.
+    pub(crate) namespace_bytes: OrdMap<Arc<str>, u64>,
     pub(crate) taken: Taken,
     pub(crate) bounding: Bounding,
     pub(crate) outcomes: Outcomes,
@@ -77,6 +79,7 @@ impl Default for State {
             index: Index::new(),
             claims: OrdMap::new(),
             population: OrdMap::new(),
+            namespace_bytes: OrdMap::new(),
             taken: Taken::new(),
             bounding: Bounding::new(),
             outcomes: OrdMap::new(),
@@ -266,6 +269,11 @@ impl State {
     /// Who holds a claim.
     pub fn claimed(&self, claim: &str) -> Option<&Key> {
         self.claims.get(claim).map(|key| &**key)
+    }
+
+    /// The part of [`Self::bytes`] that the objects of a namespace take.
+    pub fn namespace_bytes(&self, namespace: &str) -> u64 {
+        self.namespace_bytes.get(namespace).copied().unwrap_or(0)
     }
 
     /// How many objects a namespace holds, whatever their resource.

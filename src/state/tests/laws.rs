@@ -188,6 +188,7 @@ proptest! {
         }
         prop_assert_eq!(&state.claims, &fresh.claims);
         prop_assert_eq!(&state.population, &fresh.population);
+        prop_assert_eq!(&state.namespace_bytes, &fresh.namespace_bytes);
         prop_assert_eq!((&state.taken, &state.bounding), (&fresh.taken, &fresh.bounding));
         prop_assert_eq!((state.hash, state.bytes), (fresh.hash, fresh.bytes));
         prop_assert_eq!(state.events.len() as u64, state.revision() - state.compacted());
