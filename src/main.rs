@@ -12,7 +12,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> std::process::ExitCode {
     let cli = cli::Cli::parse();
     memory::without_huge_pages();
-    end_quietly_on_closed_output();
+    set_panic_hook();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -31,9 +31,12 @@ fn main() -> std::process::ExitCode {
     }
 }
 
-/// `hactl get pods | head` ends without a word once `head` has gone. The signal SIGPIPE would say so too, but for every
-/// broken connection as well.
-fn end_quietly_on_closed_output() {
+/// A panic is printed and unwinds, so that the request, reconcile or pod worker in which it happened fails alone. Two
+/// kinds end the process here:
+/// - A panic on the consensus thread, where a lost task would leave a master that answers but no longer replicates.
+/// - Closed output: `hactl get pods | head` ends silently once `head` has gone. SIGPIPE would do that too, but for
+///   every broken connection as well.
+fn set_panic_hook() {
     let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         let closed = panic
@@ -44,5 +47,9 @@ fn end_quietly_on_closed_output() {
             std::process::exit(0);
         }
         usual(panic);
+        if std::thread::current().name() == Some(master::CONSENSUS_THREAD) {
+            // Not `exit`, whose handlers would run while other threads still write to the databases.
+            std::process::abort();
+        }
     }));
 }

@@ -7,7 +7,7 @@ use control::admission::{self, Denied, Operation};
 use control::authz::User;
 use control::rbac::escalation::{self, Refused};
 use control::rbac::signers;
-use control::{rbac, record, seal};
+use control::{budget, rbac, record, seal};
 use objects::apply::{self, ApplyError};
 use objects::kinds::unfit;
 use objects::{FieldError, Kind, Part, Reason, Requester, meta};
@@ -323,6 +323,7 @@ pub fn put(kind: &Kind, object: &Value) -> Result<Put> {
 
 /// What `apply` would refuse for the quotas of the namespace, for a dry run.
 pub fn within_quota(call: &Call, put: &Put, root: &State) -> Result<()> {
+    budget::check_share(root, put).map_err(Failure::insufficient_storage)?;
     match root.exceeded(&put.key, &put.header) {
         Some(exceeded) => Err(refused(call, &put.key.name, Refusal::Exceeded(exceeded))),
         None => Ok(()),
@@ -333,6 +334,9 @@ pub fn within_quota(call: &Call, put: &Put, root: &State) -> Result<()> {
 pub async fn propose(call: &Call, cx: &control::Context, expects: Vec<Expect>, ops: Vec<Op>) -> Result<Outcome> {
     let ops = ops.into_iter().map(|op| sealed(call, op)).collect::<Result<_>>()?;
     let command = Command { time_ms: cx.now_ms(), expects, ops, ..Command::default() };
+    budget::puts(&command)
+        .try_for_each(|put| budget::check_share(&call.replica().root(), put))
+        .map_err(Failure::insufficient_storage)?;
     Ok(call.replica().propose(command).await?)
 }
 

@@ -52,6 +52,7 @@ pub use members::{MemberState, Role, Status};
 pub use node::{Config, Consensus, start, start_here, start_on};
 pub use peers::Peers;
 pub use random::seed_thread;
+pub use runtime::NAME as THREAD_NAME;
 pub use timers::Timing;
 pub use transport::{Chunk, PeerTransport};
 pub use types::Member;

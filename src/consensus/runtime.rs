@@ -7,7 +7,8 @@
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-const NAME: &str = "hactl-consensus";
+/// The name of the thread, and of its blocking threads.
+pub const NAME: &str = "hactl-consensus";
 /// Files are opened, read and measured on these.
 const BLOCKING_THREADS: usize = 4;
 /// As `nice` counts: 0 is anybody's, -20 the first.

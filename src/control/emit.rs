@@ -3,14 +3,15 @@
 //!
 //! **Invariant:** every command expects what its plan has seen, so a plan that comes late changes nothing.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use objects::selector::LabelSelector;
 use objects::{Kind, Kinds, meta};
 use serde_json::{Value, json};
-use state::{Command, Expect, Key, Op, Record, State};
+use state::{Command, Expect, Key, Op, Pairs, Record, State};
 
-use crate::{Context, admission, authz, json, record};
+use crate::{Context, admission, authz, budget, json, record};
 
 /// The finalizer with which an owner waits for its dependents.
 pub const FOREGROUND: &str = "foregroundDeletion";
@@ -18,6 +19,8 @@ pub const FOREGROUND: &str = "foregroundDeletion";
 pub const ORPHAN: &str = "orphan";
 /// Grace of a pod that names none.
 const POD_GRACE_S: i64 = 30;
+/// An Event larger than this many bytes was not written by a controller, and is not counted up.
+const EVENT_BYTES_MAX: u64 = 64 << 10;
 
 /// A built-in kind; `None` only for a resource this version does not know.
 pub fn kind(group: &str, resource: &str) -> Option<&'static Kind> {
@@ -80,13 +83,8 @@ pub fn create_as(
 
 /// Why `apply` would refuse the command on this root for the quotas of its namespace.
 pub fn exceeded(root: &State, command: &Command) -> Option<String> {
-    command
-        .ops
-        .iter()
-        .find_map(|op| match &op.kind {
-            Some(state::op::Kind::Put(put)) => root.exceeded(&put.key, &put.header),
-            _ => None,
-        })
+    budget::puts(command)
+        .find_map(|put| root.exceeded(&put.key, &put.header))
         .map(|exceeded| admission::exceeded(&exceeded))
 }
 
@@ -204,9 +202,9 @@ pub fn disown(key: &Key, present: &Record, owner: &str) -> Option<Command> {
 
 /// Removes the owner references with these uids in one write; `None` when the object has none of them.
 pub fn remove_owners(key: &Key, present: &Record, uids: &[&str]) -> Option<Command> {
-    let mut object = record::parse(present);
+    let (mut object, uids) = (record::parse(present), BTreeSet::from_iter(uids.iter().copied()));
     json::list(&mut object, "metadata.ownerReferences")
-        .retain(|reference| !uids.contains(&json::text(reference, "uid")));
+        .retain(|reference| !uids.contains(json::text(reference, "uid")));
     if json::items(&object, "metadata.ownerReferences").is_empty() {
         json::remove(&mut object, "metadata.ownerReferences");
     }
@@ -249,10 +247,17 @@ pub fn controlled<'a>(
     uid: &'a str,
     resource: &'a str,
 ) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
+    dependents(root, uid, resource).filter(move |(_, one)| controller_of(one) == Some(uid))
+}
+
+/// The objects of a resource that have this uid among their owners. A reference from another namespace does not count.
+pub fn dependents<'a>(
+    root: &'a State,
+    uid: &'a str,
+    resource: &'a str,
+) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
     let home = root.by_uid(uid).map(|owner| &owner.namespace).filter(|namespace| !namespace.is_empty());
-    root.owned(uid).filter(move |(key, one)| {
-        key.resource == resource && controller_of(one) == Some(uid) && home.is_none_or(|home| *home == key.namespace)
-    })
+    root.owned(uid).filter(move |(key, _)| key.resource == resource && home.is_none_or(|home| *home == key.namespace))
 }
 
 /// Whether the object came or went, or this part of it changed.
@@ -262,7 +267,18 @@ pub fn changes<'a, T: PartialEq>(event: &'a state::Event, part: impl Fn(&'a Reco
 
 /// Whether the object's labels are selected.
 pub fn is_selected(selector: &LabelSelector, record: &Record) -> bool {
-    selector.selects(|label| record.header.labels.get(label))
+    matches(selector, &record.header.labels)
+}
+
+/// Whether the selector selects these labels. The cost is the sum of their sizes, not the product.
+pub fn matches(selector: &LabelSelector, labels: &Pairs) -> bool {
+    // A look-up in `Pairs` reads through all entries, which is fastest for an ordinary selector.
+    const FEW_REQUIREMENTS: usize = 8;
+    if selector.requirements.len() <= FEW_REQUIREMENTS {
+        return selector.selects(|label| labels.get(label));
+    }
+    let labels = BTreeMap::from_iter(labels);
+    selector.selects(|label| labels.get(label).copied())
 }
 
 /// The selected objects of a resource and namespace. Costs what those with the selector's rarest label cost.
@@ -272,13 +288,23 @@ pub fn selected<'a>(
     namespace: &'a str,
     selector: &LabelSelector,
 ) -> Vec<(&'a Key, &'a Arc<Record>)> {
-    let pairs = selector.pairs();
-    let mut found = match pairs.is_empty() {
-        true => root.list(group, resource, Some(namespace)).collect(),
-        false => root.labelled(group, resource, namespace, &pairs),
-    };
+    let mut found = candidates(root, (group, resource), namespace, selector);
     found.retain(|(_, record)| is_selected(selector, record));
     found
+}
+
+/// A superset of [`selected`]: the objects that have the labels whose exact values the selector requires.
+pub fn candidates<'a>(
+    root: &'a State,
+    (group, resource): (&'a str, &'a str),
+    namespace: &'a str,
+    selector: &LabelSelector,
+) -> Vec<(&'a Key, &'a Arc<Record>)> {
+    let pairs = selector.pairs();
+    match pairs.is_empty() {
+        true => root.list(group, resource, Some(namespace)).collect(),
+        false => root.labelled(group, resource, namespace, &pairs),
+    }
 }
 
 /// Whether the pod's containers have all stopped for good.
@@ -359,6 +385,12 @@ pub fn first_notice(root: &State, object: &Value, said: &Notice<'_>, cx: &mut Co
 /// Puts an Event about `object`. Its name follows from what it says, so saying it again raises the count. `None` where
 /// the namespace, or a store over its quota, takes no new objects: an Event keeps nothing else from happening.
 pub fn notice(root: &State, object: &Value, notice: &Notice<'_>, cx: &mut Context) -> Option<Command> {
+    let notice = Notice { message: json::truncated(notice.message), ..*notice };
+    put_event(root, object, &notice, cx)
+        .filter(|command| exceeded(root, command).is_none() && budget::check(root, command).is_ok())
+}
+
+fn put_event(root: &State, object: &Value, notice: &Notice<'_>, cx: &mut Context) -> Option<Command> {
     let namespace = match meta::namespace(object) {
         "" => "default",
         namespace => namespace,
@@ -381,9 +413,12 @@ pub fn notice(root: &State, object: &Value, notice: &Notice<'_>, cx: &mut Contex
     let name = format!("{base}.0{all:07x}{message:08x}");
     let key = record::key(kind, namespace, &name);
     if let Some(present) = root.get(&key) {
+        if present.stored_bytes() > EVENT_BYTES_MAX {
+            return None;
+        }
         let mut event = record::parse(present);
-        let count = json::count(&event, "count") + 1;
-        json::set(&mut event, "count", count.into());
+        let count = json::count(&event, "count").saturating_add(1);
+        json::set(&mut event, "count", json::int32(count));
         json::set(&mut event, "lastTimestamp", cx.time().into());
         return update(&key, present, &event);
     }

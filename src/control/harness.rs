@@ -184,7 +184,10 @@ impl World {
     pub fn plan(&mut self, item: &(usize, Key)) -> usize {
         self.queue.remove(item);
         let mut cx = self.cx();
-        let plan = (ALL[item.0].plan)(&self.root, &item.1, &mut cx);
+        let plan = ALL[item.0].reconcile(&self.root, &item.1, &mut cx);
+        if plan.commands.is_full() {
+            self.queue.insert(item.clone());
+        }
         if let Some(again) = plan.again {
             let at = self.now.checked_add(again).expect("a time");
             self.timers.entry(item.clone()).and_modify(|timer| *timer = at.min(*timer)).or_insert(at);
@@ -270,7 +273,7 @@ impl World {
             (2, _) => {
                 for (row, key) in self.waiting() {
                     let mut cx = self.cx();
-                    let all = (ALL[row].plan)(&self.root, &key, &mut cx).commands.into_iter().zip(8..);
+                    let all = ALL[row].reconcile(&self.root, &key, &mut cx).commands.into_iter().zip(8..);
                     all.filter(|(_, at)| dice.rotate_right(*at) & 1 == 1)
                         .for_each(|(command, _)| drop(self.apply(&command)));
                 }
@@ -346,7 +349,7 @@ impl World {
         for _ in 0..PLANS_MAX {
             if let Some(item) = self.queue.first().cloned() {
                 self.plan(&item);
-            } else if self.schedule() == 0 {
+            } else if self.schedule() == 0 && !self.scheduler.has_backlog() {
                 let work = self.kubelet_work();
                 if work.is_empty() {
                     assert_eq!(invariants::check(&self.root), []);
@@ -370,8 +373,8 @@ impl World {
         for row in ALL {
             for key in (row.resync)(&self.root) {
                 let mut cx = self.cx();
-                let plan = (row.plan)(&self.root, &key, &mut cx);
-                assert_eq!(plan.commands, [], "{} of {key}", row.name);
+                let plan = row.reconcile(&self.root, &key, &mut cx);
+                assert_eq!(*plan.commands, [], "{} of {key}", row.name);
             }
         }
         let mut cx = self.cx();

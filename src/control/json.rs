@@ -53,7 +53,26 @@ pub fn set(value: &mut Value, path: &str, to: Value) {
 
 /// Sets a count, which is left out where it is 0.
 pub fn set_count(value: &mut Value, path: &str, count: i64) {
-    if count == 0 { remove(value, path) } else { set(value, path, count.into()) }
+    if count == 0 { remove(value, path) } else { set(value, path, int32(count)) }
+}
+
+/// A count within the range of the API's `int32` fields. Typed clients cannot decode a list that holds a larger one.
+pub fn int32(count: i64) -> Value {
+    count.clamp(0, i32::MAX.into()).into()
+}
+
+/// Increments `status.collisionCount`. It wraps around, because a value that stayed the same would collide for ever.
+pub fn count_collision(object: &mut Value) {
+    let next = count(object, "status.collisionCount").wrapping_add(1).rem_euclid(i32::MAX.into());
+    set(object, "status.collisionCount", next.into());
+}
+
+/// The longest message of a condition or an Event, in bytes.
+pub const MESSAGE_BYTES_MAX: usize = 4096;
+
+/// The message, cut to [`MESSAGE_BYTES_MAX`].
+pub fn truncated(message: &str) -> &str {
+    &message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)]
 }
 
 /// Sets one entry, whose key may hold dots, of the map at a dotted path.
@@ -109,6 +128,7 @@ pub struct Condition<'a> {
 /// Puts a condition in place. `lastTransitionTime` changes only with the status, `second` (lastUpdateTime,
 /// lastHeartbeatTime; "" for none) with any change. Returns whether anything changed.
 pub fn set_condition(object: &mut Value, wanted: &Condition<'_>, second: &str, now: &str) -> bool {
+    let wanted = &Condition { message: truncated(wanted.message), ..*wanted };
     let present = condition(object, wanted.kind);
     let mut since = now.to_owned();
     if let Some(present) = present {

@@ -49,13 +49,14 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use jiff::Timestamp;
-use state::{Command, Event, Key, State};
+use state::{Event, Key, State};
 
 pub mod admission;
 pub mod authz;
 pub mod autoscaler;
 mod backends;
 pub mod bootstraptokens;
+pub mod budget;
 pub mod certificates;
 pub mod cloud;
 pub mod controllers;
@@ -201,8 +202,8 @@ impl Context {
 #[derive(Debug, Default)]
 pub struct Plan {
     /// Each is proposed on its own and has its own outcome; the proposer stamps proposal id, term and time. They stand in
-    /// an order in which the earlier ones matter most.
-    pub commands: Vec<Command>,
+    /// an order in which the earlier ones matter most, because those beyond the budget are left to the next reconcile.
+    pub commands: budget::Commands,
     /// Look again after this time even if nothing changes.
     pub again: Option<Duration>,
 }
@@ -239,6 +240,13 @@ pub struct Row {
 }
 
 impl Row {
+    /// Reconciles one key within the limits of [`budget`].
+    pub fn reconcile(&self, root: &State, key: &Key, cx: &mut Context) -> Plan {
+        let mut plan = (self.plan)(root, key, cx);
+        budget::enforce(root, (self.name, key), &mut plan, cx);
+        plan
+    }
+
     /// Whether events of this resource wake the row.
     pub fn watches(&self, group: &str, resource: &str) -> bool {
         self.watches.is_empty() || self.watches.iter().any(|(g, r)| *g == group && *r == resource)

@@ -44,7 +44,7 @@ pub async fn keep(shared: Arc<Shared>, cloud: control::cloud::Settings) {
             _ = leadership.wait_for(|now| now.term != term) => continue,
             ended = controller => tracing::error!(?ended, "the cloud controller failed; it starts again"),
         }
-        metrics::counter!("hactl_leader_panics_total", "of" => "cloud").increment(1);
+        metrics::counter!("hactl_panics_total", "component" => "cloud").increment(1);
         tokio::time::sleep(RESTART_PAUSE).await;
     }
 }

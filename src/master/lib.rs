@@ -63,6 +63,7 @@ pub mod versions;
 pub use apiserver::Limits;
 pub use bounds::PortLimits;
 pub use config::{AddressState, Config, MasterFile, Timing, host};
+pub use consensus::THREAD_NAME as CONSENSUS_THREAD;
 pub use error::Error;
 pub use fence::known_epoch;
 pub use latency::sync_times;

@@ -146,10 +146,10 @@ const ALL: &[Metric] = &[
     ),
     row("hactl_api_stalled_total", Counter, "", "Connections closed because their client took nothing of an answer"),
     row(
-        "hactl_leader_panics_total",
+        "hactl_panics_total",
         Counter,
-        "of",
-        "Decisions of the leader that a bug broke off: the log names the key",
+        "component",
+        "Panics that failed one item, such as a reconcile, a request or a pod worker; the log names the item",
     ),
     row("hactl_scheduler_pass_seconds", Seconds, "", "Time to place up to 1,000 pods that wait"),
     row("hactl_scheduler_bindings_total", Counter, "", "Pods placed on a node"),

@@ -1,6 +1,7 @@
 //! The start-up of one master, in order, and its planned stop.
 
 use std::os::unix::fs::PermissionsExt;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -198,7 +199,7 @@ pub(crate) async fn run_with(
         shutdown: serving.clone(),
     });
 
-    let tasks = TaskTracker::new();
+    let (tasks, panicked) = (TaskTracker::new(), CancellationToken::new());
     let admitted = admitted(&shared);
     let revoked = revoked(&shared, admitted.clone());
     let mut grpc = api_grpc(&shared, &stop);
@@ -208,22 +209,22 @@ pub(crate) async fn run_with(
     let api = Handlers { grpc, http: Some(http), admitted, revoked: revoked.clone(), bulk: None };
     let bulk = Some(tokio::runtime::Handle::current());
     let peer = Handlers { grpc: peer_grpc(&shared), http: None, admitted: Arc::new(|_| Ok(())), revoked, bulk };
-    tasks.spawn(api_port.serve(api, stop.clone()));
+    tasks.spawn(essential(&panicked, api_port.serve(api, stop.clone())));
     // On consensus' own runtime, so that no other work delays a heartbeat; but not what it relays. It ends last.
     let peer_stop = CancellationToken::new();
     let peer_port = shared.consensus.runtime().spawn(peer_port.serve(peer, peer_stop.clone()));
     let leader =
         Leader { replica, settings: watched_settings, heard, now: now.clone(), seeds, bounds: config.bounds, usages };
-    tasks.spawn(leader.run(stop.clone()));
+    tasks.spawn(essential(&panicked, leader.run(stop.clone())));
     config.bounds.publish();
     config.port_limits.publish();
     ::metrics::gauge!("hactl_bound", "setting" => "event-ttl").set(config.settings.event_ttl.as_secs_f64());
-    tasks.spawn(agreement::watch(shared.clone(), serving, stop.clone()));
-    tasks.spawn(disk::step_aside(shared.clone(), stop.clone()));
-    tasks.spawn(upkeep::follow(shared.clone(), settings, stop.clone()));
+    tasks.spawn(essential(&panicked, agreement::watch(shared.clone(), serving, stop.clone())));
+    tasks.spawn(essential(&panicked, disk::step_aside(shared.clone(), stop.clone())));
+    tasks.spawn(essential(&panicked, upkeep::follow(shared.clone(), settings, stop.clone())));
     tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::ping_suspects(shared.clone())));
     tasks.spawn(stop.clone().run_until_cancelled_owned(crate::relocation::keep(shared.clone())));
-    tasks.spawn(upkeep::take_part(shared.clone(), file, stop.clone()));
+    tasks.spawn(essential(&panicked, upkeep::take_part(shared.clone(), file, stop.clone())));
     if config.settings.network.virtual_ip.is_some() {
         tasks.spawn(stop.clone().run_until_cancelled_owned(MasterHealth { shared: shared.clone() }.publish()));
     }
@@ -233,8 +234,8 @@ pub(crate) async fn run_with(
     tasks.spawn(keys::keep(shared.clone(), stop.clone()));
     tasks.spawn(signing::keep(shared.clone(), stop.clone()));
     tasks.spawn(tokensecrets::keep(shared.clone(), signer, stop.clone()));
-    tasks.spawn(versions::keep(shared.clone(), stop.clone()));
-    tasks.spawn(trust.keep(now, stop.clone()));
+    tasks.spawn(essential(&panicked, versions::keep(shared.clone(), stop.clone())));
+    tasks.spawn(essential(&panicked, trust.keep(now, stop.clone())));
     tasks.spawn(issuers::keep(shared.clone(), stop.clone()));
     if let Some(plan) = config.automatic_snapshots.clone() {
         tasks.spawn(snapshot::auto::run(shared.clone(), plan, stop.clone()));
@@ -252,6 +253,7 @@ pub(crate) async fn run_with(
         () = shutdown.cancelled() => None,
         why = shared.consensus.failed() => Some(Error::Consensus(consensus::Error::Corrupt(why))),
         error = fence::watch(shared.clone()) => Some(error),
+        () = panicked.cancelled() => Some(Error::Invalid("an essential task panicked; see the log".into())),
     };
     // Leadership goes first, while everything still answers; a single master has nobody to give it to.
     let leads = shared.replica.leadership().borrow().leading.is_some();
@@ -283,6 +285,17 @@ pub(crate) async fn run_with(
         Some(error) => Err(error),
         None => Ok(()),
     }
+}
+
+/// Cancels `panicked` if the task panics, which stops the master rather than leaving it half alive. Not for a task that
+/// processes tenants' objects without containment: the same object would stop every master in turn.
+fn essential<F: Future>(panicked: &CancellationToken, task: F) -> impl Future<Output = ()> + use<F> {
+    let panicked = panicked.clone();
+    futures::FutureExt::map(futures::FutureExt::catch_unwind(AssertUnwindSafe(task)), move |result| {
+        if result.is_err() {
+            panicked.cancel();
+        }
+    })
 }
 
 /// The data dir, its certificates and the configuration speak of one member of one cluster.

@@ -4,12 +4,14 @@
 //! Level, not edge: a change of a Secret or an account, or a key that was dropped, only means "look at all of them".
 
 use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use apiserver::TokenKeys;
 use control::tokensecrets::{self, Need, TYPE};
 use control::{Context, emit, record, seal};
+use futures::FutureExt as _;
 use objects::Kinds;
 use replica::Term;
 use replica::watch::{Filter, Watcher};
@@ -66,7 +68,14 @@ async fn look(shared: &Shared, signer: &Signer, term: Term, done: &mut BTreeMap<
         if done.get(key) == Some(&record.revision) {
             continue;
         }
-        match bring(shared, signer, term, (key, record), &root).await {
+        let Ok(brought) = AssertUnwindSafe(bring(shared, signer, term, (key, record), &root)).catch_unwind().await
+        else {
+            crate::leader::count_panic("controller", key);
+            // It is tried again when all Secrets are.
+            done.insert(key.clone(), record.revision);
+            continue;
+        };
+        match brought {
             Ok(false) => drop(done.insert(key.clone(), record.revision)),
             Ok(true) => {
                 tracing::info!(secret = %key, "a Secret with the token of a ServiceAccount was brought up to date")

@@ -194,7 +194,7 @@ impl Model {
             took += since.elapsed();
             bound += placements.iter().filter(|one| matches!(one.decision, Decision::Bind(_))).count();
             placements.iter().flat_map(|one| &one.commands).for_each(|command| self.apply(command));
-            if self.index == index {
+            if self.index == index && !self.scheduler.has_backlog() {
                 return (took, bound);
             }
         }

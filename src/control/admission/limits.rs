@@ -14,6 +14,11 @@ use crate::record;
 /// Says on the pod what it got.
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
 
+/// The number of defaults that one pod may get. They multiply with its containers.
+const DEFAULTS_MAX: usize = 10_000;
+/// The number of violations after which no more are looked for.
+const VIOLATIONS_MAX: usize = 100;
+
 /// Every limit of this type in the LimitRanges of the namespace, in the order of their names; those of one in one list.
 fn limits(request: &Request<'_>, root: &State) -> Vec<Vec<Value>> {
     let ranges = root.list("", "limitranges", Some(meta::namespace(request.object)));
@@ -26,14 +31,23 @@ fn is_for(limit: &Value, kind: &str) -> bool {
 
 /// Gives a pod's containers what they do not say themselves.
 pub(super) fn default(request: &mut Request<'_>, root: &State) -> Result<(), Denied> {
+    let mut count = 0;
     for range in limits(request, root) {
         let mut said = Vec::new();
+        let defaults = range.iter().filter(|limit| is_for(limit, "Container"));
+        let defaults =
+            Vec::from_iter(defaults.map(|limit| ["default", "defaultRequest"].map(|of| amounts(limit, &[of]))));
         for (list, what) in [("containers", "container"), ("initContainers", "init container")] {
             for container in meta::list_mut(request.object, &["spec", list]) {
-                for limit in range.iter().filter(|limit| is_for(limit, "Container")) {
+                for [default_limits, default_requests] in &defaults {
                     let name = meta::text(container, &["name"]).to_owned();
-                    let limits = fill(container, "limits", &amounts(limit, &["default"]));
-                    let requests = fill(container, "requests", &amounts(limit, &["defaultRequest"]));
+                    let limits = fill(container, "limits", default_limits);
+                    let requests = fill(container, "requests", default_requests);
+                    count += limits.len() + requests.len();
+                    if count > DEFAULTS_MAX {
+                        let why = format!("LimitRanges would set more than {DEFAULTS_MAX} resources in spec.{list}");
+                        return Err(Denied::Forbidden(why));
+                    }
                     for (filled, of) in [(requests, "request"), (limits, "limit")] {
                         if !filled.is_empty() {
                             said.push(format!("{} {of} for {what} {name}", filled.join(", ")));
@@ -114,6 +128,9 @@ fn of_pod(limit: &Value, pod: &Value, against: &mut Vec<String>) {
     if is_for(limit, "Container") {
         for list in ["containers", "initContainers"] {
             for container in meta::list(pod, &["spec", list]) {
+                if against.len() >= VIOLATIONS_MAX {
+                    return;
+                }
                 let of = |list| amounts(container, &["resources", list]);
                 within(limit, &Asked { requests: of("requests"), limits: of("limits") }, against);
             }

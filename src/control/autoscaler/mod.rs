@@ -28,6 +28,8 @@ const COMPONENT: &str = "horizontal-pod-autoscaler";
 /// A status in which only the figures are new is written no oftener.
 const FIGURES_EVERY_MS: i64 = 15_000;
 const TOLERANCE: f64 = 0.1;
+/// The number of metrics that an autoscaler may have. Each one costs a look at every pod of the target.
+const METRICS_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 pub struct Samples {
@@ -153,6 +155,11 @@ impl<'a> Look<'a> {
 
     /// The most that any metric asks for, and why.
     fn wish(&mut self, spec: &Value, target: &Target<'_>) -> (i64, String) {
+        if json::items(spec, "metrics").len() > METRICS_MAX {
+            let why = format!("the replicas are kept: spec.metrics has more than the limit of {METRICS_MAX} items");
+            self.set("ScalingActive", false, "FailedComputeMetricsReplicas", &why);
+            return (target.replicas, "minReplicas and maxReplicas".to_owned());
+        }
         let readings = Vec::from_iter(json::items(spec, "metrics").iter().map(|metric| (metric, target.read(metric))));
         let statuses = readings.iter().map(|(_, read)| {
             read.as_ref().map_or_else(|_| serde_json::json!({"type": ""}), |read| read.status.clone())

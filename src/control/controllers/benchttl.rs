@@ -38,8 +38,8 @@ fn plan(root: &State, _key: &Key, cx: &mut Context) -> Plan {
         .take(BURST)
         .collect();
     let again = if old.len() == BURST { Duration::from_secs(1) } else { ROUND };
-    let commands = if old.is_empty() { Vec::new() } else { vec![Command { ops: old, ..Command::default() }] };
-    Plan { commands, again: Some(again) }
+    let commands = (!old.is_empty()).then(|| Command { ops: old, ..Command::default() });
+    Plan { commands: commands.into_iter().collect(), again: Some(again) }
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use state::{Command, Event, Key, State};
 
 use super::endpointslice::{MANAGED_BY, SERVICE_NAME};
 use super::endpointslicemirroring::SKIP;
+use crate::budget::Commands;
 use crate::{Context, Plan, Row, emit, json, network, record};
 
 const NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
@@ -85,7 +86,7 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
 }
 
 /// The classes of what the cluster cannot do without.
-fn priority_classes(root: &State, cx: &mut Context, out: &mut Vec<Command>) {
+fn priority_classes(root: &State, cx: &mut Context, out: &mut Commands) {
     for (name, value) in SYSTEM_PRIORITIES {
         if root.get(&Key::new(PRIORITIES.0, PRIORITIES.1, "", *name)).is_some() {
             continue;
@@ -108,7 +109,7 @@ fn priority_classes(root: &State, cx: &mut Context, out: &mut Vec<Command>) {
 }
 
 /// Each is made only where there is none of its kind, and then is the default: who brings another may delete it.
-fn classes(root: &State, cx: &mut Context, out: &mut Vec<Command>) {
+fn classes(root: &State, cx: &mut Context, out: &mut Commands) {
     let ingress = json!({
         "metadata": { "name": "hactl", "annotations": { "ingressclass.kubernetes.io/is-default-class": "true" } },
         "spec": { "controller": network::INGRESS_CONTROLLER },
@@ -131,7 +132,7 @@ fn classes(root: &State, cx: &mut Context, out: &mut Vec<Command>) {
 }
 
 /// At the tenth address, as is the custom, or at any.
-fn dns_service(root: &State, cx: &mut Context, out: &mut Vec<Command>) {
+fn dns_service(root: &State, cx: &mut Context, out: &mut Commands) {
     if root.get(&Key::new("", "services", network::SYSTEM, network::DNS_SERVICE)).is_some() {
         return;
     }
@@ -146,7 +147,7 @@ fn dns_service(root: &State, cx: &mut Context, out: &mut Vec<Command>) {
     out.extend(emit::create(root, "", "services", service, cx));
 }
 
-fn service_account(root: &State, namespace: &str, cx: &mut Context, out: &mut Vec<Command>) {
+fn service_account(root: &State, namespace: &str, cx: &mut Context, out: &mut Commands) {
     if root.get(&Key::new("", "serviceaccounts", namespace, "default")).is_none() {
         let account = json!({
             "apiVersion": "v1",
@@ -157,7 +158,7 @@ fn service_account(root: &State, namespace: &str, cx: &mut Context, out: &mut Ve
     }
 }
 
-fn root_ca(root: &State, namespace: &str, cx: &mut Context, out: &mut Vec<Command>) {
+fn root_ca(root: &State, namespace: &str, cx: &mut Context, out: &mut Commands) {
     if cx.settings.root_ca_pem.is_empty() {
         return;
     }
@@ -187,7 +188,7 @@ fn root_ca(root: &State, namespace: &str, cx: &mut Context, out: &mut Vec<Comman
     }
 }
 
-fn api_service(root: &State, cx: &mut Context, out: &mut Vec<Command>) {
+fn api_service(root: &State, cx: &mut Context, out: &mut Commands) {
     if root.get(&Key::new("", "services", "default", SERVICE)).is_some() {
         return;
     }
@@ -215,7 +216,7 @@ fn api_service(root: &State, cx: &mut Context, out: &mut Vec<Command>) {
 type Addresses = BTreeMap<u16, BTreeSet<String>>;
 
 /// The masters as Endpoints, and as one slice per port.
-fn api_endpoints(root: &State, cx: &mut Context, out: &mut Vec<Command>) {
+fn api_endpoints(root: &State, cx: &mut Context, out: &mut Commands) {
     let mut by_port = Addresses::new();
     for master in &cx.settings.masters {
         by_port.entry(master.port()).or_default().insert(master.ip().to_string());

@@ -11,7 +11,7 @@ use state::{Command, Event, Key, State};
 
 use super::job::{self, JOBS};
 use super::workload::{self, Owned, Workload};
-use crate::{Context, Plan, Row, emit, json, record};
+use crate::{Context, Plan, Row, budget, emit, json, record};
 
 const CRON_JOBS: (&str, &str) = ("batch", "cronjobs");
 
@@ -49,7 +49,9 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
         ended(how).skip(json::size(&own.object, limit)).for_each(|job| own.delete(job));
     }
     let started = due(&mut own).and_then(|time| start(&mut own, time, &active));
-    own.plan.commands.extend(emit::update(key, own.present, &own.object).map(|status| emit::told(status, started)));
+    own.plan
+        .commands
+        .push_status(emit::update(key, own.present, &own.object).map(|status| emit::told(status, started)));
     own.plan
 }
 
@@ -83,6 +85,12 @@ fn start(own: &mut Workload<'_>, time: Timestamp, active: &[Owned<'_>]) -> Optio
         );
         return None;
     }
+    let replaced = Vec::from_iter(active.iter().filter(|(_, job)| policy == "Replace" && job.header.deletion_ms == 0));
+    // Too many for the command that creates the Job: they go first, and their deletion wakes the CronJob.
+    if replaced.iter().map(|(_, job)| job.stored_bytes()).sum::<u64>() > budget::PLAN_BYTES_MAX {
+        replaced.into_iter().for_each(|job| own.delete(*job));
+        return None;
+    }
     // By the minute, as in Kubernetes; `@every` may come between two.
     let name = format!(
         "{}-{}",
@@ -97,7 +105,7 @@ fn start(own: &mut Workload<'_>, time: Timestamp, active: &[Owned<'_>]) -> Optio
         own.warn("FailedCreate", &format!("Error creating job: {why}"));
         own.plan.look_again(workload::RETRY);
     });
-    let replaced = active.iter().filter(|_| policy == "Replace").map(|(key, job)| emit::delete(key, job, own.cx));
+    let replaced = replaced.into_iter().map(|(key, job)| emit::delete(key, job, own.cx));
     let command = replaced.fold(made.ok()?, emit::told);
     json::set(&mut own.object, "status.lastScheduleTime", meta::format_time(time).into());
     Some(emit::told(

@@ -108,7 +108,7 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     for node in if set.may_start(!pods.is_empty()) { roll(&mut set, &posts) } else { Vec::new() } {
         let mut pod = set.pod(Some(&template), &format!("{}-", key.name));
         json::set_entry(&mut pod, "spec.affinity.nodeAffinity", placement::REQUIRED, placement::only(node));
-        if !set.has_room() || !set.create(("", "pods"), pod) {
+        if !set.create(("", "pods"), pod) {
             break;
         }
     }

@@ -5,7 +5,7 @@
 //!
 //! **Invariant:** where that cannot be found out nothing is allowed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -186,8 +186,10 @@ fn scale(root: &State, pods: &Pods<'_>) -> Result<(i64, bool), String> {
 fn promised(budget: &Value, pods: &Pods<'_>, cx: &Context, plan: &mut Plan) -> Map<String, Value> {
     let mut kept = Map::new();
     let all = json::at(budget, "status.disruptedPods").as_object().into_iter().flatten();
+    let staying = pods.iter().filter(|(_, pod)| pod.header.deletion_ms == 0);
+    let staying = BTreeSet::from_iter(staying.map(|(key, _)| &key.name));
     for (name, since) in all {
-        let there = pods.iter().any(|(key, pod)| key.name == *name && pod.header.deletion_ms == 0);
+        let there = staying.contains(name);
         let since_ms =
             since.as_str().and_then(|text| text.parse::<jiff::Timestamp>().ok()).map_or(0, |t| t.as_millisecond());
         let left_ms = since_ms + PROMISE_KEPT.as_millis() as i64 - cx.now_ms();
@@ -202,14 +204,14 @@ fn promised(budget: &Value, pods: &Pods<'_>, cx: &Context, plan: &mut Plan) -> M
 fn write_status(budget: &mut Value, present: &Record, expected: &Expected, healthy: i64, promised: Map<String, Value>) {
     // Where there should be none, the first ones that come are safe until they are counted.
     let allowed = if expected.pods > 0 { (healthy - expected.healthy).max(0) } else { 0 };
+    json::set(budget, "status.observedGeneration", present.header.generation.into());
     for (field, count) in [
-        ("observedGeneration", present.header.generation),
         ("disruptionsAllowed", allowed),
         ("currentHealthy", healthy),
         ("desiredHealthy", expected.healthy),
         ("expectedPods", expected.pods),
     ] {
-        json::set(budget, &format!("status.{field}"), count.into());
+        json::set(budget, &format!("status.{field}"), json::int32(count));
     }
     match promised.is_empty() {
         true => json::remove(budget, "status.disruptedPods"),

@@ -96,12 +96,13 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
         return plan;
     }
     json::set_entry(&mut endpoints, "metadata.annotations", CHANGED, cx.micro_time().into());
-    plan.commands.extend(match present {
+    let command = match present {
         Some(present) => emit::update(&place, present, &endpoints),
         None => emit::create(root, "", "endpoints", endpoints, cx).ok(),
-    });
-    for command in &mut plan.commands {
+    };
+    if let Some(mut command) = command {
         command.expects.push(Expect::uid(key.clone(), meta::uid(&service)));
+        plan.commands.push(command);
     }
     plan
 }

@@ -12,6 +12,7 @@ use objects::{meta, selector::LabelSelector};
 use serde_json::{Value, json};
 use state::{Command, Event, Expect, Key, Record, State};
 
+use crate::budget::Commands;
 use crate::{Context, Plan, Row, backends, emit, json, record};
 
 use super::keys_of;
@@ -46,7 +47,7 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
         return plan;
     }
     let service = record::parse(present);
-    let mut slices = owned(root, &present.header.uid, MANAGER);
+    let slices = owned(root, &present.header.uid, MANAGER);
     let Some(selector) = backends::selector_of(&service) else {
         plan.commands.extend(slices.into_iter().map(|(key, slice)| emit::remove(key, slice)));
         return plan;
@@ -62,21 +63,46 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
         let ports = slices.first().map_or(json!([]), |(_, slice)| json::at(&record::parse(slice), "ports").clone());
         groups.insert(String::new(), (ports, Endpoints::new()));
     }
-    for (_, (ports, mut wanted)) in groups {
-        let (same, others): (Vec<_>, Vec<_>) =
-            slices.into_iter().partition(|(_, slice)| json::at(&record::parse(slice), "ports") == &ports);
-        slices = others;
-        plan.commands.extend(fill(key, &service, &ports, same, &mut wanted, root, cx));
+    let limit = backends::limit(&service);
+    if groups.values().map(|(_, endpoints)| endpoints.len()).sum::<usize>() >= limit {
+        let message = format!("spec.ports has so many items that at most {limit} pods become endpoints");
+        plan.commands.extend(emit::warn_once(root, &service, (ROW.name, "LimitExceeded"), &message, cx));
     }
-    plan.commands.extend(slices.into_iter().map(|(key, slice)| emit::remove(key, slice)));
+    let mut by_ports = BTreeMap::<String, Vec<ExistingSlice<'_>>>::new();
+    for (key, record) in slices {
+        let slice = record::parse(record);
+        let pods = json::items(&slice, "endpoints").iter().map(|one| json::text(one, "targetRef.uid").to_owned());
+        by_ports.entry(canonical(&slice["ports"])).or_default().push(ExistingSlice {
+            key,
+            record,
+            pods: pods.collect(),
+        });
+    }
+    for (ports, wanted) in groups.into_values() {
+        let same = by_ports.remove(&canonical(&ports)).unwrap_or_default();
+        fill((key, &service), &ports, same, wanted, root, cx, &mut plan.commands);
+    }
+    plan.commands.extend(by_ports.into_values().flatten().map(|slice| emit::remove(slice.key, slice.record)));
     plan
+}
+
+/// A stored slice. Only one at a time is kept parsed, because a Service can own any number of them.
+struct ExistingSlice<'a> {
+    key: &'a Key,
+    record: &'a Record,
+    /// The pod uids of its endpoints, in order.
+    pods: Vec<String>,
+}
+
+fn canonical(ports: &Value) -> String {
+    let mut text = String::new();
+    json::canonical(ports, &mut text);
+    text
 }
 
 /// The slices of an owner that a controller manages.
 pub(super) fn owned<'a>(root: &'a State, owner: &'a str, manager: &str) -> Vec<(&'a Key, &'a Arc<Record>)> {
-    root.owned_by(owner)
-        .filter(|key| key.group == GROUP && key.resource == "endpointslices")
-        .filter_map(|key| Some((key, root.get(key)?)))
+    emit::dependents(root, owner, "endpointslices")
         .filter(|(_, slice)| slice.header.labels.get(MANAGED_BY) == Some(manager))
         .collect()
 }
@@ -127,45 +153,44 @@ fn endpoints_by_ports(
 
 /// Keeps endpoints where they are, fills gaps with new ones, makes slices for the rest and removes the empty.
 fn fill(
-    key: &Key,
-    service: &Value,
+    (key, service): (&Key, &Value),
     ports: &Value,
-    present: Vec<(&Key, &Arc<Record>)>,
-    wanted: &mut Endpoints,
+    present: Vec<ExistingSlice<'_>>,
+    mut wanted: Endpoints,
     root: &State,
     cx: &mut Context,
-) -> Vec<Command> {
+    commands: &mut Commands,
+) {
     let mut kept: Vec<_> = present
         .into_iter()
-        .map(|(key, record)| {
-            let slice = record::parse(record);
-            let endpoints: Vec<Value> = json::items(&slice, "endpoints")
-                .iter()
-                .filter_map(|endpoint| wanted.remove(json::text(endpoint, "targetRef.uid")))
-                .collect();
-            (key, record, slice, endpoints)
+        .map(|slice| {
+            let endpoints: Vec<Value> = slice.pods.iter().filter_map(|uid| wanted.remove(uid)).collect();
+            (slice, endpoints)
         })
         .collect();
-    let mut rest: Vec<Value> = std::mem::take(wanted).into_values().collect();
+    let mut rest: Vec<Value> = wanted.into_values().collect();
     rest.sort_by(|a, b| json::text(a, "targetRef.name").cmp(json::text(b, "targetRef.name")));
     let mut rest = rest.into_iter();
-    for (_, _, _, endpoints) in &mut kept {
+    for (_, endpoints) in &mut kept {
         let room = ENDPOINTS_MAX.saturating_sub(endpoints.len());
         endpoints.extend(rest.by_ref().take(room));
     }
     let more: Vec<Value> = rest.collect();
-    let none_wanted = more.is_empty() && kept.iter().all(|(_, _, _, endpoints)| endpoints.is_empty());
+    let none_wanted = more.is_empty() && kept.iter().all(|(_, endpoints)| endpoints.is_empty());
     let mut chunks: Vec<Vec<Value>> = more.chunks(ENDPOINTS_MAX).map(<[Value]>::to_vec).collect();
     if none_wanted && kept.is_empty() {
         chunks.push(Vec::new());
     }
 
-    let mut commands = Vec::new();
-    for (i, (slice_key, record, mut slice, endpoints)) in kept.into_iter().enumerate() {
+    for (i, (ExistingSlice { key: slice_key, record, .. }, endpoints)) in kept.into_iter().enumerate() {
+        if commands.is_full() {
+            return;
+        }
         if endpoints.is_empty() && !(none_wanted && i == 0) {
             commands.push(emit::remove(slice_key, record));
             continue;
         }
+        let mut slice = record::parse(record);
         json::set(&mut slice, "endpoints", endpoints.into());
         json::set(&mut slice, "metadata.labels", labels(key, service));
         commands.extend(emit::update_spec(slice_key, record, &mut slice));
@@ -178,7 +203,6 @@ fn fill(
         create((key, service), slice, root, cx)
     });
     commands.extend(made);
-    commands
 }
 
 fn labels(key: &Key, service: &Value) -> Value {
@@ -267,6 +291,19 @@ mod tests {
         world.delete(&Key::new("", "services", "default", "web"));
         world.settle_quietly();
         assert!(slices(&world).is_empty());
+    }
+
+    #[test]
+    fn an_address_that_the_api_rejects_is_not_published() {
+        let mut world = World::with_nodes(1);
+        world.create("", "services", service(json!({ "port": 80 })));
+        let key = world.create("", "pods", pod("web", json!({})));
+        world.settle();
+        for (address, endpoints) in [("127.0.0.1", 0), ("169.254.169.254", 0), ("192.0.2.1", 1)] {
+            world.put(&crate::harness::with(world.object(&key), "status.podIP", json!(address)), &key);
+            world.settle();
+            assert_eq!(slices(&world)[0].1.len(), endpoints, "{address}");
+        }
     }
 
     #[test]

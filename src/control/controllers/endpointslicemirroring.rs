@@ -14,7 +14,7 @@ use state::{Event, Key, Record, State};
 use super::endpoints::named;
 use super::endpointslice::{self, GROUP, MANAGED_BY, SERVICE_NAME};
 use super::keys_of;
-use crate::{Context, Plan, Row, emit, json, record};
+use crate::{Context, Plan, Row, budget, emit, json, record};
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 pub(super) const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
@@ -24,6 +24,8 @@ const ELECTION: &str = "control-plane.alpha.kubernetes.io/leader";
 const OWN_ANNOTATIONS: &[&str] =
     &["endpoints.kubernetes.io/last-change-trigger-time", "kubectl.kubernetes.io/last-applied-configuration"];
 const ENDPOINTS_MAX: usize = 1000;
+/// The number of EndpointSlices that one Endpoints object is mirrored to.
+const SLICES_MAX: usize = 1000;
 
 pub const ROW: Row = Row {
     name: "endpointslicemirroring",
@@ -46,8 +48,23 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     };
     let endpoints = record::parse(present);
     let wanted = if is_mirrored(service, &endpoints) { contents(&endpoints) } else { Vec::new() };
+    if wanted.is_empty() {
+        plan.commands.extend(slices.into_iter().map(|(key, slice)| emit::remove(key, slice)));
+        return plan;
+    }
+    if wanted.len() > SLICES_MAX || budget::readable(slices.iter().map(|(_, slice)| &***slice)) < slices.len() {
+        let message = format!(
+            "subsets are not mirrored: the limit is {SLICES_MAX} EndpointSlices of {} bytes together",
+            budget::READ_BYTES_MAX
+        );
+        plan.commands.extend(emit::warn_once(root, &endpoints, (ROW.name, "LimitExceeded"), &message, cx));
+        return plan;
+    }
     let mut slices: Vec<_> = slices.into_iter().map(|(key, slice)| (key, slice, record::parse(slice))).collect();
     for content in wanted {
+        if plan.commands.is_full() {
+            return plan;
+        }
         let alike = |fields: &[&str]| {
             slices.iter().position(|(_, _, slice)| fields.iter().all(|field| slice[*field] == content[*field]))
         };
@@ -78,6 +95,7 @@ fn contents(endpoints: &Value) -> Vec<Value> {
     let mut groups: BTreeMap<(&str, String), (Value, Vec<Value>)> = BTreeMap::new();
     for subset in json::items(endpoints, "subsets") {
         let ports: Value = json::items(subset, "ports").iter().map(port).collect();
+        let mut by_kind = BTreeMap::<&str, Vec<Value>>::new();
         for (list, ready) in [("addresses", true), ("notReadyAddresses", false)] {
             for address in json::items(subset, list) {
                 let ip = json::text(address, "ip");
@@ -86,9 +104,11 @@ fn contents(endpoints: &Value) -> Vec<Value> {
                 for field in ["hostname", "nodeName", "targetRef"] {
                     meta::copy(&mut endpoint, address, &[field]);
                 }
-                let group = groups.entry((kind, ports.to_string())).or_insert_with(|| (ports.clone(), Vec::new()));
-                group.1.push(endpoint);
+                by_kind.entry(kind).or_default().push(endpoint);
             }
+        }
+        for (kind, endpoints) in by_kind {
+            groups.entry((kind, ports.to_string())).or_insert_with(|| (ports.clone(), Vec::new())).1.extend(endpoints);
         }
     }
     let slices = groups.into_iter().flat_map(|((kind, _), (ports, endpoints))| {

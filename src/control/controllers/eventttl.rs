@@ -1,5 +1,6 @@
 //! Forgets Event objects whose last occurrence is older than the setting.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use state::{Command, Event, Expect, Key, Op, Record, State};
@@ -9,7 +10,7 @@ use crate::{Context, Plan, Row, json, record};
 /// Looked at this often, or ten times in the life of an Event if that is more often; Events may live that much longer.
 const ROUND: Duration = Duration::from_secs(60);
 const ROUND_MIN: Duration = Duration::from_secs(1);
-/// Deletions in the one command of a round.
+/// Deletions per namespace and round.
 const BURST: usize = 1000;
 
 pub const ROW: Row = Row {
@@ -27,22 +28,18 @@ fn all() -> Key {
 fn plan(root: &State, _key: &Key, cx: &mut Context) -> Plan {
     let now_ms = cx.now_ms();
     let cutoff_ms = now_ms - i64::try_from(cx.settings.event_ttl.as_millis()).unwrap_or(i64::MAX);
-    let old: Vec<(&Key, &Record)> = root
-        .list("", "events", None)
-        .filter(|(_, event)| event.header.creation_ms < cutoff_ms && last_ms(event, now_ms) < cutoff_ms)
-        .map(|(key, event)| (key, &**event))
-        .take(BURST)
-        .collect();
-    let again = if old.len() == BURST { ROUND_MIN } else { (cx.settings.event_ttl / 10).clamp(ROUND_MIN, ROUND) };
-    let commands = match old.is_empty() {
-        true => Vec::new(),
-        false => vec![Command {
-            expects: old.iter().map(|(key, event)| Expect::revision((*key).clone(), event.revision)).collect(),
-            ops: old.iter().map(|(key, _)| Op::delete((*key).clone())).collect(),
-            ..Command::default()
-        }],
-    };
-    Plan { commands, again: Some(again) }
+    // One command for each namespace: a tenant who keeps updating an expired Event fails only its own.
+    let mut expired = BTreeMap::<&str, Command>::new();
+    for (key, event) in root.list("", "events", None).filter(|(_, event)| event.header.creation_ms < cutoff_ms) {
+        let command = expired.entry(&key.namespace).or_default();
+        if command.ops.len() < BURST && last_ms(event, now_ms) < cutoff_ms {
+            command.expects.push(Expect::revision(key.clone(), event.revision));
+            command.ops.push(Op::delete(key.clone()));
+        }
+    }
+    let has_more = expired.values().any(|command| command.ops.len() == BURST);
+    let again = if has_more { ROUND_MIN } else { (cx.settings.event_ttl / 10).clamp(ROUND_MIN, ROUND) };
+    Plan { commands: expired.into_values().filter(|command| !command.ops.is_empty()).collect(), again: Some(again) }
 }
 
 /// When it last happened. What a client says of the future does not count, or its Events would stay for ever.

@@ -17,9 +17,6 @@ use state::{Command, Event, EventKind, Key, Record, State};
 use crate::emit::{self, FOREGROUND, ORPHAN};
 use crate::{Context, Plan, Row, record};
 
-/// Deletions of one plan.
-const BURST: usize = 500;
-
 pub const ROW: Row = Row { name: "gc", watches: &[], keys, plan, resync };
 
 fn keys(root: &State, event: &Event) -> Vec<Key> {
@@ -150,12 +147,12 @@ fn orphan_dependents(root: &State, key: &Key, present: &Record, plan: &mut Plan)
     if root.owned_by(uid).next().is_none() {
         plan.commands.extend(emit::drop_finalizer(key, present, ORPHAN));
     }
-    for (dependent, record) in root.owned(uid).take(BURST) {
+    plan.commands.extend(root.owned(uid).filter_map(|(dependent, record)| {
         // If only obsolete references were left, the dependent would be collected after all.
         let mut uids = Owners::classify(root, dependent, record).obsolete();
         uids.push(uid);
-        plan.commands.extend(emit::remove_owners(dependent, record, &uids));
-    }
+        emit::remove_owners(dependent, record, &uids)
+    }));
 }
 
 /// Deletes the dependents, theirs before them, and lets the owner go when none is left that blocks it.
@@ -170,7 +167,7 @@ fn delete_dependents(root: &State, key: &Key, present: &Record, cx: &Context, pl
         let is_valid = key.namespace.is_empty() || key.namespace == dependent.namespace;
         let blocks = record.header.owners.iter().any(|owner| owner.uid == *uid && owner.block_deletion);
         blocked |= blocks && is_valid && !cycle;
-        if plan.commands.len() < BURST {
+        if !plan.commands.is_full() {
             plan.commands.extend(collect(root, dependent, record, cx));
         }
     }

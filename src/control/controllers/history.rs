@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::deployment::template_hash;
 use super::workload::{Owned, Workload};
-use crate::{emit, json, record};
+use crate::{budget, emit, json, record};
 
 pub const REVISIONS: (&str, &str) = ("apps", "controllerrevisions");
 /// The label of a pod that says which one it was made of.
@@ -42,7 +42,12 @@ impl<'a> Revision<'a> {
 impl<'a> Workload<'a> {
     /// That of the present template, and the others from the oldest on; `None` while it is being made.
     pub fn revisions(&mut self) -> Option<(Revision<'a>, Vec<Revision<'a>>)> {
-        let mut all = Vec::from_iter(self.claim(REVISIONS, |_| true).into_iter().map(Revision::read));
+        let mut owned = self.claim(REVISIONS, |_| true);
+        // Beyond the read budget, those written longest ago are ignored until others have been deleted.
+        owned.sort_by_key(|(_, revision)| std::cmp::Reverse(revision.revision));
+        owned.truncate(budget::readable(owned.iter().map(|(_, revision)| &***revision)));
+        owned.sort_by_key(|(key, _)| *key);
+        let mut all = Vec::from_iter(owned.into_iter().map(Revision::read));
         all.sort_by_key(|revision| revision.number);
         let (template, next) =
             (&self.object["spec"]["template"], all.last().map_or(1, |last| last.number.saturating_add(1)));
@@ -63,8 +68,7 @@ impl<'a> Workload<'a> {
         // A StatefulSet's pods have it as the value of a label.
         let name = format!("{}-{hash}", self.key.name[..self.key.name.floor_char_boundary(52)].trim_end_matches('.'));
         if self.root.get(&state::Key::new(REVISIONS.0, REVISIONS.1, &self.key.namespace, &name)).is_some() {
-            let collisions = json::count(&self.object, "status.collisionCount");
-            json::set(&mut self.object, "status.collisionCount", (collisions + 1).into());
+            json::count_collision(&mut self.object);
             return self.plan.commands.extend(emit::update(self.key, self.present, &self.object));
         }
         template["$patch"] = "replace".into();

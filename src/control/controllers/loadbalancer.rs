@@ -38,12 +38,19 @@ fn plan(root: &State, _: &Key, cx: &mut Context) -> Plan {
     }
     let pool = cx.settings.network.pool.clone();
     let services = root.list("", "services", None).filter(|(_, service)| is_balanced(service));
-    let mut services = Vec::from_iter(services.map(|(key, present)| (key, present, record::parse(present))));
-    services.sort_by_key(|(_, present, service)| {
-        (json::text(service, "spec.loadBalancerIP").is_empty(), present.header.creation_ms)
-    });
-    let mut taken: BTreeSet<String> = services.iter().map(|(.., service)| address(service).to_owned()).collect();
-    for (key, present, mut service) in services {
+    // Each Service is parsed twice, so that those of all namespaces are never in memory together.
+    let mut taken = BTreeSet::new();
+    let mut services = Vec::from_iter(services.map(|(key, present)| {
+        let service = record::parse(present);
+        taken.insert(address(&service).to_owned());
+        ((json::text(&service, "spec.loadBalancerIP").is_empty(), present.header.creation_ms), (key, present))
+    }));
+    services.sort_by_key(|(order, _)| *order);
+    for (_, (key, present)) in services {
+        if plan.commands.is_full() {
+            break;
+        }
+        let mut service = record::parse(present);
         let anothers = !json::items(&service, STATUS).is_empty() && json::condition(&service, ASSIGNED).is_none();
         if anothers || !network::is_balanced_here(&service) {
             continue;

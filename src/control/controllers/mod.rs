@@ -2,6 +2,8 @@
 
 pub mod benchttl;
 mod bootstrap;
+#[cfg(test)]
+mod budget_tests;
 mod certificatesigningrequest;
 mod clusterroles;
 mod cronjob;

@@ -14,8 +14,8 @@ use state::{Event, Expect, Key, Op, Record, State};
 use crate::json::Condition;
 use crate::{Context, Plan, Row, emit, json, record};
 
-/// Deletions of one plan.
-const BURST: usize = 500;
+/// The number of distinct finalizers that the condition names.
+const FINALIZERS_NAMED_MAX: usize = 100;
 
 pub const ROW: Row = Row { name: "namespace", watches: &[], keys, plan, resync };
 
@@ -53,10 +53,12 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     for kind in Kinds::builtin().all().filter(|kind| kind.namespaced && (!has_pods || kind.plural == "pods")) {
         for (key, object) in root.list(kind.group, kind.plural, Some(&key.name)) {
             *remains.by_resource.entry(format!("{}.{} has", kind.plural, kind.group)).or_default() += 1;
-            for finalizer in &object.header.finalizers {
-                *remains.by_finalizer.entry(format!("{finalizer} in")).or_default() += 1;
+            for finalizer in object.header.finalizers.iter().map(|finalizer| format!("{finalizer} in")) {
+                if remains.by_finalizer.len() < FINALIZERS_NAMED_MAX || remains.by_finalizer.contains_key(&finalizer) {
+                    *remains.by_finalizer.entry(finalizer).or_default() += 1;
+                }
             }
-            if plan.commands.len() < BURST {
+            if !plan.commands.is_full() {
                 plan.commands.extend(emit::delete(key, object, cx));
             }
         }
@@ -69,7 +71,7 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
         return plan;
     }
     // The deletions matter more than the words about them.
-    plan.commands.extend(emit::update(key, present, &namespace));
+    plan.commands.push_status(emit::update(key, present, &namespace));
     plan
 }
 

@@ -26,8 +26,8 @@ use crate::{Context, Plan, Row, grants, json, nodelife, record, storage};
 
 use super::{job, keys_of, zones};
 
-/// Evictions and status changes of one plan.
-const BURST: usize = 500;
+/// Pods below this size are handled before all others.
+const LARGE_POD_BYTES: u64 = 32 << 10;
 /// The reason in a pod's Ready condition while its node is silent; only such a condition is taken back.
 const SILENT: &str = "NodeStatusUnknown";
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
@@ -118,16 +118,21 @@ pub fn end_lost(key: &Key, pod: &Record, cx: &Context) -> Option<Command> {
     emit::update(key, pod, &object)
 }
 
+/// Returns the pods of a node with the large ones last. Three of those fill a plan, and their owner can make its
+/// commands conflict, which must not delay the failover of other pods.
+fn small_pods_first<'a>(root: &'a State, node: &'a str) -> Vec<(&'a Key, &'a Record)> {
+    let mut pods = Vec::from_iter(root.on_node(node).filter_map(|key| Some((key, &**root.get(key)?))));
+    pods.sort_by_key(|(_, pod)| pod.stored_bytes() / LARGE_POD_BYTES);
+    pods
+}
+
 fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     let mut plan = Plan::default();
     let Some(present) = root.get(key) else {
-        let pods = root.on_node(&key.name).filter_map(|key| Some((key, root.get(key)?)));
+        let pods = small_pods_first(root, &key.name).into_iter();
         // Those that run at most once may run yet: they are the fence's.
         let pods = pods.filter(|(_, pod)| grants::duration(pod).is_none());
-        plan.commands.extend(pods.filter_map(|(key, pod)| end_lost(key, pod, cx)).take(BURST));
-        if plan.commands.len() == BURST {
-            plan.look_again(Duration::ZERO);
-        }
+        plan.commands.extend(pods.filter_map(|(key, pod)| end_lost(key, pod, cx)));
         return plan;
     };
     let mut node = record::parse(present);
@@ -141,10 +146,8 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     }
     plan.commands.extend(emit::update_spec(key, present, &mut node));
     let out_of_service = is_out_of_service(present);
-    for pod_key in root.on_node(&key.name) {
-        let Some(pod) = root.get(pod_key) else { continue };
-        if plan.commands.len() >= BURST {
-            plan.look_again(Duration::ZERO);
+    for (pod_key, pod) in small_pods_first(root, &key.name) {
+        if plan.commands.is_full() {
             break;
         }
         if out_of_service && pod.header.deletion_ms != 0 {
@@ -230,8 +233,7 @@ fn evict(root: &State, (key, present): (&Key, &Record), node: &Value, cx: &mut C
     if taints.is_empty() {
         return;
     }
-    for pod_key in root.on_node(&key.name) {
-        let Some(pod) = root.get(pod_key) else { continue };
+    for (pod_key, pod) in small_pods_first(root, &key.name) {
         if pod.header.deletion_ms != 0 || emit::is_finished(pod) {
             continue;
         }
@@ -252,8 +254,7 @@ fn evict(root: &State, (key, present): (&Key, &Record), node: &Value, cx: &mut C
             plan.look_again(Duration::from_millis(u64::try_from(left_ms).unwrap_or(0)));
             continue;
         }
-        if plan.commands.len() >= BURST {
-            plan.look_again(Duration::ZERO);
+        if plan.commands.is_full() {
             break;
         }
         let now = cx.time();
@@ -321,6 +322,21 @@ mod tests {
 
     fn on<'a>(world: &'a World, node: &'a str) -> Vec<(&'a Key, &'a Record)> {
         world.root.on_node(node).filter_map(|key| Some((key, &**world.root.get(key)?))).collect()
+    }
+
+    #[test]
+    fn large_pods_are_handled_after_the_others() {
+        let mut world = World::with_nodes(1);
+        for (name, bytes) in [("a", 100_000), ("b", 0), ("c", 100_000), ("d", 0)] {
+            let containers = json!([{ "name": "c", "image": "i", "args": ["x".repeat(bytes)] }]);
+            world.create(
+                "",
+                "pods",
+                crate::harness::pod(name, json!({ "nodeName": "node-1", "containers": containers })),
+            );
+        }
+        let pods = small_pods_first(&world.root, "node-1");
+        assert!(pods[..2].iter().all(|(key, _)| key.name == "b" || key.name == "d"));
     }
 
     /// Three nodes with two pods each; `node-1` falls silent.

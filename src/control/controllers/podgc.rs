@@ -1,5 +1,8 @@
-//! Finished pods beyond a number: the oldest go. Pods of lost nodes are [`super::node`]'s.
+//! Finished pods beyond a number: the oldest go, in the namespaces that have most. Pods of lost nodes are
+//! [`super::node`]'s.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use state::{Event, Key, Record, State};
@@ -10,8 +13,6 @@ use crate::{Context, Plan, Row, emit};
 const FINISHED_MAX: usize = 1000;
 /// Looked at this often.
 const ROUND: Duration = Duration::from_secs(60);
-/// Deletions of one plan.
-const BURST: usize = 500;
 
 pub const ROW: Row = Row {
     name: "podgc",
@@ -35,13 +36,16 @@ fn plan(root: &State, _key: &Key, cx: &mut Context) -> Plan {
     if finished.len() <= FINISHED_MAX {
         return plan;
     }
-    finished.sort_by_key(|(key, pod)| (pod.header.creation_ms, *key));
-    let surplus = finished.len() - FINISHED_MAX;
-    if surplus > BURST {
-        plan.look_again(Duration::from_secs(1));
-    }
-    plan.commands
-        .extend(finished.into_iter().take(surplus.min(BURST)).filter_map(|(key, pod)| emit::delete(key, pod, cx)));
+    finished.sort_by_key(|(key, pod)| Reverse((pod.header.creation_ms, *key)));
+    // Ranked within their namespace, so that one tenant's failures do not push out the logs of another.
+    let mut counts = BTreeMap::<&str, usize>::new();
+    let mut ranked = Vec::from_iter(finished.into_iter().map(|(key, pod)| {
+        let newer = counts.entry(&key.namespace).or_default();
+        *newer += 1;
+        (*newer, (key, pod))
+    }));
+    ranked.sort_by_key(|(rank, _)| *rank);
+    plan.commands.extend(ranked.drain(FINISHED_MAX..).rev().filter_map(|(_, (key, pod))| emit::delete(key, pod, cx)));
     plan
 }
 

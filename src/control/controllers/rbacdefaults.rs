@@ -30,7 +30,7 @@ fn plan(root: &State, _key: &Key, cx: &mut Context) -> Plan {
             all.ops.extend(command.ops);
         }
     }
-    Plan { commands: if all.ops.is_empty() { Vec::new() } else { vec![all] }, ..Plan::default() }
+    Plan { commands: (!all.ops.is_empty()).then_some(all).into_iter().collect(), ..Plan::default() }
 }
 
 #[cfg(test)]

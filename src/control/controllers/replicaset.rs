@@ -14,7 +14,7 @@ use serde_json::Value;
 use state::{Key, Record, State};
 
 use super::keys_of;
-use super::workload::{self, BURST, Owned, Workload};
+use super::workload::{self, Owned, Workload};
 use crate::emit::{self, is_active, is_ready};
 use crate::{Context, Plan, Row, grants, json};
 
@@ -46,13 +46,16 @@ fn plan(root: &State, key: &Key, component: &'static str, cx: &mut Context) -> P
     pods.retain(|(_, pod)| is_active(pod));
     let (wanted, mut made) = (json::size(&set.object, "spec.replicas"), Ok(()));
     if set.is_alive() && pods.len() > wanted {
-        victims(root, &set.object, &pods, (pods.len() - wanted).min(BURST)).into_iter().for_each(|pod| set.delete(pod));
+        victims(root, &set.object, &pods, pods.len() - wanted).into_iter().for_each(|pod| set.delete(pod));
     } else if set.is_alive() && wanted > 0 && set.may_start(!pods.is_empty()) && pods.len() < wanted {
         let others = predecessors(&set);
         if others > 0 {
             set.plan.look_again(PREDECESSORS_AGAIN);
         }
-        made = (pods.len() + stopping + others..wanted).take(BURST).try_for_each(|_| create_pod(&mut set));
+        let mut missing = pods.len() + stopping + others..wanted;
+        while made.is_ok() && set.has_room() && missing.next().is_some() {
+            made = create_pod(&mut set);
+        }
     }
     note_failure(&mut set, made.err());
     let labels = LabelSelector::from_map(&meta::labels(&set.object["spec"]["template"]));

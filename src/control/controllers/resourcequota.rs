@@ -4,8 +4,6 @@
 //! Objects that an older version wrote do not say what they take. The key without a name stands for all of a namespace: there
 //! they are written anew, so that they are counted.
 
-use std::time::Duration;
-
 use objects::quota;
 use serde_json::{Map, Value};
 use state::{Bounds, Event, Key, Record, State, bounds};
@@ -15,9 +13,6 @@ use crate::{Context, Plan, Row, emit, json, record};
 use super::keys_of;
 
 const RESOURCE: &str = "resourcequotas";
-/// Objects written anew by one plan, and how soon the next ones follow.
-const BURST: usize = 500;
-const SOON: Duration = Duration::from_secs(1);
 
 pub const ROW: Row = Row { name: "resourcequota", watches: &[], keys, plan, resync };
 
@@ -103,11 +98,7 @@ fn count_all(root: &State, namespace: &str, plan: &mut Plan) {
     let resources = [RESOURCE, "pods", "services", "persistentvolumeclaims"];
     let all = resources.into_iter().flat_map(|resource| root.list("", resource, Some(namespace)));
     let uncounted = all.filter(|(key, record)| is_uncounted(key, record));
-    plan.commands
-        .extend(uncounted.filter_map(|(key, record)| emit::update(key, record, &record::parse(record))).take(BURST));
-    if plan.commands.len() == BURST {
-        plan.look_again(SOON);
-    }
+    plan.commands.extend(uncounted.filter_map(|(key, record)| emit::update(key, record, &record::parse(record))));
 }
 
 #[cfg(test)]
@@ -167,7 +158,7 @@ mod tests {
         assert_eq!(json::text(failed, "message"), says);
         assert!(world.said(&set.name).contains(&("FailedCreate".into(), format!("Error creating: {says}"))));
         world.edit(&key("q"), |quota| quota["spec"]["hard"]["pods"] = "9".into());
-        world.advance(Duration::from_secs(60));
+        world.advance(std::time::Duration::from_secs(60));
         assert_eq!(world.pods().len(), 4);
         world.settle_quietly();
     }

@@ -17,6 +17,7 @@ use state::{Key, Record, State};
 use super::history::{HASH, REVISIONS, Revision};
 use super::workload::{self, Owned, REMAKE_MS, Workload};
 use super::{deployment::share, keys_of};
+use crate::scheduler::CLAIMS_MAX;
 use crate::storage::{self, CLAIMS};
 use crate::{Context, Plan, Row, emit, json, record};
 
@@ -57,6 +58,10 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     let Some(mut own) = Workload::read(root, key, "statefulset-controller", cx).filter(Workload::is_alive) else {
         return Plan::default();
     };
+    if json::items(&own.object, "spec.volumeClaimTemplates").len() > CLAIMS_MAX {
+        own.warn("FailedCreate", &format!("spec.volumeClaimTemplates has more than the limit of {CLAIMS_MAX} items"));
+        return own.plan;
+    }
     let Some((newest, older)) = own.revisions() else { return own.plan };
     let pods = own.claim(("", "pods"), |pod| ordinal(key, pod).is_some());
     let (spec, first) = (&own.object["spec"], json::size(&own.object, "spec.ordinals.start"));
@@ -93,7 +98,7 @@ impl Set<'_, '_> {
 
     /// Gives each claim the owner that it is to go with: its pod, the set, or none. Whether all have it.
     fn settle_claims(&mut self) -> bool {
-        let (root, set) = (self.own.root, self.own.present);
+        let (root, set_key, set) = (self.own.root, self.own.key, self.own.present);
         // While a wanted pod is unavailable, a condemned pod that is evicted must not take its claims with it.
         let may_shrink = !self.ordered
             || self
@@ -108,8 +113,8 @@ impl Set<'_, '_> {
         for (ordinal, (_, pod)) in &self.pods {
             let with_pod = (!self.wanted.contains(ordinal) && self.deletes_claims("whenScaled")).then_some(&***pod);
             for (key, _) in self.claims(*ordinal) {
-                let is_handed_over =
-                    root.get(&key).is_some_and(|claim| emit::controller_of(claim) == Some(pod.header.uid.as_str()));
+                let Some(claim) = root.get(&key) else { continue };
+                let is_handed_over = emit::controller_of(claim) == Some(pod.header.uid.as_str());
                 owners.insert(key, (with_pod.filter(|_| may_shrink || is_handed_over).or(with_set), &***pod));
             }
         }
@@ -126,10 +131,10 @@ impl Set<'_, '_> {
             references.retain(|one| !is_ours(json::text(one, "uid")));
             references.extend(wanted.map(|owner| meta::owner_reference(&record::parse(owner))));
             // The policy or the replicas may have changed in the meantime, or the set was deleted with its claims orphaned.
-            Some(emit::if_unchanged(emit::update(key, present, &claim)?, self.own.key, set))
+            Some(emit::if_unchanged(emit::update(key, present, &claim)?, set_key, set))
         });
-        let changes = Vec::from_iter(changes.take(workload::BURST));
-        if changes.is_empty() {
+        let mut changes = changes.peekable();
+        if changes.peek().is_none() {
             return true;
         }
         self.own.plan.commands.extend(changes);
@@ -193,11 +198,12 @@ impl Set<'_, '_> {
             self.own.plan.look_again(AGAIN);
             return true;
         }
-        let missing = Vec::from_iter(
-            claims.iter().filter(|(key, _)| root.get(key).is_none()).map(|(key, one)| self.new_claim(key, one)),
-        );
+        let missing = Vec::from_iter(claims.iter().filter(|(key, _)| root.get(key).is_none()));
         if !missing.is_empty() {
-            let made = missing.into_iter().all(|claim| self.own.create(("", CLAIMS), claim));
+            let made = missing.into_iter().all(|(key, template)| {
+                let claim = self.new_claim(key, template);
+                self.own.create(("", CLAIMS), claim)
+            });
             self.own.plan.look_again(if made { Duration::ZERO } else { workload::RETRY });
             return made;
         }

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use objects::{meta, selector::LabelSelector};
 use serde_json::{Value, json};
-use state::{Command, Event, Expect, Key, Record, State};
+use state::{Command, Event, Expect, Key, Record, Refusal, State};
 
-use crate::{Context, Plan, emit, json, record};
+use crate::{Context, Plan, admission, budget, emit, json, record};
 
-/// Pods made or deleted by one plan.
-pub const BURST: usize = 500;
-/// Of those, so many get an Event.
+/// A workload creates no more pods while its Pending pods take this many bytes, which is some 15,000 ordinary pods.
+const PENDING_BYTES_MAX: u64 = 32 << 20;
+/// The number of commands of one plan that get an Event.
 const TOLD_MAX: usize = 25;
 /// When pods that could not be made are tried again.
 pub const RETRY: Duration = Duration::from_secs(10);
@@ -57,6 +57,10 @@ pub struct Workload<'a> {
     pub cx: &'a mut Context,
     pub component: &'static str,
     names: BTreeSet<String>,
+    /// The bytes of its Pending pods, including those that this plan creates.
+    pending_bytes: u64,
+    /// The state after this plan's creations. Kept only in a namespace with a ResourceQuota.
+    projected: Option<State>,
 }
 
 impl<'a> Workload<'a> {
@@ -71,6 +75,8 @@ impl<'a> Workload<'a> {
             cx,
             component,
             names: BTreeSet::new(),
+            pending_bytes: 0,
+            projected: None,
         })
     }
 
@@ -80,7 +86,7 @@ impl<'a> Workload<'a> {
 
     /// Whether this plan may do more.
     pub fn has_room(&self) -> bool {
-        self.plan.commands.len() < BURST
+        !self.plan.commands.is_full()
     }
 
     pub fn selector(&self) -> LabelSelector {
@@ -100,15 +106,21 @@ impl<'a> Workload<'a> {
         }
         self.plan.commands.extend(others.into_iter().filter_map(|(key, one)| emit::disown(key, one, uid)));
         for (key, one) in emit::selected(self.root, (group, resource), &self.key.namespace, &selector) {
-            if emit::controller_of(one).is_none() && one.header.deletion_ms == 0 && may_have(key) {
+            if emit::controller_of(one).is_some() || one.header.deletion_ms != 0 || !may_have(key) {
+                continue;
+            }
+            own.push((key, one));
+            if self.has_room() {
                 let mut object = record::parse(one);
                 json::list(&mut object, "metadata.ownerReferences").push(meta::owner_reference(&self.object));
                 // An object adopted by an owner that was deleted in the meantime would be garbage collected.
                 let adoption = emit::update(key, one, &object);
                 self.plan.commands.extend(adoption.map(|command| emit::if_unchanged(command, self.key, self.present)));
-                own.push((key, one));
             }
         }
+        let pending =
+            own.iter().filter(|(_, one)| emit::is_active(one) && emit::field(one, "status.phase") == "Pending");
+        self.pending_bytes += pending.map(|(_, pod)| pod.stored_bytes()).sum::<u64>();
         own
     }
 
@@ -139,7 +151,8 @@ impl<'a> Workload<'a> {
     /// What makes an object for it. One that is deleted meanwhile gets none.
     ///
     /// # Errors
-    /// What admission or a quota refuses.
+    /// The reason why admission, a quota or a limit of [`budget`] rejects it, counting the creations before it in this
+    /// plan.
     pub fn making(&mut self, (group, resource): (&str, &str), object: Value) -> Result<Command, String> {
         // It would be let go at once, and another made.
         if matches!(resource, "pods" | "controllerrevisions")
@@ -147,13 +160,32 @@ impl<'a> Workload<'a> {
         {
             return Err("spec.selector refuses a label that the controller adds".into());
         }
+        if resource == "pods" && self.pending_bytes >= PENDING_BYTES_MAX {
+            return Err(format!(
+                "its Pending pods have reached the limit of {PENDING_BYTES_MAX} bytes; more are created as they start"
+            ));
+        }
         let mut command = emit::create(self.root, group, resource, object, self.cx)?;
         command.expects.push(Expect::uid(self.key.clone(), self.present.header.uid.clone()));
-        emit::exceeded(self.root, &command).map_or(Ok(command), Err)
+        budget::check(self.root, &command)?;
+        if self.root.bounding(&self.key.namespace).next().is_some() {
+            let projected = self.projected.get_or_insert_with(|| self.root.clone());
+            let outcome = projected.apply(self.root.applied(), &command).outcome;
+            if let Some(Refusal::Exceeded(exceeded)) = outcome.refusal {
+                return Err(admission::exceeded(&exceeded));
+            }
+        }
+        if resource == "pods" {
+            self.pending_bytes += budget::puts(&command).map(state::Put::stored_bytes).sum::<u64>();
+        }
+        Ok(command)
     }
 
-    /// Else says why not, and tries again later.
+    /// Returns false if the plan is full, or if the object is rejected; that gives an Event and a later retry.
     pub fn create(&mut self, resource: (&str, &str), object: Value) -> bool {
+        if !self.has_room() {
+            return false;
+        }
         let message = format!("Created {}: {}", resource.1.trim_end_matches('s'), meta::name(&object));
         match self.making(resource, object) {
             Ok(command) => self.push(command, "SuccessfulCreate", &message),
@@ -199,7 +231,7 @@ impl<'a> Workload<'a> {
     /// Writes counts of the status; of `optional` ones none that is 0.
     pub fn count(&mut self, always: &[(&str, usize)], optional: &[(&str, usize)]) {
         for (name, count) in always.iter().chain(optional) {
-            meta::set(&mut self.object, &["status", name], (*count).into());
+            meta::set(&mut self.object, &["status", name], json::int32(*count as i64));
         }
         for (name, _) in optional.iter().filter(|(_, count)| *count == 0) {
             meta::remove(&mut self.object, &["status", name]);
@@ -209,7 +241,7 @@ impl<'a> Workload<'a> {
     /// With the write of its status.
     pub fn finish(mut self) -> Plan {
         json::set(&mut self.object, "status.observedGeneration", self.present.header.generation.into());
-        self.plan.commands.extend(emit::update(self.key, self.present, &self.object));
+        self.plan.commands.push_status(emit::update(self.key, self.present, &self.object));
         self.plan
     }
 }

@@ -104,7 +104,7 @@ fn set_ready(world: &mut World, name: &str, ready: bool) {
 fn late_commands(world: &mut World, controller: &str, key: &Key) -> Vec<state::Command> {
     let row = super::ALL.iter().find(|row| row.name == controller).expect("a controller");
     let mut cx = world.cx();
-    (row.plan)(&world.root, key, &mut cx).commands
+    row.reconcile(&world.root, key, &mut cx).commands.to_vec()
 }
 
 fn stateful_set_with_claims(world: &mut World, policy: Value) -> Key {

@@ -4,19 +4,22 @@
 //! when a node changes.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::Value;
 use state::{Key, Record, State};
 
 use super::node::{Node, Resident, tally};
+use super::pod::cache_key;
 use super::topology::{self, Counted, Domains, Tally, Term};
 use super::{filters, scores};
 use crate::{emit, json};
 
 /// Of tallies, and of lists of candidates: each pod that comes or goes is shown to every tally.
 const SHARED_MAX: usize = 256;
+/// The cost of examining a pod for a new tally in addition to its labels, on the scale of bytes parsed.
+const CANDIDATE_COST: u64 = 64;
 
 /// The pods of one namespace that have the same pod affinity.
 #[derive(Debug, Default)]
@@ -40,6 +43,8 @@ pub struct Shared {
     pub tallies: Vec<Tally>,
     tally_names: BTreeMap<String, usize>,
     domains: BTreeMap<String, Arc<Domains>>,
+    /// The keys of all labels of nodes.
+    label_keys: Option<BTreeSet<String>>,
     /// By `Pod::sort`; the best liked first.
     pub candidates: BTreeMap<String, Vec<Tier>>,
 }
@@ -57,6 +62,8 @@ pub struct Cluster {
     /// Counted on nodes in this pass, though the root does not have them there.
     assumed: Vec<(usize, Arc<Resident>)>,
     pub shared: Shared,
+    /// The work of building tallies since the scheduler last charged it to a namespace.
+    pub cost: u64,
 }
 
 /// Whether the pod takes room on its node: until it is finished or gone, also while it is being deleted.
@@ -66,11 +73,16 @@ pub fn occupies(pod: &Record) -> bool {
 
 impl Cluster {
     pub fn of(root: &State) -> Self {
+        Self::of_included(root, |_| true)
+    }
+
+    /// Calls `includes` just before it reads each node and pod.
+    pub fn of_included(root: &State, mut includes: impl FnMut(&Key) -> bool) -> Self {
         let mut cluster = Self::default();
-        for (key, node) in root.list("", "nodes", None) {
+        for (key, node) in root.list("", "nodes", None).filter(|(key, _)| includes(key)) {
             cluster.set_node(&key.name, Some(node));
         }
-        for (key, pod) in root.list("", "pods", None).filter(|(_, pod)| occupies(pod)) {
+        for (key, pod) in root.list("", "pods", None).filter(|(key, pod)| occupies(pod) && includes(key)) {
             let node = cluster.place_of(&pod.header.node);
             cluster.add(root, node, Resident::of(key, pod).into());
         }
@@ -178,6 +190,12 @@ impl Cluster {
         }
     }
 
+    /// Whether any node has a label with this key.
+    pub fn has_topology(&mut self, topology: &str) -> bool {
+        let keys = self.nodes.iter().flat_map(|node| node.offer.labels.iter()).map(|(key, _)| key.to_owned());
+        self.shared.label_keys.get_or_insert_with(|| keys.collect()).contains(topology)
+    }
+
     /// Of the nodes that have this label and take part; `among` is a name for those that do.
     pub fn domains(&mut self, topology: &str, among: &str, takes_part: impl Fn(&Node) -> bool) -> Arc<Domains> {
         let values = self.nodes.iter().map(|node| node.offer.labels.get(topology).filter(|_| takes_part(node)));
@@ -193,7 +211,12 @@ impl Cluster {
         among: &str,
         takes_part: impl Fn(&Node) -> bool,
     ) -> usize {
-        let name = format!("{topology} {counted:?} {among}");
+        let name = match &counted {
+            Counted::Holding(namespace, affinity) => {
+                format!("{topology} Holding {namespace} {}", cache_key(namespace, affinity))
+            }
+            counted => format!("{topology} {counted:?} {among}"),
+        };
         if let Some(known) = self.shared.tally_names.get(&name) {
             return *known;
         }
@@ -202,11 +225,12 @@ impl Cluster {
             Counted::Selected(pods) | Counted::Staying(pods) => pods
                 .namespaces
                 .iter()
-                .flat_map(|namespace| emit::selected(root, ("", "pods"), namespace, &pods.labels))
+                .flat_map(|namespace| emit::candidates(root, ("", "pods"), namespace, &pods.labels))
                 .collect(),
             Counted::Owned(uid, _) => emit::controlled(root, uid, "pods").collect(),
             Counted::Holding(..) => Vec::new(),
         };
+        self.cost += found.iter().map(|(_, pod)| CANDIDATE_COST + pod.header.labels.len() as u64).sum::<u64>();
         for (key, pod) in found.into_iter().filter(|(_, pod)| occupies(pod)) {
             tally.count(self.place_of(&pod.header.node), &Resident::of(key, pod), 1);
         }

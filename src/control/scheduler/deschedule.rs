@@ -28,8 +28,14 @@ impl Scheduler {
             .flat_map(|(at, node)| node.pods.iter().filter(|pod| pod.deschedule).map(move |pod| (at, pod.clone())));
         let (willing, mut calm, mut commands) =
             (Vec::from_iter(willing.take(LOOKED_AT_MAX)), BTreeMap::new(), Vec::new());
+        let mut cost = 0;
         for (node, pod) in willing {
             let Some(owner) = root.get(&pod.key).and_then(|present| emit::controller_of(present)) else { continue };
+            cost += super::attempt_cost(root, &pod.key) + std::mem::take(&mut self.cluster.cost);
+            if cost > super::PASS_COST_MAX {
+                break;
+            }
+            self.progress.enter(&pod.key);
             let calm = calm.entry(owner).or_insert_with(|| {
                 emit::controlled(root, owner, "pods")
                     .all(|(_, one)| emit::is_finished(one) || emit::is_ready(one) && emit::is_active(one))
@@ -43,6 +49,7 @@ impl Scheduler {
             }
         }
         self.cluster.forget_assumed();
+        self.progress.current = None;
         commands
     }
 

@@ -48,6 +48,7 @@ pub fn explain(root: &State, key: &Key, present: &Record) -> Explanation {
     } else {
         let mut cluster = Cluster::of(root);
         match Pod::read(root, &mut cluster, (Resident::of(key, present).into(), present), &object["spec"]) {
+            Err(why) if why.contains("scheduler's limit") => format!("No node can take it: {why}."),
             Err(why) => format!("No node can take it: {why}; `kubectl describe pvc` tells more."),
             Ok(pod) => {
                 nodes.extend(cluster.existing().map(|at| {

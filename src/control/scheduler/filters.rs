@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::cluster::Cluster;
-use super::node::{Load, Node, Offer, Request};
+use super::node::{Load, Node, Offer, Request, split_host_port};
 use super::pod::Pod;
 use super::topology::Tally;
 use super::volumes;
@@ -59,16 +59,12 @@ pub fn objections<'a>(pod: &'a Pod<'_>, cluster: &'a Cluster, node: usize) -> im
 
 fn host_ports<'a>(pod: &'a Pod<'_>, cluster: &'a Cluster, node: usize) -> Option<Objection<'a>> {
     // Two clash on one address, or where one of them is on all addresses.
-    let clash = |a: &str, b: &str| {
-        a.split('/').zip(b.split('/')).all(|(a, b)| a == b || [a, b].iter().any(|one| matches!(*one, "" | "0.0.0.0")))
-    };
     let taken = &cluster.nodes[node].load.ports;
-    pod.resident
-        .request
-        .ports
-        .iter()
-        .find(|port| taken.keys().any(|taken| clash(port, taken)))
-        .map(|port| Objection::Port(port))
+    let clashes = |port: &&String| match split_host_port(port) {
+        (prefix, "") => taken.range(prefix.clone()..).next().is_some_and(|(other, _)| other.starts_with(&prefix)),
+        (prefix, address) => taken.contains_key(&prefix) || taken.contains_key(&(prefix + address)),
+    };
+    pod.resident.request.ports.iter().find(clashes).map(|port| Objection::Port(port))
 }
 
 /// Each resource of which too little is free, with what is asked for and what is free.
@@ -77,14 +73,15 @@ pub fn shortages<'a>(
     offer: &'a Offer,
     load: &'a Load,
 ) -> impl Iterator<Item = (&'a str, i64, i64)> {
-    let free = |at: usize| offer.cpu_memory[at] - load.cpu_memory[at];
+    let free = |at: usize| offer.cpu_memory[at].saturating_sub(load.cpu_memory[at]);
     let usual = [
         ("pods", 1, offer.pods - load.pods),
         ("cpu", request.cpu_memory[0], free(0)),
         ("memory", request.cpu_memory[1], free(1)),
     ];
     let other = request.other.iter().map(|(name, asked)| {
-        (name.as_str(), *asked, offer.other.get(name).unwrap_or(&0) - load.other.get(name).unwrap_or(&0))
+        let [offered, taken] = [&offer.other, &load.other].map(|amounts| amounts.get(name).copied().unwrap_or(0));
+        (name.as_str(), *asked, offered.saturating_sub(taken))
     });
     usual.into_iter().chain(other).filter(|(_, asked, free)| *asked > 0 && asked > free)
 }

@@ -14,6 +14,7 @@
 mod cluster;
 mod deschedule;
 mod explain;
+mod fair;
 mod filters;
 mod node;
 mod pod;
@@ -34,10 +35,11 @@ use state::{Command, Event, Expect, Key, Record, Revision, State};
 
 use crate::emit::{self, Notice};
 use crate::json::Condition;
-use crate::{Context, json, placement, record, storage};
+use crate::{Context, budget, json, placement, record, storage};
 use cluster::{Cluster, Tier};
 pub use explain::{Explanation, explain};
 use node::Resident;
+pub(crate) use pod::CLAIMS_MAX;
 use pod::Pod;
 use preempt::{Preemptions, Room};
 use queue::{News, Queue, Turn};
@@ -45,7 +47,12 @@ pub use simulate::Simulation;
 
 /// Pods written in one pass; the rest come in the next.
 const BATCH: usize = 1000;
-/// Of those, so many get an Event, which costs as much as the binding.
+/// The sum of [`attempt_cost`] that one namespace may use in a pass, so that pods which arrive meanwhile get their
+/// turn.
+const PASS_COST_MAX: u64 = 8 << 20;
+/// The cost of a scheduling attempt in addition to the pod's bytes.
+const ATTEMPT_COST_MIN: u64 = 2 << 10;
+/// Of the pods written, so many get an Event, which costs as much as the binding.
 const TOLD_MAX: usize = 100;
 /// Nodes that fit are compared. The search for the next pod goes on behind them.
 const COMPARED_MAX: usize = 100;
@@ -85,6 +92,37 @@ pub struct Scheduler {
     gone: usize,
     /// Nodes on which there may be room now, where nothing has changed for other nodes.
     freed: BTreeSet<usize>,
+    /// Whether the last pass ended before it had tried every due pod.
+    has_backlog: bool,
+    progress: Progress,
+}
+
+/// Lets the caller contain a panic: it learns which object was being processed, and starts a scheduler that excludes
+/// it.
+#[derive(Debug, Default)]
+struct Progress {
+    current: Option<Key>,
+    excluded: BTreeSet<Key>,
+}
+
+impl Progress {
+    /// Notes that this object is processed next. Returns false if it is excluded.
+    fn enter(&mut self, key: &Key) -> bool {
+        self.current = Some(key.clone());
+        !self.excluded.contains(key)
+    }
+
+    fn may_schedule(&self, pod: &Key) -> bool {
+        self.excluded.is_empty()
+            || !(self.excluded.contains(pod) || self.excluded.contains(&Key::namespace(&pod.namespace)))
+    }
+}
+
+/// An estimate of the work of one scheduling attempt, which grows with the bytes of the pod and its claims.
+fn attempt_cost(root: &State, key: &Key) -> u64 {
+    let Some(pod) = root.get(key) else { return 0 };
+    let claims = storage::claims_of(&key.namespace, pod).take(CLAIMS_MAX).filter_map(|claim| root.get(&claim));
+    ATTEMPT_COST_MIN + pod.stored_bytes() + claims.map(|claim| claim.stored_bytes()).sum::<u64>()
 }
 
 #[derive(Default)]
@@ -103,21 +141,48 @@ enum Verdict {
 }
 
 impl Scheduler {
+    /// A fresh scheduler that ignores these pods and nodes, and the pending pods of these Namespaces.
+    pub fn excluding(excluded: BTreeSet<Key>) -> Self {
+        Self { progress: Progress { current: None, excluded }, ..Self::default() }
+    }
+
+    /// After a panic, the object that was being processed. The scheduler must not be used again.
+    pub fn current_object(&self) -> Option<&Key> {
+        self.progress.current.as_ref()
+    }
+
+    /// Whether the last pass ran out of budget, so that another is due even if nothing changes.
+    pub fn has_backlog(&self) -> bool {
+        self.has_backlog
+    }
+
     /// Places pending pods of `root`, which must contain the outcomes of all commands of the plan before. Pods that nothing changed
     /// for since they were refused are left out.
     pub fn plan(&mut self, root: &State, cx: &mut Context) -> Vec<Placement> {
         self.follow(root);
         let (mut pass, mut placements, mut open) = (Pass::default(), Vec::new(), Vec::new());
+        let mut bytes = 0;
+        self.cluster.cost = 0;
+        self.queue.due.begin_pass();
         while pass.written < BATCH
-            && let Some(turn) = self.queue.due.pop_first()
+            && bytes < budget::PLAN_BYTES_MAX
+            && let Some(turn) = self.queue.due.pop()
         {
-            let Some(present) = root.get(&turn.3) else { continue };
+            let Some(present) = root.get(&turn.3).filter(|_| self.progress.may_schedule(&turn.3)) else { continue };
+            self.progress.enter(&turn.3);
             let (placement, rests) = self.place(root, &turn, present, &mut pass, cx);
+            // A pod that waits for its victims is not charged for itself, because every pass must keep its room for it.
+            let is_free = !rests && placement.commands.is_empty();
+            let cost = std::mem::take(&mut self.cluster.cost) + if is_free { 0 } else { attempt_cost(root, &turn.3) };
+            self.queue.due.charge(&turn.3.namespace, cost);
             pass.written += placement.commands.len();
+            bytes += placement.commands.iter().map(budget::command_bytes).sum::<u64>();
             placements.push(placement);
             // What could not be written is decided again.
             open.extend((!rests).then_some(turn));
         }
+        self.progress.current = None;
+        self.has_backlog = !self.queue.due.is_empty();
         self.queue.due.extend(open);
         self.cluster.forget_assumed();
         placements
@@ -137,9 +202,11 @@ impl Scheduler {
             self.queue.wake(news.unwrap_or_default());
             self.wake_for_freed(root, news == Some(News::Room));
         } else {
-            *self = Self { cluster: Cluster::of(root), ..Self::default() };
+            *self = Self::excluding(std::mem::take(&mut self.progress.excluded));
+            self.cluster = Cluster::of_included(root, |key| self.progress.enter(key));
             self.queue.due.extend(root.list("", "pods", None).filter_map(|(key, pod)| Turn::of(key, pod)));
         }
+        self.progress.current = None;
         self.revision = Some(root.revision());
     }
 
@@ -149,7 +216,15 @@ impl Scheduler {
         if freed.is_empty() || all_are_woken {
             return;
         }
+        let mut cost = 0;
         for (likeness, key) in self.queue.aloof() {
+            // The rest are tried from the queue, which is fair between namespaces.
+            if cost >= PASS_COST_MAX {
+                self.queue.wake_next(&likeness, true);
+                continue;
+            }
+            cost += attempt_cost(root, &key);
+            self.progress.enter(&key);
             let Some(present) = root.get(&key) else { continue };
             let (resident, object) = (Arc::new(Resident::of(&key, present)), record::parse(present));
             let Ok(pod) = Pod::read(root, &mut self.cluster, (resident, present), &object["spec"]) else { continue };
@@ -167,6 +242,9 @@ impl Scheduler {
     }
 
     fn apply(&mut self, root: &State, event: &Event) -> News {
+        if !self.progress.enter(&event.key) {
+            return News::None;
+        }
         match event.key.resource.as_str() {
             "pods" => return self.pod_changed(root, event),
             "nodes" if !self.cluster.set_node(&event.key.name, event.new.as_deref()) => return News::None,
@@ -340,7 +418,9 @@ impl Scheduler {
             }
             Verdict::Waits(room, why) => {
                 json::set(object, "status.nominatedNodeName", self.cluster.nodes[room.node].name.as_str().into());
-                let all = room.victims.iter().map(|victim| preempt(root, &victim.key, present, cx));
+                // Victims beyond the budget are preempted in the next pass.
+                let victims = room.victims.iter().filter_map(|victim| preempt(root, &victim.key, present, cx));
+                let all = budget::Commands::from_iter(victims).into_iter().map(Some);
                 (Decision::Refuse(why.clone()), all.fold(Command::default(), emit::told))
             }
         };

@@ -13,8 +13,12 @@ use crate::{emit, json, record};
 const PODS_MAX_DEFAULT: i64 = 110;
 /// What a pod that asks for nothing counts as when loads are compared: cpu and memory.
 const ASSUMED: [i64; 2] = [100, 200 << 20];
-/// No amount counts as more, so that sums do not overflow: a trillion cores, a pebibyte.
+/// No amount counts as more: a trillion cores, a pebibyte. Sums wrap only beyond 8,000 pods, far more than a node
+/// takes.
 const AMOUNT_MAX: i64 = 1 << 50;
+/// The largest pod affinity and anti-affinity that is evaluated, in bytes of JSON. Every other pod is checked against
+/// it.
+pub const AFFINITY_BYTES_MAX: usize = 16 << 10;
 
 /// What a Node's object says.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -38,6 +42,13 @@ pub struct Request {
     pub claims: Vec<Key>,
     /// `TCP/0.0.0.0/80`: protocol, host address, port.
     pub ports: Vec<String>,
+}
+
+/// Splits an item of [`Request::ports`] into `TCP/80/` and the host address, which is empty for all addresses.
+pub fn split_host_port(port: &str) -> (String, &str) {
+    let mut parts = port.split('/');
+    let [protocol, address, number] = [(); 3].map(|()| parts.next().unwrap_or(""));
+    (format!("{protocol}/{number}/"), if address == "0.0.0.0" { "" } else { address })
 }
 
 impl Request {
@@ -66,11 +77,12 @@ impl Resident {
     pub fn of(key: &Key, pod: &Record) -> Self {
         let other = emit::field(pod, "requests.other").split(',').filter_map(|pair| pair.split_once('='));
         let request = Request {
-            cpu_memory: ["requests.cpu", "requests.memory"].map(|name| emit::number(pod, name).min(AMOUNT_MAX)),
+            cpu_memory: ["requests.cpu", "requests.memory"].map(|name| emit::number(pod, name).clamp(0, AMOUNT_MAX)),
             other: other.map(|(name, amount)| (name.to_owned(), quantity::value(amount).min(AMOUNT_MAX))).collect(),
             claims: crate::storage::claims_of(&key.namespace, pod).collect(),
             ports: emit::field(pod, "host-ports").split_terminator(',').map(str::to_owned).collect(),
         };
+        let affinity = emit::field(pod, "pod-affinity");
         Self {
             key: key.clone(),
             labels: pod.header.labels.clone(),
@@ -81,7 +93,8 @@ impl Resident {
             created_ms: pod.header.creation_ms,
             terminating: pod.header.deletion_ms != 0,
             deschedule: emit::field(pod, "deschedule") == "true",
-            affinity: emit::field(pod, "pod-affinity").to_owned(),
+            // A pod beyond the limit is not scheduled; if it names its node itself, its affinity binds no other pod.
+            affinity: if affinity.len() <= AFFINITY_BYTES_MAX { affinity.to_owned() } else { String::new() },
         }
     }
 }
@@ -89,8 +102,8 @@ impl Resident {
 /// Adds to a count, and keeps none of 0.
 pub fn tally<K: Ord + Clone>(counts: &mut BTreeMap<K, i64>, key: &K, amount: i64) {
     match counts.get_mut(key) {
-        Some(count) if *count + amount == 0 => drop(counts.remove(key)),
-        Some(count) => *count += amount,
+        Some(count) if count.wrapping_add(amount) == 0 => drop(counts.remove(key)),
+        Some(count) => *count = count.wrapping_add(amount),
         None if amount != 0 => drop(counts.insert(key.clone(), amount)),
         None => {}
     }
@@ -104,6 +117,7 @@ pub struct Load {
     pub weight: [i64; 2],
     pub pods: i64,
     pub other: BTreeMap<String, i64>,
+    /// By the two parts of [`split_host_port`], joined.
     pub ports: BTreeMap<String, i64>,
     /// Pods that stay, per controller.
     pub owners: BTreeMap<u32, i64>,
@@ -112,12 +126,14 @@ pub struct Load {
 impl Load {
     pub fn count(&mut self, pod: &Resident, sign: i64) {
         for at in 0..2 {
-            self.cpu_memory[at] += sign * pod.request.cpu_memory[at];
-            self.weight[at] += sign * pod.request.weight()[at];
+            self.cpu_memory[at] = self.cpu_memory[at].wrapping_add(sign * pod.request.cpu_memory[at]);
+            self.weight[at] = self.weight[at].wrapping_add(sign * pod.request.weight()[at]);
         }
         self.pods += sign;
         pod.request.other.iter().for_each(|(resource, amount)| tally(&mut self.other, resource, sign * amount));
-        pod.request.ports.iter().for_each(|port| tally(&mut self.ports, port, sign));
+        for (prefix, address) in pod.request.ports.iter().map(|port| split_host_port(port)) {
+            tally(&mut self.ports, &(prefix + address), sign);
+        }
         pod.owner.iter().filter(|_| !pod.terminating).for_each(|owner| tally(&mut self.owners, owner, sign));
     }
 }

@@ -4,19 +4,28 @@ use std::sync::Arc;
 
 use objects::selector::{LabelSelector, Operator, Requirement};
 use serde_json::Value;
+use siphasher::sip128::SipHasher;
 use state::{Record, State};
 
 use super::cluster::Cluster;
-use super::node::{Node, Resident, image_id};
+use super::node::{AFFINITY_BYTES_MAX, Node, Resident, image_id};
 use super::scores::{self, Profile};
 use super::topology::{self, Counted, Selection, Term};
 use super::volumes::Claim;
 use crate::placement::{self, ZONE};
-use crate::{emit, json};
+use crate::{budget, emit, json};
 
 /// Labels that tell the pods of one set apart, and that nobody selects several by.
 const NUMBERING: [&str; 3] =
     ["batch.kubernetes.io/job-completion-index", "apps.kubernetes.io/pod-index", "statefulset.kubernetes.io/pod-name"];
+
+/// The number of PersistentVolumeClaims that one pod may use.
+pub const CLAIMS_MAX: usize = 256;
+/// The largest node selector, node affinity and tolerations together, in bytes of JSON. They are checked against every
+/// node.
+const NODE_CONSTRAINTS_BYTES_MAX: usize = 256 << 10;
+/// A longer text is hashed before it becomes the key of a cache.
+const CACHE_KEY_BYTES_MAX: usize = 1024;
 
 /// A TopologySpreadConstraint that must hold.
 #[derive(Clone, Copy)]
@@ -57,11 +66,44 @@ fn written(parts: &[&Value]) -> String {
     serde_json::to_string(parts).unwrap_or_default()
 }
 
+/// A short text that is equal for equal texts of one namespace. A hash collision can affect only that namespace.
+pub fn cache_key(namespace: &str, text: &str) -> String {
+    if text.len() <= CACHE_KEY_BYTES_MAX {
+        return text.to_owned();
+    }
+    format!("{namespace}#{:032x}", SipHasher::new().hash(text.as_bytes()).as_u128())
+}
+
+/// Rejects a pod whose scheduling attempt would hold up other pods. Validation limits the number of its terms.
+fn check_limits(
+    root: &State,
+    (resident, present): (&Resident, &Record),
+    spec: &Value,
+    node_constraints: &str,
+) -> Result<(), String> {
+    let (spreads, claims) = ("topologySpreadConstraints", &resident.request.claims);
+    let claim_bytes = claims.iter().take(CLAIMS_MAX).filter_map(|key| root.get(key)).map(|claim| claim.stored_bytes());
+    let limits = [
+        ("the bytes of pod affinity in spec.affinity", emit::field(present, "pod-affinity").len(), AFFINITY_BYTES_MAX),
+        ("the bytes of spec.topologySpreadConstraints", written(&[&spec[spreads]]).len(), AFFINITY_BYTES_MAX),
+        (
+            "the bytes of spec.nodeSelector, spec.affinity.nodeAffinity and spec.tolerations",
+            node_constraints.len(),
+            NODE_CONSTRAINTS_BYTES_MAX,
+        ),
+        ("the claims in spec.volumes", claims.len(), CLAIMS_MAX),
+        ("the bytes of the claims in spec.volumes", claim_bytes.sum::<u64>() as usize, budget::PLAN_BYTES_MAX as usize),
+    ];
+    let exceeded = limits.into_iter().find(|(_, amount, limit)| amount > limit);
+    exceeded.map_or(Ok(()), |(field, _, limit)| Err(format!("{field} exceed the scheduler's limit of {limit}")))
+}
+
 /// Equal for pods of which all are refused where one is.
 pub fn likeness(pod: &Resident, spec: &Value) -> String {
     let labels = Vec::from_iter(pod.labels.iter().filter(|(name, _)| !NUMBERING.contains(name)));
     let said = ["nodeSelector", "affinity", "tolerations", "topologySpreadConstraints", "priority", "preemptionPolicy"];
-    format!("{} {labels:?} {:?} {}", pod.key.namespace, pod.request, written(&said.map(|field| &spec[field])))
+    let (namespace, said) = (&pod.key.namespace, written(&said.map(|field| &spec[field])));
+    cache_key(namespace, &format!("{namespace} {labels:?} {:?} {said}", pod.request))
 }
 
 impl<'a> Pod<'a> {
@@ -73,6 +115,10 @@ impl<'a> Pod<'a> {
         (resident, present): (Arc<Resident>, &Record),
         spec: &'a Value,
     ) -> Result<Self, String> {
+        let node_constraints =
+            written(&[&spec["nodeSelector"], &spec["affinity"]["nodeAffinity"], &spec["tolerations"]]);
+        check_limits(root, (&resident, present), spec, &node_constraints)?;
+        let sort = cache_key(&resident.key.namespace, &node_constraints);
         cluster.trim();
         let claims =
             resident.request.claims.iter().map(|claim| Claim::read(root, claim, cluster.users(claim).next().is_some()));
@@ -81,7 +127,7 @@ impl<'a> Pod<'a> {
             resident,
             spec,
             profile: scores::profile(present).ok_or("it is another scheduler's")?,
-            sort: written(&[&spec["nodeSelector"], &spec["affinity"]["nodeAffinity"], &spec["tolerations"]]),
+            sort,
             images: json::items(spec, "containers").iter().map(|one| image_id(json::text(one, "image"))).collect(),
             company: Company::default(),
         };
@@ -123,6 +169,10 @@ impl<'a> Pod<'a> {
             Vec::from_iter(concerned.map(|(sort, holders)| (sort.clone(), holders.terms.clone())))
         {
             for term in terms.iter().filter(|term| term.pods.has(own)) {
+                // Such a term decides nothing, and another tenant can invent any number of them.
+                if !cluster.has_topology(&term.topology) {
+                    continue;
+                }
                 let tally = cluster.tally(
                     root,
                     Counted::Holding(namespace.clone(), affinity.clone()),

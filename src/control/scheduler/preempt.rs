@@ -15,7 +15,7 @@ use super::filters;
 use super::node::Resident;
 use super::pod::Pod;
 use crate::eviction::{self, BUDGETS, GROUP};
-use crate::{json, record};
+use crate::{budget, emit, json, record};
 
 /// Nodes on which room could be made are compared, unless all of them break a budget.
 const COMPARED_MAX: usize = 100;
@@ -39,10 +39,11 @@ impl Preemptions {
     /// Adds to what the pod's budgets allow; whether one is overdrawn then.
     fn allow(&mut self, root: &State, pod: &Resident, more: i64) -> bool {
         let budgets = self.budgets.entry(pod.key.namespace.clone()).or_insert_with(|| {
-            let all = root.list(GROUP, BUDGETS, Some(&pod.key.namespace)).map(|(_, budget)| record::parse(budget));
+            let stored = || root.list(GROUP, BUDGETS, Some(&pod.key.namespace)).map(|(_, budget)| &**budget);
+            let all = stored().take(budget::readable(stored())).map(record::parse);
             all.map(|budget| (eviction::selector(&budget), json::count(&budget, "status.disruptionsAllowed"))).collect()
         });
-        let own = budgets.iter_mut().filter(|(selector, _)| selector.selects(|label| pod.labels.get(label)));
+        let own = budgets.iter_mut().filter(|(selector, _)| emit::matches(selector, &pod.labels));
         own.fold(false, |overdrawn, (_, allowed)| {
             *allowed += more;
             overdrawn || *allowed < 0

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use state::{Key, Record};
 
+use super::fair::FairQueue;
 use crate::emit;
 
 /// Of more equals than this, one says for all why they wait now.
@@ -17,6 +18,11 @@ const RETOLD_MAX: usize = 100;
 pub struct Turn(Reverse<i64>, bool, i64, pub Key);
 
 impl Turn {
+    /// The part of the order that comes before fairness between namespaces.
+    pub fn precedence(&self) -> (Reverse<i64>, bool) {
+        (self.0, self.1)
+    }
+
     /// `None` unless the pod waits for a node, for this scheduler, and for nothing else before.
     pub fn of(key: &Key, pod: &Record) -> Option<Self> {
         let waits =
@@ -41,7 +47,7 @@ pub enum News {
 
 #[derive(Debug, Default)]
 pub struct Queue {
-    pub due: BTreeSet<Turn>,
+    pub due: FairQueue,
     /// By `pod::likeness`, with the least that wakes them.
     resting: BTreeMap<Arc<str>, (News, BTreeSet<Turn>)>,
     likenesses: BTreeMap<Key, Arc<str>>,

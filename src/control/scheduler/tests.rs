@@ -390,3 +390,63 @@ proptest::proptest! {
         }
     }
 }
+
+#[test]
+fn a_pod_beyond_a_limit_is_unschedulable_with_the_field_and_the_limit() {
+    let names = Vec::from_iter((0..2000).map(|at| format!("namespace-{at}")));
+    let term = json!({ "topologyKey": HOST, "namespaces": names });
+    let reason = placed(vec![node("a")], json!({ "affinity": { "podAntiAffinity": { REQUIRED: [term] } } }));
+    assert!(reason.contains("in spec.affinity exceed the scheduler's limit of 16384"), "{reason}");
+}
+
+#[test]
+fn a_flood_of_older_pods_does_not_come_before_another_namespace() {
+    let mut world = World::with_nodes(1);
+    world.create("", "namespaces", json!({ "metadata": { "name": "other" } }));
+    world.settle();
+    (0..20).for_each(|number| drop(world.create("", "pods", pod(&format!("flood-{number}"), json!({})))));
+    world.now = world.now.checked_add(std::time::Duration::from_secs(5)).expect("a time");
+    let other = world.create("", "pods", with(pod("it", json!({})), "metadata.namespace", "other".into()));
+    let mut cx = world.cx();
+    assert_eq!(Scheduler::default().plan(&world.root, &mut cx)[1].pod, other);
+}
+
+#[test]
+fn a_namespace_that_has_used_up_its_budget_continues_in_the_next_pass() {
+    let mut world = World::new();
+    for number in 0..10 {
+        world.create("", "pods", pod(&format!("large-{number}"), json!({})));
+    }
+    world.settle();
+    for (key, _) in world.pods() {
+        world.put(&with(world.object(&key), "spec.hostname", "x".repeat(1 << 20).into()), &key);
+    }
+    let (mut scheduler, mut cx) = (Scheduler::default(), world.cx());
+    assert_eq!((scheduler.plan(&world.root, &mut cx).len(), scheduler.has_backlog()), (8, true));
+    assert_eq!((scheduler.plan(&world.root, &mut cx).len(), scheduler.has_backlog()), (2, false));
+}
+
+#[test]
+fn excluded_pods_and_namespaces_are_not_tried() {
+    let mut world = World::with_nodes(1);
+    let [first, second] = ["a", "b"].map(|name| world.create("", "pods", pod(name, json!({}))));
+    let mut cx = world.cx();
+    let mut tried = |excluded: Key| {
+        let placements = Scheduler::excluding([excluded].into()).plan(&world.root, &mut cx);
+        Vec::from_iter(placements.into_iter().map(|placement| placement.pod))
+    };
+    assert_eq!(tried(first), [second]);
+    assert!(tried(Key::namespace("default")).is_empty());
+}
+
+#[test]
+fn the_load_of_a_node_survives_any_number_of_the_largest_requests() {
+    let request =
+        node::Request { cpu_memory: [1 << 50; 2], other: vec![("a/b".into(), 1 << 50)], ..Default::default() };
+    let (pod, mut load) = (Resident { request, ..Resident::default() }, node::Load::default());
+    for sign in [1, -1] {
+        (0..10_000).for_each(|_| load.count(&pod, sign));
+        assert!(filters::shortages(&pod.request, &node::Offer::default(), &load).next().is_some());
+    }
+    assert_eq!(load, node::Load::default());
+}

@@ -21,7 +21,7 @@ pub struct Selection {
 
 impl Selection {
     pub fn has(&self, pod: &Resident) -> bool {
-        self.namespaces.contains(&pod.key.namespace) && self.labels.selects(|label| pod.labels.get(label))
+        self.namespaces.contains(&pod.key.namespace) && emit::matches(&self.labels, &pod.labels)
     }
 }
 

@@ -7,25 +7,58 @@ use apiserver::UsageQuery;
 use control::autoscaler::{AUTOSCALERS, Autoscaler, Samples};
 use futures::StreamExt as _;
 use replica::Term;
-use state::Key;
+use state::{Command, Key};
+use tokio::time::Instant;
 
-use super::{Leader, guarded};
+use super::Leader;
+use super::containment::{PanicBackoff, aside, guarded, panic_event};
 
 /// As often as proxies tell.
 const EVERY: Duration = Duration::from_secs(3);
 const AT_ONCE: usize = 16;
 /// A target whose pods come and go is written all the time.
 const TRIES: usize = 3;
+/// The time that the autoscalers of one namespace may take in one round. The others are left to a later round.
+const NAMESPACE_TIME_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+struct Evaluator {
+    autoscaler: Autoscaler,
+    backoff: PanicBackoff,
+    /// The time spent in this round, by namespace.
+    spent: BTreeMap<String, Duration>,
+}
+
+impl Evaluator {
+    /// Evaluates one HorizontalPodAutoscaler. After a panic the command is the Event about it.
+    fn evaluate(&mut self, leader: &Leader, key: &Key, samples: &Samples) -> Option<Command> {
+        let (started, spent) = (Instant::now(), self.spent.entry(key.namespace.clone()).or_default());
+        if *spent >= NAMESPACE_TIME_MAX || self.backoff.is_waiting(key, started) {
+            return None;
+        }
+        let (root, mut context) = (leader.replica.root(), leader.context());
+        let command = aside(|| guarded("autoscaler", key, || self.autoscaler.plan(&root, key, samples, &mut context)));
+        *spent += started.elapsed();
+        command.unwrap_or_else(|| {
+            self.backoff.record(key.clone(), started);
+            panic_event(&root, key, "horizontal-pod-autoscaler", &mut context)
+        })
+    }
+}
 
 /// Until it is dropped.
 pub async fn run(leader: Leader, term: Term) {
-    let autoscaler = std::sync::Mutex::new(Autoscaler::default());
-    let autoscaler = || autoscaler.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-    loop {
+    let evaluator = std::sync::Mutex::new(Evaluator::default());
+    let evaluator = || evaluator.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    for round in 0u64.. {
         tokio::time::sleep(EVERY).await;
         let root = leader.replica.root();
-        autoscaler().tidy(&root);
-        let keys = Vec::from_iter(root.list(AUTOSCALERS.0, AUTOSCALERS.1, None).map(|(key, _)| key.clone()));
+        evaluator().autoscaler.tidy(&root);
+        evaluator().spent.clear();
+        let mut keys = Vec::from_iter(root.list(AUTOSCALERS.0, AUTOSCALERS.1, None).map(|(key, _)| key.clone()));
+        // Another order in each round, so that a namespace that runs out of time does not always leave out the same
+        // ones.
+        keys.sort_by_cached_key(|key| control::json::fnv32(format!("{round} {key}").as_bytes()));
         let measured =
             keys.iter().filter(|key| root.get(key).is_some_and(|one| control::emit::field(one, "usage") != "false"));
         let namespaces = measured.map(|key| key.namespace.clone()).collect();
@@ -36,8 +69,7 @@ pub async fn run(leader: Leader, term: Term) {
         let scale = |key: Key| async move {
             for _ in 0..TRIES {
                 tokio::task::yield_now().await;
-                let plan = || autoscaler().plan(&leader.replica.root(), &key, samples, &mut leader.context());
-                let Some(command) = guarded("autoscaler", &key, plan).flatten() else { return };
+                let Some(command) = evaluator().evaluate(leader, &key, samples) else { return };
                 // What failed otherwise is planned again in the next round.
                 if !leader.propose(term, command).await.is_ok_and(|outcome| outcome.refusal.is_some()) {
                     return;

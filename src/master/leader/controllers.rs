@@ -1,4 +1,7 @@
 //! One loop for all controllers: events name keys, plans are pure, proposals run side by side.
+//!
+//! The loop itself only keeps the [`Queue`]. Controller code runs in batches on a few blocking threads
+//! ([`super::worker`]), so a slow reconcile delays neither other namespaces nor the tasks that serve heartbeats.
 
 use std::time::Duration;
 
@@ -6,22 +9,17 @@ use control::Row;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use replica::{Error, Term};
-use state::{Command, Revision, State};
+use state::Revision;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::Leader;
+use super::containment::offload;
 use super::queue::{Item, Queue};
-use super::{Leader, aside, guarded};
+use super::worker::{self, Reconciled};
 
-/// How many keys may have proposals under way at once.
-const IN_FLIGHT_MAX: usize = 256;
-/// How many keys are planned before other tasks of the thread get their turn.
-const PLANS_PER_TURN: usize = 16;
-/// A key whose plan took longer rests [`RESTS`] times as long before its next: the events of a large workload gather meanwhile,
-/// and cost one look at all its pods instead of one each.
-const LONG_PLAN: Duration = Duration::from_millis(2);
-const RESTS: u32 = 8;
-const REST_MAX: Duration = Duration::from_secs(1);
+/// The number of batches that run at the same time.
+const WORKERS: usize = 4;
 
 /// What came of one key's proposals.
 struct Done {
@@ -36,47 +34,44 @@ pub async fn run(rows: &'static [Row], leader: Leader, term: Term, ended: Cancel
     let mut applied = leader.replica.applied();
     let mut settings = leader.settings.clone();
     let mut queue = Queue::new(rows);
-    let mut flights = FuturesUnordered::new();
-    let mut position = wake_everything(rows, &leader.replica.root(), &mut queue);
+    let (mut batches, mut flights, mut warnings) =
+        (FuturesUnordered::new(), FuturesUnordered::new(), FuturesUnordered::new());
+    // The revision up to which events are queued; `None` while a resync is due.
+    let mut position = None;
 
     loop {
+        position = position.and_then(|position| queue_events(&leader, position, &mut queue));
+        if position.is_none() {
+            let root = leader.replica.root();
+            position = Some(root.revision());
+            offload(move || worker::resync(rows, &root)).await.into_iter().for_each(|item| queue.wake(item));
+        }
         queue.tick(Instant::now());
-        let mut planned = 0;
-        while flights.len() < IN_FLIGHT_MAX && planned < PLANS_PER_TURN {
-            let Some((row, key)) = queue.take() else { break };
-            planned += 1;
-            let started = Instant::now();
-            let (root, mut context) = (leader.replica.root(), leader.context());
-            // A plan that panics costs its own key, not the term.
-            let name = rows[row].name;
-            let plan = guarded(name, &key, || (rows[row].plan)(&root, &key, &mut context));
-            drop(root);
-            let Some(plan) = plan else {
-                queue.done((row, key), true, None, Instant::now());
-                continue;
-            };
-            metrics::histogram!("hactl_controller_plan_seconds", "controller" => name)
-                .record(started.elapsed().as_secs_f64());
-            // The time of one that does much went into what it does.
-            let looked = started.elapsed() / (1 + plan.commands.len() as u32 / 50);
-            let rested = (looked > LONG_PLAN).then(|| Instant::now() + REST_MAX.min(looked * RESTS));
-            let item = (row, key);
-            queue.charge(&item, plan.commands.len());
-            let flight = carry_out(leader.clone(), term, name, item, plan.commands, plan.again);
-            flights.push(async move {
-                let done = flight.await;
-                futures::future::OptionFuture::from(rested.map(tokio::time::sleep_until)).await;
-                done
-            });
+        while batches.len() < WORKERS
+            && let Some(batch) = queue.take()
+        {
+            let leader = leader.clone();
+            batches.push(offload(move || worker::run(rows, &leader, batch)));
         }
         metrics::gauge!("hactl_controller_queue").set(queue.due() as f64);
-        let can_plan = queue.next_turn().is_some() && flights.len() < IN_FLIGHT_MAX;
-        if can_plan {
-            tokio::task::yield_now().await;
-        }
         let timer = queue.next_timer();
         tokio::select! {
             () = ended.cancelled() => return,
+            Some(result) = batches.next() => {
+                for reconciled in result.reconciled {
+                    queue.charge(&reconciled.item, &reconciled.plan.commands);
+                    flights.push(carry_out(&leader, term, rows[reconciled.item.0].name, reconciled));
+                }
+                if !result.warnings.is_empty() {
+                    warnings.push(leader.propose_all(term, result.warnings));
+                }
+                let flow = result.unfinished.flow.clone();
+                queue.finish(result.unfinished, result.elapsed);
+                if let Some(revision) = result.resynced_at {
+                    queue.forget_events(flow, revision);
+                }
+                result.woken.into_iter().for_each(|item| queue.wake(item));
+            }
             Some(done) = flights.next() => {
                 if done.deposed {
                     return;
@@ -86,6 +81,8 @@ pub async fn run(rows: &'static [Row], leader: Leader, term: Term, ended: Cancel
                 }
                 queue.done(done.item, done.failed, done.again, Instant::now());
             }
+            // An Event that was not written is tried again after the object's next panic.
+            Some(_) = warnings.next() => {}
             changed = applied.changed() => {
                 if changed.is_err() {
                     return;
@@ -95,12 +92,10 @@ pub async fn run(rows: &'static [Row], leader: Leader, term: Term, ended: Cancel
                 if changed.is_err() {
                     return;
                 }
-                wake_everything(rows, &leader.replica.root(), &mut queue);
+                position = None;
             }
             () = sleep_until(timer) => {}
-            () = std::future::ready(()), if can_plan => {}
         }
-        position = wake_changed(rows, &leader.replica.root(), position, &mut queue);
     }
 }
 
@@ -112,47 +107,18 @@ async fn sleep_until(time: Option<Instant>) {
     }
 }
 
-/// Everything there is to look at; the revision the keys were read at.
-fn wake_everything(rows: &[Row], root: &State, queue: &mut Queue) -> Revision {
-    for (row, controller) in rows.iter().enumerate() {
-        for key in
-            guarded(controller.name, "all keys", || aside(root, || (controller.resync)(root))).unwrap_or_default()
-        {
-            queue.wake((row, key));
-        }
-    }
-    root.revision()
+/// Queues the events after `position`. Returns the new position, or `None` if they have been compacted.
+fn queue_events(leader: &Leader, position: Revision, queue: &mut Queue) -> Option<Revision> {
+    let root = leader.replica.root();
+    root.events_after(position).ok()?.for_each(|event| queue.add_event(&event.key.namespace, event.revision));
+    Some(root.revision().max(position))
 }
 
-/// The keys that the events after `position` concern; the revision looked at.
-fn wake_changed(rows: &[Row], root: &State, position: Revision, queue: &mut Queue) -> Revision {
-    let Ok(events) = root.events_after(position) else {
-        return wake_everything(rows, root, queue);
-    };
-    for event in events {
-        for (row, controller) in rows.iter().enumerate() {
-            if controller.watches(&event.key.group, &event.key.resource) {
-                let keys = guarded(controller.name, &event.key, || (controller.keys)(root, event));
-                for key in keys.unwrap_or_default() {
-                    queue.wake((row, key));
-                }
-            }
-        }
-    }
-    root.revision().max(position)
-}
-
-/// Proposes a plan's commands side by side, in their order, and waits for every outcome.
-async fn carry_out(
-    leader: Leader,
-    term: Term,
-    name: &'static str,
-    item: Item,
-    commands: Vec<Command>,
-    again: Option<Duration>,
-) -> Done {
-    let outcomes = leader.propose_all(term, commands).await;
-    let (mut failed, mut deposed) = (false, false);
+/// Proposes a plan's commands side by side, in their order, and waits for every outcome and for the key's pause.
+async fn carry_out(leader: &Leader, term: Term, name: &'static str, reconciled: Reconciled) -> Done {
+    let Reconciled { item, plan, panicked, not_before } = reconciled;
+    let outcomes = leader.propose_all(term, plan.commands.into_iter().collect()).await;
+    let (mut failed, mut deposed) = (panicked, false);
     for outcome in outcomes {
         match outcome {
             Ok(outcome) => {
@@ -168,68 +134,116 @@ async fn carry_out(
             }
         }
     }
-    Done { item, again, failed, deposed }
+    futures::future::OptionFuture::from(not_before.map(tokio::time::sleep_until)).await;
+    Done { item, again: plan.again, failed, deposed }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
+    use std::sync::{Arc, Mutex};
 
-    use control::Plan;
-    use replica::memory;
-    use state::Key;
+    use control::{Plan, record};
+    use replica::{Replica, memory};
+    use serde_json::json;
+    use state::{Command, Key, State};
 
     use super::super::tests::leader;
     use super::*;
 
-    /// A namespace is put there for each node, except for the one that breaks its plan.
-    fn plan(root: &State, key: &Key, cx: &mut control::Context) -> Plan {
-        assert!(key.name != "broken", "a bug");
-        if root.get(&Key::namespace(key.name.as_str())).is_some() {
-            return Plan::default();
-        }
-        let metadata = serde_json::json!({ "name": key.name, "uid": cx.uid() });
-        let object = serde_json::json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": metadata });
-        let kind = objects::Kinds::builtin().by_resource("", "namespaces").expect("a kind");
-        let put = control::record::put(kind, &object).expect("a record");
-        Plan { commands: vec![Command { ops: vec![state::Op::put(put)], ..Command::default() }], ..Plan::default() }
+    /// A reconcile of the ConfigMap `slow` blocks while a test holds this.
+    static SLOW: Mutex<()> = Mutex::new(());
+
+    fn create(resource: &str, namespace: &str, name: &str) -> Command {
+        let uid = format!("{resource}/{namespace}/{name}");
+        let object = json!({ "metadata": { "name": name, "namespace": namespace, "uid": uid } });
+        let kind = objects::Kinds::builtin().by_resource("", resource).expect("a kind");
+        Command { ops: vec![state::Op::put(record::put(kind, &object).expect("a record"))], ..Command::default() }
     }
 
+    /// Creates a ServiceAccount for each ConfigMap.
     static ROWS: [Row; 1] = [Row {
         name: "for-test",
-        watches: &[("", "nodes")],
+        watches: &[("", "configmaps")],
         keys: |_, event| {
             assert!(event.key.name != "breaks-keys", "a bug");
             vec![event.key.clone()]
         },
-        plan,
-        resync: |_| vec![Key::node("broken"), Key::node("before")],
+        plan: |_, key, _| {
+            assert!(key.name != "breaks-plan", "a bug");
+            if key.name == "slow" {
+                drop(SLOW.lock());
+            }
+            let command = create("serviceaccounts", &key.namespace, &key.name);
+            Plan { commands: [command].into_iter().collect(), ..Plan::default() }
+        },
+        resync: |root| {
+            let keys = Vec::from_iter(root.list("", "configmaps", None).map(|(key, _)| key.clone()));
+            assert!(keys.iter().all(|key| key.name != "breaks-resync"), "a bug");
+            keys
+        },
     }];
 
-    async fn made(replica: &replica::Replica, name: &str) {
-        let mut applied = replica.applied();
-        let there = applied.wait_for(|_| replica.root().get(&Key::namespace(name)).is_some());
-        there.await.expect("the replica lives");
+    /// Writes ConfigMaps, and their namespaces.
+    async fn write(replica: &Replica, config_maps: &[(&str, &str)]) {
+        for (namespace, name) in config_maps {
+            for command in [create("namespaces", "", namespace), create("configmaps", namespace, name)] {
+                assert_eq!(replica.propose(command).await.expect("an outcome").refusal, None);
+            }
+        }
     }
 
-    /// The paused clock stands still while anything can go on: were all to wait for the broken key, this would not end.
-    #[tokio::test(start_paused = true)]
-    async fn a_plan_that_panics_costs_its_own_key_only() {
-        let replica = memory::start();
-        let ended = CancellationToken::new();
-        let (_choices, settings) = tokio::sync::watch::channel(Arc::default());
+    async fn wait_for(replica: &Replica, holds: impl Fn(&State) -> bool) {
+        let mut applied = replica.applied();
+        let waited = tokio::time::timeout(Duration::from_secs(60), applied.wait_for(|_| holds(&replica.root()))).await;
+        waited.expect("in time").expect("the replica lives");
+    }
+
+    async fn reconciled(replica: &Replica, namespace: &str, name: &str) {
+        wait_for(replica, |root| root.get(&Key::new("", "serviceaccounts", namespace, name)).is_some()).await;
+    }
+
+    fn start(replica: &Replica) -> tokio_util::task::AbortOnDropHandle<()> {
+        let (choices, settings) = tokio::sync::watch::channel(Arc::default());
         let leader = Leader { settings, ..leader(replica.clone()) };
-        let running = tokio::spawn(run(&ROWS, leader, 1, ended.clone()));
-        made(&replica, "before").await;
-        for name in ["breaks-keys", "after"] {
-            let put = state::Put { key: Key::node(name), ..state::Put::default() };
-            let command = Command { ops: vec![state::Op::put(put)], ..Command::default() };
-            let outcome = replica.propose(command).await.expect("an outcome");
-            assert_eq!(outcome.refusal, None);
+        tokio_util::task::AbortOnDropHandle::new(tokio::spawn(async move {
+            run(&ROWS, leader, 1, CancellationToken::new()).await;
+            drop(choices);
+        }))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_panic_in_a_reconcile_a_mapping_or_a_resync_fails_one_object_with_an_event() {
+        let replica = memory::start();
+        write(&replica, &[("a", "breaks-plan"), ("a", "breaks-resync"), ("a", "earlier")]).await;
+        let running = start(&replica);
+        reconciled(&replica, "a", "earlier").await;
+        write(&replica, &[("a", "breaks-keys"), ("a", "later")]).await;
+        reconciled(&replica, "a", "later").await;
+        for name in ["breaks-plan", "breaks-keys"] {
+            wait_for(&replica, |root| {
+                let mut events = root.list("", "events", Some("a")).map(|(_, event)| record::parse(event));
+                events.any(|event| event["involvedObject"]["name"] == name && event["reason"] == "InternalError")
+            })
+            .await;
         }
-        made(&replica, "after").await;
         assert!(!running.is_finished(), "the loop goes on");
-        ended.cancel();
-        running.await.expect("it ended by itself");
+    }
+
+    #[test]
+    fn a_reconcile_that_blocks_holds_up_neither_other_namespaces_nor_the_runtime() {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+        let runtime = runtime.expect("a runtime");
+        let blocked = SLOW.lock();
+        let (replica, _running) = runtime.block_on(async {
+            let replica = memory::start();
+            write(&replica, &[("a", "slow"), ("b", "earlier")]).await;
+            let running = start(&replica);
+            reconciled(&replica, "b", "earlier").await;
+            write(&replica, &[("b", "later")]).await;
+            reconciled(&replica, "b", "later").await;
+            (replica, running)
+        });
+        drop(blocked);
+        runtime.block_on(reconciled(&replica, "a", "slow"));
     }
 }

@@ -13,8 +13,12 @@
 //!
 //! **Invariant:** the loops propose only on their own member and stamped with their term, so a deposed leader writes
 //! nothing. They keep nothing that a new leader would miss.
+//!
+//! **Invariant:** no object ends a term. A panic fails the item that was being processed, or else restarts its own
+//! loop.
 
 mod autoscaling;
+mod containment;
 mod controllers;
 mod history;
 mod nodes;
@@ -22,13 +26,14 @@ mod queue;
 mod quota;
 mod reachability;
 mod scheduling;
+mod worker;
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use control::controllers::ALL;
 use control::{Context, Seeds, Settings};
-use futures::StreamExt as _;
+use futures::{FutureExt as _, StreamExt as _};
 use replica::{Error, Replica, Term};
 use state::{Command, Outcome};
 use tokio::sync::watch;
@@ -36,6 +41,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use containment::count_panic;
 pub use nodes::Heard;
 pub use reachability::Reachability;
 
@@ -135,7 +141,7 @@ impl Leader {
             let failed = tokio::select! {
                 () = shutdown.cancelled() => false,
                 _ = leadership.wait_for(|now| now.leading != Some(term)) => false,
-                // A loop ends early only when its term is over or it panicked: either way the term ends here.
+                // A loop ends early only when its term is over.
                 Some(result) = loops.join_next() => {
                     if let Err(failed) = result {
                         tracing::error!(term, error = %failed, "a leader loop failed; this term's loops start again");
@@ -167,38 +173,36 @@ impl Leader {
     fn start(&self, term: Term, ended: &CancellationToken) -> JoinSet<()> {
         tracing::info!(term, revision = self.replica.root().revision(), "leading: starting controllers and scheduler");
         let mut loops = JoinSet::new();
-        loops.spawn(controllers::run(ALL, self.clone(), term, ended.clone()));
-        loops.spawn(scheduling::run(self.clone(), term, ended.clone()));
-        loops.spawn(autoscaling::run(self.clone(), term));
-        loops.spawn(nodes::run(self.clone(), term, ended.clone()));
-        loops.spawn(history::run(self.clone(), term, ended.clone()));
-        loops.spawn(quota::run(self.clone(), term, ended.clone()));
+        let controllers = |leader, term, ended| controllers::run(ALL, leader, term, ended);
+        let autoscaling = |leader, term, _| autoscaling::run(leader, term);
+        loops.spawn(self.clone().supervise("controllers", term, ended.clone(), controllers));
+        loops.spawn(self.clone().supervise("scheduling", term, ended.clone(), scheduling::run));
+        loops.spawn(self.clone().supervise("autoscaling", term, ended.clone(), autoscaling));
+        loops.spawn(self.clone().supervise("nodes", term, ended.clone(), nodes::run));
+        loops.spawn(self.clone().supervise("history", term, ended.clone(), history::run));
+        loops.spawn(self.clone().supervise("quota", term, ended.clone(), quota::run));
         loops
     }
-}
 
-/// What a decision says, unless a bug breaks it off: then that is logged with what it was about, and counted, and costs
-/// nothing else.
-fn guarded<T>(of: &'static str, about: impl std::fmt::Display, decide: impl FnOnce() -> T) -> Option<T> {
-    let said = catch_unwind(AssertUnwindSafe(decide)).ok();
-    if said.is_none() {
-        tracing::error!(of, %about, "a decision panicked, the lines above say where; it is tried again later");
-        metrics::counter!("hactl_leader_panics_total", "of" => of).increment(1);
-    }
-    said
-}
-
-/// For work that grows with the cluster: in a large one the thread's other tasks, heartbeats among them, go on elsewhere.
-fn aside<T>(root: &state::State, work: impl FnOnce() -> T) -> T {
-    let has_threads = tokio::runtime::Handle::current().runtime_flavor() == tokio::runtime::RuntimeFlavor::MultiThread;
-    if has_threads && root.list("", "pods", None).nth(FEW_PODS).is_some() {
-        tokio::task::block_in_place(work)
-    } else {
-        work()
+    /// Runs one loop, and starts it again after a panic while the other loops go on.
+    async fn supervise<F: Future<Output = ()>>(
+        self,
+        name: &'static str,
+        term: Term,
+        ended: CancellationToken,
+        run: impl Fn(Self, Term, CancellationToken) -> F,
+    ) {
+        while AssertUnwindSafe(run(self.clone(), term, ended.clone())).catch_unwind().await.is_err() {
+            count_panic("leader", name);
+            tokio::time::sleep(RESTART_PAUSE).await;
+            // The loop's last proposals may still be applied, and must not be planned a second time.
+            if !self.settled(term).await {
+                return;
+            }
+        }
     }
 }
 
-const FEW_PODS: usize = 500;
 /// Of one plan, under way at once.
 const PROPOSALS_MAX: usize = 256;
 /// How long a leader waits before it starts its loops again after one of them failed.
@@ -223,6 +227,14 @@ mod tests {
             seeds: Arc::new(Seeds::new(1)),
             bounds: StoreBounds::default(),
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_loop_that_panics_is_started_again_within_its_term() {
+        let starts = std::sync::atomic::AtomicUsize::new(0);
+        let run = |_, _, _| async { assert!(starts.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == 2, "a bug") };
+        leader(memory::start()).supervise("test", 1, CancellationToken::new(), run).await;
+        assert_eq!(starts.into_inner(), 3);
     }
 
     #[tokio::test(start_paused = true)]

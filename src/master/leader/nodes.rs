@@ -9,8 +9,9 @@ use state::State;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
+use super::Leader;
+use super::containment::guarded;
 use super::reachability::Reachability;
-use super::{Leader, guarded};
 
 /// How often silence is judged, at least.
 const JUDGE_EVERY: Duration = Duration::from_secs(1);
@@ -166,9 +167,13 @@ pub async fn run(leader: Leader, term: Term, ended: CancellationToken) {
         if reachability.has_recent_suspect() {
             judge.reset_after(JUDGE_SUSPECTS_EVERY.min(period));
         }
-        let commands = guarded("node life", "all nodes", || control::nodelife::plan(&root, &observed, &mut context));
+        let commands = guarded("leader", "node lifecycle", || control::nodelife::plan(&root, &observed, &mut context));
         let mut commands = commands.unwrap_or_default();
-        commands.extend(fence.plan(&root, begun.elapsed(), &mut context));
+        match guarded("leader", "fencing", || fence.plan(&root, begun.elapsed(), &mut context)) {
+            Some(fenced) => commands.extend(fenced),
+            // A fresh fence waits out every lease again, which is safe.
+            None => fence = control::grants::Fence::default(),
+        }
         drop(root);
         for outcome in leader.propose_all(term, commands).await {
             match outcome {

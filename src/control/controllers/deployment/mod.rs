@@ -20,6 +20,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use objects::{meta, selector::LabelSelector};
@@ -27,7 +28,7 @@ use serde_json::{Value, json};
 use state::{Event, EventKind, Expect, Key, Record, State};
 
 use crate::emit::{self, Notice};
-use crate::{Context, Plan, Row, json, record};
+use crate::{Context, Plan, Row, budget, json, record};
 
 use super::keys_of;
 
@@ -220,18 +221,19 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
 /// The sets whose controller is this Deployment; orphans that match are adopted, and count from the next plan on.
 fn gather(root: &State, key: &Key, deployment: &Value, adopt: bool, plan: &mut Plan) -> Sets {
     let uid = meta::uid(deployment);
-    let mut found: Vec<Set> = root
-        .owned_by(uid)
-        .filter(|key| key.group == "apps" && key.resource == "replicasets")
-        .filter_map(|key| Some((key, root.get(key)?)))
-        .filter(|(_, record)| emit::controller_of(record) == Some(uid))
-        .map(|(key, record)| Set::read(key, record))
-        .collect();
+    let mut owned = Vec::from_iter(emit::controlled(root, uid, "replicasets"));
+    let readable = |owned: &[(&Key, &Arc<Record>)]| budget::readable(owned.iter().map(|(_, set)| &***set));
+    if readable(&owned) < owned.len() {
+        // Sets without pods that were written longest ago are ignored until others have been deleted.
+        owned.sort_by_cached_key(|(_, set)| (root.owned(&set.header.uid).next().is_none(), Reverse(set.revision)));
+        owned.truncate(readable(&owned));
+    }
+    let mut found = Vec::from_iter(owned.into_iter().map(|(key, record)| Set::read(key, record)));
     found.sort_by(|a, b| (a.created_ms(), &a.key).cmp(&(b.created_ms(), &b.key)));
     if let Some(owner) = root.get(key).filter(|_| adopt) {
         let selector = LabelSelector::of(json::at(deployment, "spec.selector"));
         for (set_key, record) in emit::selected(root, ("apps", "replicasets"), &key.namespace, &selector) {
-            if emit::controller_of(record).is_none() && record.header.deletion_ms == 0 {
+            if emit::controller_of(record).is_none() && record.header.deletion_ms == 0 && !plan.commands.is_full() {
                 let mut object = record::parse(record);
                 json::list(&mut object, "metadata.ownerReferences").push(meta::owner_reference(deployment));
                 // A ReplicaSet adopted by a Deployment that was deleted in the meantime would be garbage collected.
@@ -255,8 +257,7 @@ fn old_pods_stop(root: &State, sets: &Sets) -> bool {
 }
 
 fn unfinished(root: &State, set: &Set) -> usize {
-    let pods = root.owned_by(meta::uid(&set.object)).filter(|key| key.resource == "pods");
-    pods.filter_map(|key| root.get(key)).filter(|pod| !emit::is_finished(pod)).count()
+    emit::dependents(root, meta::uid(&set.object), "pods").filter(|(_, pod)| !emit::is_finished(pod)).count()
 }
 
 /// Adds the set of the present template to `sets`, to be created. False if its name is taken; then the collision is
@@ -266,8 +267,7 @@ fn create_new(root: &State, key: &Key, deployment: &mut Value, sets: &mut Sets, 
     let name = format!("{}-{hash}", key.name);
     let set_key = Key::new("apps", "replicasets", &key.namespace, &name);
     if root.get(&set_key).is_some() {
-        let collisions = json::count(deployment, "status.collisionCount");
-        json::set(deployment, "status.collisionCount", (collisions + 1).into());
+        json::count_collision(deployment);
         return false;
     }
     let object = revisions::new_set(deployment, &name, &hash);
@@ -280,6 +280,11 @@ fn create_new(root: &State, key: &Key, deployment: &mut Value, sets: &mut Sets, 
 /// Commands for every set that changed in size or annotations.
 fn write_sets(root: &State, deployment: &Value, sets: &mut Sets, goal: &Goal, cx: &mut Context, plan: &mut Plan) {
     for set in sets.all_mut() {
+        if plan.commands.is_full() {
+            return;
+        }
+        // With its share of maxSurge a set can be larger than the field allows.
+        set.replicas = set.replicas.min(i32::MAX.into());
         if set.replicas != set.before || set.replicas > 0 || set.record.is_none() {
             let annotate = |object: &mut Value, key: &str, n: i64| {
                 json::set_entry(object, "metadata.annotations", key, n.to_string().into());

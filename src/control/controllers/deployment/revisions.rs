@@ -126,8 +126,8 @@ pub fn sync(deployment: &mut Value, sets: &mut Sets, cx: &Context) {
         }
     }
     let present = revision(&set.object);
-    if present < highest_old + 1 {
-        let next = (highest_old + 1).to_string();
+    if present < highest_old.saturating_add(1) {
+        let next = highest_old.saturating_add(1).to_string();
         json::set_entry(&mut set.object, "metadata.annotations", REVISION, next.into());
         if present > 0 {
             let history = history(&set.object, present);
@@ -151,10 +151,12 @@ fn history(set: &Value, revision: i64) -> String {
         .map(|text| text.split(',').filter(|part| !part.is_empty()).map(str::to_owned).collect())
         .unwrap_or_default();
     list.push(revision.to_string());
-    while list.iter().map(|part| part.len() + 1).sum::<usize>() > HISTORY_BYTES_MAX {
-        list.remove(0);
-    }
-    list.join(",")
+    let mut bytes = 0;
+    let kept = list.iter().rev().take_while(|part| {
+        bytes += part.len() + 1;
+        bytes <= HISTORY_BYTES_MAX
+    });
+    list[list.len() - kept.count()..].join(",")
 }
 
 /// Deletes the old sets beyond `revisionHistoryLimit`, lowest revision first, if they are empty.

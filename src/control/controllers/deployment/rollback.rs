@@ -89,7 +89,7 @@ pub fn undo(
     let (why, revision) = (failure(root, deployment, new, cx, plan)?, new.annotation(REVISION)?);
     let mut restored = deployment.clone();
     restored["spec"]["template"] = revisions::unlabelled(&good.object["spec"]["template"]);
-    let marks = [(new, UNDONE, revision), (good, KEPT, revision + 1)].map(|(set, mark, revision)| {
+    let marks = [(new, UNDONE, revision), (good, KEPT, revision.saturating_add(1))].map(|(set, mark, revision)| {
         let mut object = set.object.clone();
         json::set_entry(&mut object, "metadata.annotations", mark, revision.to_string().into());
         emit::update(&set.key, set.record.as_ref()?, &object)

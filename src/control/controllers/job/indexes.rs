@@ -13,8 +13,16 @@ impl Indexes {
             let (first, last) = run.split_once('-').unwrap_or((run, run));
             Some((first.parse().ok()?, last.parse::<usize>().ok()?.min(end.checked_sub(1)?)))
         });
+        let mut runs: Vec<(usize, usize)> = runs.filter(|(first, last)| first <= last).collect();
+        runs.sort_unstable();
         let mut all = Self::default();
-        runs.filter(|(first, last)| first <= last).for_each(|(first, last)| all.join(first, last));
+        // A hand-written status may have runs that overlap.
+        for (first, last) in runs {
+            let first = all.skip(first);
+            if first <= last {
+                all.join(first, last);
+            }
+        }
         all
     }
 

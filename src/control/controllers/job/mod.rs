@@ -16,7 +16,8 @@ use serde_json::{Value, json};
 use state::{Command, Event, Key, Record, State};
 
 use super::keys_of;
-use super::workload::{self, BURST, Owned, Workload};
+use super::workload::{self, Owned, Workload};
+use crate::budget::PLAN_COMMANDS_MAX;
 use crate::emit::{self, Notice};
 use crate::json::Condition;
 use crate::{Context, Plan, Row, grants, json, record};
@@ -98,7 +99,7 @@ fn plan(root: &State, key: &Key, cx: &mut Context) -> Plan {
     if key.resource == "pods" {
         let pod = root.get(key).filter(|pod| is_abandoned(root, key, pod));
         return Plan {
-            commands: Vec::from_iter(pod.and_then(|pod| emit::drop_finalizer(key, pod, TRACKING))),
+            commands: pod.and_then(|pod| emit::drop_finalizer(key, pod, TRACKING)).into_iter().collect(),
             ..Plan::default()
         };
     }
@@ -239,7 +240,7 @@ impl<'a> Job<'a> {
                 }
             }
             self.with_status(emit::drop_finalizer(key, pod, TRACKING));
-            bytes += pod.body.len();
+            bytes += pod.body.len() + pod.managed_fields.len();
             if bytes > COUNTED_BYTES_MAX {
                 break;
             }
@@ -310,7 +311,7 @@ impl<'a> Job<'a> {
                 continue;
             }
             kept += 1;
-            if !is_tracked(pod) {
+            if !is_tracked(pod) && self.own.has_room() {
                 let mut adopted = record::parse(pod);
                 json::list(&mut adopted, "metadata.finalizers").push(TRACKING.into());
                 self.own.plan.commands.extend(emit::update(key, pod, &adopted));
@@ -319,7 +320,7 @@ impl<'a> Job<'a> {
         let awaited = Vec::from_iter(
             self.pods.iter().filter(|(_, pod)| self.is_awaited(pod)).map(|(_, pod)| self.open_index(pod)),
         );
-        let missing = wanted.saturating_sub(kept + awaited.len()).min(BURST);
+        let missing = wanted.saturating_sub(kept + awaited.len()).min(PLAN_COMMANDS_MAX);
         busy.extend(awaited.into_iter().flatten());
         if missing > 0 && self.has_backed_off() {
             for index in self.next_indexes(missing, busy) {
@@ -364,8 +365,9 @@ impl<'a> Job<'a> {
             .iter()
             .filter(|(_, (failures, pod))| !self.own.plan.is_due(policy::retry_ms(pod, *failures), self.own.cx));
         busy.extend(resting.map(|(index, _)| index));
-        let all =
-            std::iter::successors(Some(0), |index| Some(self.done.skip(index + 1))).take_while(|index| *index < end);
+        // Whole runs are skipped at once: a status can name two billion indexes in a few bytes.
+        let all = std::iter::successors(Some(0), |index| Some(self.lost.skip(self.done.skip(index + 1))))
+            .take_while(|index| *index < end);
         all.filter(|index| !self.done.contains(*index) && !self.lost.contains(*index) && !busy.contains(index))
             .map(Some)
             .take(count)
@@ -409,7 +411,7 @@ impl<'a> Job<'a> {
         status["failedIndexes"] = json!(per_index.then(|| self.lost.text()));
         status["uncountedTerminatedPods"] = json!({});
         self.with_status(emit::update(self.own.key, self.own.present, &self.own.object));
-        self.own.plan.commands.extend((!self.counted.ops.is_empty()).then_some(self.counted));
+        self.own.plan.commands.push_status((!self.counted.ops.is_empty()).then_some(self.counted));
         self.own.plan
     }
 }

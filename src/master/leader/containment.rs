@@ -1,0 +1,109 @@
+//! Keeps a panic or slow work in one decision of the leader from affecting other objects, other loops and other tasks.
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use control::{Context, emit, record};
+use state::{Command, Key, State};
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::time::Instant;
+
+/// The first and the longest delay before an object that caused a panic is tried again.
+const BACKOFF_MIN: Duration = Duration::from_secs(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(600);
+
+/// Returns the result of `decide`, or `None` after a panic, which is logged with the item and counted.
+pub fn guarded<T>(component: &'static str, item: impl std::fmt::Display, decide: impl FnOnce() -> T) -> Option<T> {
+    let result = catch_unwind(AssertUnwindSafe(decide)).ok();
+    if result.is_none() {
+        count_panic(component, item);
+    }
+    result
+}
+
+/// Logs and counts a contained panic.
+pub fn count_panic(component: &'static str, item: impl std::fmt::Display) {
+    tracing::error!(component, %item, "contained a panic, whose location is logged above; the item is retried later");
+    metrics::counter!("hactl_panics_total", "component" => component).increment(1);
+}
+
+/// The Warning Event for an object that made `source` panic; `None` if it exists already or the object does not.
+pub fn panic_event(root: &State, key: &Key, source: &'static str, cx: &mut Context) -> Option<Command> {
+    // An Event about an Event could cause the same panic, without end.
+    let present = root.get(key).filter(|_| key.resource != "events")?;
+    let message = "An internal error occurred while this object was processed, and it will be retried. This is a bug \
+                   in hactl; the log of the leading master has the details";
+    let event = || emit::warn_once(root, &record::parse(present), (source, "InternalError"), message, cx);
+    guarded("leader", key, event).flatten()
+}
+
+/// The objects that caused a panic lately, each with an exponential back-off.
+#[derive(Default)]
+pub struct PanicBackoff(BTreeMap<Key, Retry>);
+
+struct Retry {
+    at: Instant,
+    delay: Duration,
+}
+
+impl PanicBackoff {
+    /// Records a panic, and doubles the object's delay.
+    pub fn record(&mut self, key: Key, now: Instant) {
+        self.0.retain(|_, retry| now < retry.at + BACKOFF_MAX);
+        let delay = self.0.get(&key).map_or(BACKOFF_MIN, |retry| BACKOFF_MAX.min(retry.delay * 2));
+        self.0.insert(key, Retry { at: now + delay, delay });
+    }
+
+    /// Whether the object must not be tried yet.
+    pub fn is_waiting(&self, key: &Key, now: Instant) -> bool {
+        self.0.get(key).is_some_and(|retry| now < retry.at)
+    }
+
+    /// The objects that must not be tried yet, each with the time of its retry.
+    pub fn waiting(&self, now: Instant) -> impl Iterator<Item = (&Key, Instant)> {
+        self.0.iter().map(|(key, retry)| (key, retry.at)).filter(move |(_, at)| now < *at)
+    }
+}
+
+/// False in the simulation, which must stay on one thread to be deterministic.
+fn has_threads() -> bool {
+    Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread
+}
+
+/// Runs work that may be slow, after this thread's other tasks, such as node heartbeats, have moved to another thread.
+pub fn aside<T>(work: impl FnOnce() -> T) -> T {
+    if has_threads() { tokio::task::block_in_place(work) } else { work() }
+}
+
+/// Runs work that may be slow on a blocking thread, so that the calling task goes on too. A panic is passed on to the
+/// caller.
+pub async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    if !has_threads() {
+        tokio::task::yield_now().await;
+        return work();
+    }
+    match tokio::task::spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
+        Ok(result) => result,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime is shutting down, and drops the caller next.
+        Err(Err(_)) => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_delay_doubles_with_each_panic_of_the_same_object() {
+        let (mut backoff, key, mut now) = (PanicBackoff::default(), Key::node("a"), Instant::now());
+        for seconds in [10, 20, 40, 80, 160, 320, 600, 600] {
+            backoff.record(key.clone(), now);
+            assert!(backoff.is_waiting(&key, now) && !backoff.is_waiting(&Key::node("b"), now));
+            assert_eq!(Vec::from_iter(backoff.waiting(now)), [(&key, now + Duration::from_secs(seconds))]);
+            now += Duration::from_secs(seconds);
+            assert!(!backoff.is_waiting(&key, now));
+        }
+    }
+}
