@@ -20,6 +20,8 @@ use crate::route::Resource;
 const AGENT_BYTES_MAX: usize = 256;
 /// Likewise the address of a request.
 const URI_BYTES_MAX: usize = 4096;
+/// The limit of each field of `objectRef`. No valid name is longer.
+const NAME_BYTES_MAX: usize = 512;
 
 /// One request, as far as it is known when it arrives.
 pub struct Arrived {
@@ -84,7 +86,13 @@ pub struct Pending {
 impl Drop for Pending {
     fn drop(&mut self) {
         self.event["stageTimestamp"] = meta::format_micro_time((self.now)()).into();
-        self.audit.note(self.event.to_string());
+        let name = meta::text(&self.event, &["user", "username"]);
+        let has_failed = meta::int(&self.event, &["responseStatus", "code"]).is_some_and(|code| code >= 400);
+        if has_failed && (name.is_empty() || name == User::anonymous().name) {
+            self.audit.note_anonymous_failure(self.event.to_string());
+        } else {
+            self.audit.note(self.event.to_string());
+        }
     }
 }
 
@@ -122,15 +130,17 @@ pub fn event(arrived: &Arrived, verb: &str, who: &Who, status: StatusCode) -> Va
 
 /// A resource as `ObjectReference`.
 pub(crate) fn object(resource: &Resource) -> Value {
-    let mut object = json!({"resource": resource.resource, "apiVersion": resource.version});
+    let mut object = json!({});
     for (field, value) in [
+        ("resource", &resource.resource),
+        ("apiVersion", &resource.version),
         ("namespace", &resource.namespace),
         ("name", &resource.name),
         ("apiGroup", &resource.group),
         ("subresource", &resource.subresource),
     ] {
         if !value.is_empty() {
-            object[field] = value.as_str().into();
+            object[field] = cut(value, NAME_BYTES_MAX).into();
         }
     }
     object

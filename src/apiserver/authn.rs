@@ -4,6 +4,7 @@
 //!
 //! **Invariant:** a token that is presented and does not count is refused; it never makes its bearer anonymous.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
@@ -27,6 +28,11 @@ pub const KEY_SET: &str = "/openid/v1/jwks";
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
 /// Browsers cannot set the header of a WebSocket: theirs comes among the protocols.
 pub(crate) const PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
+
+/// A request extension that is called when the request's bearer token is valid, so that the listener can tell the
+/// connections of token users from anonymous ones.
+#[derive(Clone)]
+pub struct OnAuthenticated(pub Arc<dyn Fn(&User) + Send + Sync>);
 
 /// Whom the connection's certificate names.
 pub fn of_certificate(user: Option<&User>) -> Option<&User> {

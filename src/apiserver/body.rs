@@ -18,11 +18,14 @@ use crate::protobuf;
 use crate::query::FieldValidation;
 use crate::server::{Call, Server};
 use crate::status::{Failure, Result};
+use crate::workers::record_bytes;
 
 /// A body that dribbles in more slowly is given up.
 const BODY_TIME_MAX: Duration = Duration::from_secs(60);
 /// A larger body takes a seat of its own, so that slow ones do not add up to more memory than there is.
 const LARGE_BYTES: usize = 64 * 1024;
+/// The size that aliases can add to a small YAML body (see `json`), as bytes of input for the worker pool.
+const ALIAS_BYTES: usize = 128 * 1024;
 /// More than this many unknown or duplicate fields are not reported one by one.
 const WARNINGS_MAX: usize = 20;
 
@@ -40,12 +43,26 @@ impl std::ops::Deref for Whole {
     }
 }
 
-/// The whole body; larger ones than the bound (`api-body`) are answered with 413.
+/// Reads the whole body, and moves the request to the worker pool if the body or the object that it names is large.
+///
+/// # Errors
+/// 413 for a body beyond the setting `api-body`, 429 when too many large requests are in progress.
 pub async fn read(call: &Call, body: Body) -> Result<Whole> {
-    read_of(&call.server, &call.user, body).await
+    let whole = read_of(&call.server, &call.user, body).await?;
+    let is_named = !call.resource.name.is_empty();
+    let stored = is_named.then(|| call.replica().root().get(&call.key()).map(|record| record_bytes(record)));
+    call.work.reserve(decoding_cost(&call.headers, &whole) + stored.flatten().unwrap_or(0)).await?;
+    Ok(whole)
 }
 
-/// The same of a request that is no [`Call`].
+/// Returns the cost of decoding a body, as bytes of input for the worker pool.
+pub fn decoding_cost(headers: &HeaderMap, bytes: &[u8]) -> usize {
+    let may_have_aliases =
+        negotiate::content_type(headers).ends_with("yaml") && bytes.contains(&b'&') && bytes.contains(&b'*');
+    bytes.len() + if may_have_aliases { ALIAS_BYTES } else { 0 }
+}
+
+/// Reads the whole body of a request that is no [`Call`].
 pub async fn read_of(server: &Server, user: &User, body: Body) -> Result<Whole> {
     let read = tokio::time::timeout(BODY_TIME_MAX, collect(server, user, body));
     read.await.unwrap_or_else(|_| {

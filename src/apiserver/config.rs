@@ -82,6 +82,11 @@ pub trait TokenKeys: Send + Sync + 'static {
 pub trait Audit: Send + Sync + 'static {
     /// One Event, without its end of line. Never waits.
     fn note(&self, line: String);
+
+    /// Takes the Event of a failed request without credentials. Anyone can cause these, so a log may drop some.
+    fn note_anonymous_failure(&self, line: String) {
+        self.note(line);
+    }
 }
 
 /// The pod whose stream is asked for, as the store has it, so that the far end can tell a replaced pod. Without a name: the

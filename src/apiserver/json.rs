@@ -14,6 +14,12 @@ pub const VALUES_MAX: usize = 250_000;
 const GROWTH_MAX: usize = 4;
 const GROWTH_FREE: usize = 64 * 1024;
 
+/// The YAML parser keeps a whole document in memory before the first value is counted, so its indicators are counted
+/// first.
+const YAML_INDICATORS_MAX: usize = 2 * VALUES_MAX;
+/// The YAML parser converts a number again for each alias of it.
+const YAML_DIGITS_MAX: usize = 1024;
+
 /// What is said of a body with more than [`VALUES_MAX`].
 pub const TOO_MANY: &str = "it holds more than 250000 values";
 
@@ -43,7 +49,25 @@ pub fn parse_json_within(values: &Cell<usize>, bytes: &[u8]) -> Result<Parsed, S
 }
 
 pub fn parse_yaml(bytes: &[u8]) -> Result<Parsed, String> {
+    check_yaml(bytes)?;
     run(serde_yaml::Deserializer::from_slice(bytes), bytes.len(), &Cell::new(VALUES_MAX))
+}
+
+/// Rejects input whose cost arises inside the YAML parser, where [`Seed`] cannot count it.
+fn check_yaml(bytes: &[u8]) -> Result<(), String> {
+    // YAML also has line breaks outside ASCII.
+    let may_break_line = |byte: u8| matches!(byte, b'\n' | b'\r') || !byte.is_ascii();
+    // The prefix of a %TAG directive is copied into every node that uses it.
+    if bytes.starts_with(b"%TAG") || bytes.windows(5).any(|text| may_break_line(text[0]) && &text[1..] == b"%TAG") {
+        return Err("%TAG directives are not supported".to_owned());
+    }
+    if bytes.iter().filter(|byte| b"[{,:-?".contains(byte)).count() > YAML_INDICATORS_MAX {
+        return Err(format!("it holds more than {YAML_INDICATORS_MAX} of the characters `[{{,:-?`; send it as JSON"));
+    }
+    if bytes.contains(&b'*') && bytes.split(|byte| !byte.is_ascii_digit()).any(|run| run.len() > YAML_DIGITS_MAX) {
+        return Err(format!("it holds aliases and more than {YAML_DIGITS_MAX} digits in a row; send it as JSON"));
+    }
+    Ok(())
 }
 
 fn run<'de, D: Deserializer<'de>>(deserializer: D, length: usize, values: &Cell<usize>) -> Result<Parsed, String> {
@@ -245,6 +269,20 @@ mod tests {
         assert!(parse_json(list(VALUES_MAX - 1).as_bytes()).is_ok());
         let error = parse_json(list(VALUES_MAX).as_bytes()).expect_err("too many");
         assert!(error.contains("values"), "{error}");
+    }
+
+    #[test]
+    fn yaml_that_multiplies_inside_the_parser_is_rejected() {
+        for (body, message) in [
+            (format!("%TAG ! {}\n---\n[{}]", "x".repeat(1000), "!a 0,".repeat(1000)), "%TAG"),
+            ("a: 1\n...\u{85}%TAG ! x\n---\n!a 0".to_owned(), "%TAG"),
+            ("[".repeat(YAML_INDICATORS_MAX + 1), "characters"),
+            (format!("a: &a 0.{}1\nb: [*a, *a]", "0".repeat(YAML_DIGITS_MAX)), "digits"),
+        ] {
+            let error = parse_yaml(body.as_bytes()).expect_err(message);
+            assert!(error.contains(message), "{error}");
+        }
+        assert!(parse_yaml(b"%YAML 1.1\n---\na: |\n  %TAG ! x\n").is_ok());
     }
 
     #[test]

@@ -42,6 +42,7 @@ mod served;
 mod server;
 mod shape;
 mod spdy;
+mod stale_reads;
 mod status;
 mod streams;
 mod swagger;
@@ -50,15 +51,18 @@ mod usage;
 mod verbs;
 mod warnings;
 mod watch;
+mod workers;
 mod write;
 pub mod yaml;
 
 use std::sync::Arc;
 
+pub use authn::OnAuthenticated;
 pub use config::{Audit, Check, Config, Health, LogOptions, LogStream, PodRef, StreamError, Streams, TokenKeys};
-pub use limits::{Full, Limits, Pool, Seat, until_sent};
+pub use limits::{Full, Limits, Pool, Seat, share, until_sent};
 pub use link::{Asked, Input, Inputs, Link, Output, Outputs, Session, Stdio};
 pub use respond::Finite;
+pub use server::record_panic;
 pub use streams::Connection;
 pub use usage::{NodeUsage, PodUsage, UsageQuery, Usages, Used};
 

@@ -18,6 +18,7 @@
 //! administrators.
 
 use std::collections::HashMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll};
@@ -31,6 +32,9 @@ use http_body::{Frame, SizeHint};
 use crate::query::Query;
 use crate::route::Route;
 use crate::status::{Failure, Result};
+
+/// Requests that wait for a read index because their token is not valid in the local state.
+const TOKEN_RECHECKS_MAX: usize = 128;
 
 /// The bounds of the API server; the settings `api-…`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -163,6 +167,19 @@ impl Pool {
         Ok(Seat { pool: self.clone(), key: Some(key.to_owned()) })
     }
 
+    /// Like [`Pool::take`], but the last tenth of a pool of 100 or more is reserved for keys that hold less than a hundredth
+    /// of it. A tenant with a few identities therefore cannot lock out the others.
+    fn take_outside_reserve(&self, key: &str) -> Result<Seat, Full> {
+        let small_share = self.0.all.most / 100;
+        let taken = self.taken();
+        let is_in_reserve = small_share > 0 && taken.all >= self.0.all.most - 10 * small_share;
+        if is_in_reserve && taken.each.get(key).is_some_and(|count| *count >= small_share) {
+            return Err(self.0.all.full());
+        }
+        drop(taken);
+        self.take(key)
+    }
+
     /// A seat of the system's own, if one is free.
     pub fn take_system(&self) -> Option<Seat> {
         let mut taken = self.taken();
@@ -172,6 +189,11 @@ impl Pool {
         taken.system += 1;
         self.0.system.used.set(taken.system as f64);
         Some(Seat { pool: self.clone(), key: None })
+    }
+
+    /// Returns whether `key` has all the seats that one key may have.
+    pub fn is_key_full(&self, key: &str) -> bool {
+        self.taken().each.get(key).is_some_and(|count| *count >= self.0.each.most)
     }
 
     /// How many seats are taken, the system's included.
@@ -213,6 +235,8 @@ pub(crate) struct Gates {
     watches: Pool,
     logs: Pool,
     large_bodies: Pool,
+    /// Apart from `requests`, so that invalid tokens take no capacity from authenticated users.
+    token_rechecks: Pool,
     /// What administrators have of each of these, where they find nothing else; the key is the other pool's setting.
     administrators: Pool,
 }
@@ -237,13 +261,15 @@ impl Gates {
             watches: Pool::new(("api-watches", limits.watches), ("api-watches-per-user", limits.watches_per_user)),
             logs: Pool::new(("api-logs", limits.logs), ("api-logs-per-user", limits.logs_per_user)),
             large_bodies: Pool::new(("api-large-bodies", limits.large_bodies), ("", limits.large_bodies.div_ceil(2))),
+            token_rechecks: Pool::new(("", TOKEN_RECHECKS_MAX), ("", TOKEN_RECHECKS_MAX)),
             administrators: Pool::new(("", usize::MAX), ("api-administrators", limits.administrators)),
         }
     }
 
     /// The seat of a request while it is found out whose it is.
     pub fn doubtful(&self) -> Result<Seat> {
-        self.requests.take(&User::anonymous().name).map_err(refuse)
+        let full = |_| Failure::too_many_requests("too many tokens are being verified, please try again later");
+        self.token_rechecks.take("").map_err(full)
     }
 
     /// The seat of a request whose body turns out to be large.
@@ -276,15 +302,15 @@ impl Gates {
     }
 
     fn take(&self, pool: &Pool, user: &User) -> Result<Seat, Full> {
-        pool.take(share(user)).or_else(|full| {
+        pool.take_outside_reserve(share(user)).or_else(|full| {
             let own = user.is_in(MASTERS).then(|| self.administrators.take(pool.0.all.setting));
             own.and_then(Result::ok).ok_or(full)
         })
     }
 }
 
-/// Whose bound a user's seats count against.
-fn share(user: &User) -> &str {
+/// Returns the key by which per-user limits count. The ServiceAccounts of a namespace have the same one.
+pub fn share(user: &User) -> &str {
     match authz::split_service_account(&user.name) {
         Some((_, account)) => user.name.strip_suffix(account).unwrap_or(&user.name),
         None => &user.name,
@@ -335,7 +361,8 @@ fn refuse(full: Full) -> Failure {
     ))
 }
 
-/// Keeps something until the body of an answer has been handed to the connection, or was given up.
+/// Keeps something until the body of an answer has been handed to the connection, or was given up. A panic while the
+/// body is produced aborts this response alone.
 pub fn until_sent<T: Send + Unpin + 'static>(response: Response, held: T) -> Response {
     response.map(|body| Body::new(Holding { body, _held: held }))
 }
@@ -350,7 +377,11 @@ impl<T: Unpin> http_body::Body for Holding<T> {
     type Error = axum::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        Pin::new(&mut self.body).poll_frame(cx)
+        catch_unwind(AssertUnwindSafe(|| Pin::new(&mut self.body).poll_frame(cx))).unwrap_or_else(|_| {
+            crate::record_panic("response body");
+            self.body = Body::empty();
+            Poll::Ready(Some(Err(axum::Error::new("the response could not be completed"))))
+        })
     }
 
     fn is_end_stream(&self) -> bool {
@@ -368,6 +399,16 @@ mod tests {
 
     fn pool() -> Pool {
         Pool::with_system(("all", 3), ("each", 2), ("system", 1))
+    }
+
+    #[test]
+    fn a_tenant_and_its_service_accounts_leave_seats_for_others() {
+        let gates = Gates::new(&Limits::default());
+        let take = |name: &str| gates.take(&gates.requests, &User::authenticated(name, Vec::new())).ok();
+        let tenant = ["tenant", "system:serviceaccount:tenant:default"];
+        let seats = tenant.map(|name| Vec::from_iter((0..600).map_while(|_| take(name))));
+        assert_eq!(seats.each_ref().map(Vec::len), [300, 240]);
+        assert!(take("other").is_some());
     }
 
     #[test]
@@ -392,6 +433,21 @@ mod tests {
         assert_eq!(pool.used(), 4);
         drop(own);
         assert_eq!(pool.take("d").expect_err("not for users"), Full("all"));
+    }
+
+    #[test]
+    fn invalid_tokens_take_no_capacity_from_users() {
+        let gates = Gates::new(&Limits { requests: 1, ..Limits::default() });
+        let rechecks = Vec::from_iter(std::iter::from_fn(|| gates.doubtful().ok()));
+        assert_eq!(rechecks.len(), TOKEN_RECHECKS_MAX);
+        assert!(gates.take(&gates.requests, &User::authenticated("jane", vec![])).is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_panic_in_a_response_body_is_an_error_of_that_body() {
+        let failing = futures::stream::poll_fn(|_| -> Poll<Option<std::io::Result<Bytes>>> { panic!("on purpose") });
+        let response = until_sent(Response::new(Body::from_stream(failing)), ());
+        assert!(axum::body::to_bytes(response.into_body(), usize::MAX).await.is_err());
     }
 
     #[test]

@@ -62,6 +62,12 @@ impl Series {
         Self { verb, dry_run, ..series }
     }
 
+    /// Drops the labels by which anonymous clients could create thousands of series.
+    pub fn without_resource(self) -> Self {
+        let probe = if self.resource.is_empty() { self.subresource } else { "" };
+        Self { verb: self.verb, subresource: probe, ..Self::default() }
+    }
+
     /// Empty for what is not served.
     fn of_resource(asked: &Resource) -> Self {
         let Resource { group, version, resource: plural, subresource, .. } = asked;
@@ -177,6 +183,16 @@ mod tests {
     use http::header;
 
     use super::*;
+
+    #[test]
+    fn anonymous_requests_name_no_resource() {
+        let series = |path| {
+            let route = Route::parse(&Method::GET, path, false);
+            Series::of(&route, &Method::GET, None, &HeaderMap::new()).without_resource()
+        };
+        assert_eq!(series("/api/v1/namespaces/a/pods/p/status"), series("/api/v1/nodes/n"));
+        assert_eq!(series("/readyz").subresource, "/readyz");
+    }
 
     #[test]
     fn requests_are_labelled_as_in_kubernetes() {

@@ -10,6 +10,8 @@ use crate::server::Call;
 use crate::status::{Failure, Result};
 
 const FIELD_MANAGER_MAX: usize = 128;
+/// Matching one byte of a selector against a collection counts as this many bytes of input.
+const SELECTOR_COST_FACTOR: usize = 64;
 
 /// The parameters of a request, in order.
 #[derive(Clone, Debug, Default)]
@@ -60,6 +62,8 @@ impl Query {
 pub struct Selectors {
     pub labels: LabelSelector,
     pub fields: FieldSelector,
+    /// The cost of matching them against a collection, as bytes of input for the worker pool.
+    pub cost: usize,
 }
 
 impl Selectors {
@@ -72,7 +76,8 @@ impl Selectors {
             None => fields,
         };
         kind.check_field_selector(&fields).map_err(Failure::bad_request)?;
-        Ok(Self { labels, fields })
+        let cost = (query.get("labelSelector").len() + query.get("fieldSelector").len()) * SELECTOR_COST_FACTOR;
+        Ok(Self { labels, fields, cost })
     }
 
     pub fn is_empty(&self) -> bool {

@@ -5,26 +5,27 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
-use bytes::Bytes;
+use control::seal::{self, Sealer};
 use flate2::{Compression, write::GzEncoder};
-use futures::stream;
+use futures::{StreamExt, stream};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use state::Record;
 
+use crate::limits::until_sent;
 use crate::negotiate::{self, Encoding};
 use crate::protobuf;
-use crate::rows::Rows;
+use crate::rows::{Batch, Rows};
+use crate::server::Call;
 use crate::shape::{ListMeta, Shape};
+use crate::stale_reads::close_when_compacted;
 use crate::status::{Failure, Result};
+use crate::workers::Work;
 use crate::yaml;
 
 const JSON: &str = "application/json";
+const YAML: &str = "application/yaml";
 /// Smaller answers are not worth compressing.
 const GZIP_BYTES_MIN: usize = 128 * 1024;
-/// A list is written in chunks of about this size.
-const CHUNK_BYTES: usize = 64 * 1024;
-/// Room for the item that completes a chunk, as most are.
-const ITEM_BYTES: usize = 4 * 1024;
 
 /// Marks a response whose body ends by itself: it holds what it is made of until its client has taken all of it.
 #[derive(Clone, Copy, Debug)]
@@ -41,13 +42,8 @@ impl Answer<'_> {
     pub fn json(self, status: StatusCode, json: Vec<u8>) -> Result<Response> {
         match self.encoding {
             Encoding::Json => self.whole(status, JSON, json),
-            Encoding::Indented => {
-                let value: serde_json::Value = serde_json::from_slice(&json).map_err(Failure::internal)?;
-                self.whole(status, JSON, serde_json::to_vec_pretty(&value).map_err(Failure::internal)?)
-            }
-            Encoding::Yaml => {
-                self.whole(status, "application/yaml", yaml::from_json(&json).map_err(Failure::internal)?)
-            }
+            Encoding::Indented => self.whole(status, JSON, indented(&json)?),
+            Encoding::Yaml => self.whole(status, YAML, yaml::from_json(&json).map_err(Failure::internal)?),
             Encoding::Protobuf => {
                 self.whole(status, protobuf::MEDIA, protobuf::encode(&json).map_err(Failure::internal)?)
             }
@@ -60,29 +56,37 @@ impl Answer<'_> {
         Ok(self.head(status, media, gzip, Body::from(body)))
     }
 
-    /// A list, streamed unless it is small.
-    pub async fn list(self, shape: Shape, meta: &ListMeta, items: Items) -> Result<Response> {
-        let (mut chunks, media) = match self.encoding {
-            Encoding::Json => (Chunks::new(shape, meta, items), JSON),
-            Encoding::Indented | Encoding::Yaml => {
-                return self.json(StatusCode::OK, Chunks::new(shape, meta, items).flatten().collect());
-            }
-            Encoding::Protobuf => (Chunks::protobuf(shape, meta, items).await?, protobuf::MEDIA),
+    /// A list, streamed unless it is small. An object that cannot be encoded after the first chunk aborts the body.
+    pub async fn list(self, call: &Call, shape: Shape, meta: &ListMeta, items: Items) -> Result<Response> {
+        let media = match self.encoding {
+            Encoding::Json | Encoding::Indented => JSON,
+            Encoding::Yaml => YAML,
+            Encoding::Protobuf => protobuf::MEDIA,
         };
-        let first = chunks.next().unwrap_or_default();
-        if chunks.done {
-            return self.whole(StatusCode::OK, media, first);
+        let mut chunks = Chunks::new(call, self.encoding, shape, meta, items).await?;
+        let first = chunks.next().await?;
+        if chunks.items.is_over() {
+            let cost = if first.len() > GZIP_BYTES_MIN { first.len() } else { 0 };
+            return call.work.run(cost, || self.whole(StatusCode::OK, media, first)).await;
         }
         let gzip = negotiate::takes_gzip(self.headers);
-        let chunks = std::iter::once(first).chain(chunks);
-        let body = if gzip {
-            Body::from_stream(stream::iter(Gzip {
-                inner: Some((chunks, GzEncoder::new(Vec::new(), Compression::fast()))),
-            }))
-        } else {
-            Body::from_stream(stream::iter(chunks.map(|chunk| Ok::<_, std::io::Error>(Bytes::from(chunk)))))
-        };
-        Ok(self.head(StatusCode::OK, media, gzip, body))
+        chunks.gzip = gzip.then(|| GzEncoder::new(Vec::new(), Compression::fast()));
+        let first = call.work.run(if gzip { first.len() } else { 0 }, || chunks.compress(first)).await?;
+        let rest = stream::try_unfold(chunks, |mut chunks| async move {
+            while !chunks.items.is_over() {
+                let chunk = chunks.next().await.map_err(|failure| {
+                    tracing::warn!(error = %failure.message, "failed to encode a list");
+                    std::io::Error::other(failure.message)
+                })?;
+                if !chunk.is_empty() {
+                    return Ok(Some((chunk, chunks)));
+                }
+            }
+            Ok::<_, std::io::Error>(None)
+        });
+        let body = Body::from_stream(stream::iter([Ok(first)]).chain(rest));
+        let response = self.head(StatusCode::OK, media, gzip, body);
+        Ok(until_sent(response, close_when_compacted(call, meta.revision)))
     }
 
     fn head(&self, status: StatusCode, media: &'static str, gzip: bool, body: Body) -> Response {
@@ -116,120 +120,154 @@ pub enum Items {
 }
 
 impl Items {
-    /// Visits the next items until `take` has enough and says false. True if there may be more.
-    fn visit(&mut self, mut take: impl FnMut(&Record) -> bool) -> bool {
+    async fn next_batch(&mut self, work: &Work) -> Batch {
         match self {
-            Self::Page(records) => records.any(|record| !take(&record)),
-            Self::All(rows) => {
-                rows.visit(take);
-                !rows.is_over()
+            Self::Page(records) => {
+                let mut batch = Batch::default();
+                while records.next().is_some_and(|record| batch.push(record)) {}
+                batch
             }
+            Self::All(rows) => rows.next_batch(work).await,
         }
     }
+
+    fn is_over(&self) -> bool {
+        match self {
+            Self::Page(records) => records.len() == 0,
+            Self::All(rows) => rows.is_over(),
+        }
+    }
+}
+
+/// The encoding of a list.
+enum Format {
+    Json,
+    Indented,
+    Yaml,
+    Protobuf(protobuf::List),
 }
 
 /// The bytes of a list, a chunk at a time: a list of any length costs one chunk of memory beside the root.
 struct Chunks {
+    work: Work,
+    sealer: Option<Arc<dyn Sealer>>,
     shape: Shape,
-    head: Option<Vec<u8>>,
+    format: Format,
+    /// The bytes before the first item, until they are written.
+    head: Vec<u8>,
     items: Items,
-    /// What makes protobuf of the items.
-    protobuf: Option<protobuf::List>,
-    done: bool,
+    has_items: bool,
+    gzip: Option<GzEncoder<Vec<u8>>>,
 }
 
 impl Chunks {
-    fn new(shape: Shape, meta: &ListMeta, items: Items) -> Self {
+    async fn new(call: &Call, encoding: Encoding, shape: Shape, meta: &ListMeta, items: Items) -> Result<Self> {
         let mut head = Vec::new();
         shape.write_head(meta, &mut head);
-        Self { shape, head: Some(head), items, protobuf: None, done: false }
+        if encoding != Encoding::Json {
+            shape.write_tail(&mut head);
+        }
+        // The items are the last field, so the head is the empty list without its end.
+        let without = |mut list: Vec<u8>, end: &str| {
+            list.truncate(list.len().saturating_sub(end.len()));
+            list
+        };
+        let (format, head) = match encoding {
+            Encoding::Json => (Format::Json, head),
+            Encoding::Indented => (Format::Indented, without(indented(&head)?, "]\n}")),
+            Encoding::Yaml => (Format::Yaml, without(yaml::from_json(&head).map_err(Failure::internal)?, " []\n")),
+            Encoding::Protobuf => (Format::Protobuf(protobuf::List::new(head).map_err(Failure::internal)?), Vec::new()),
+        };
+        let (work, sealer) = (call.work.clone(), call.server.config.settings.sealer.clone());
+        let mut chunks = Self { work, sealer, shape, format, head, items, has_items: false, gzip: None };
+        if encoding == Encoding::Protobuf {
+            chunks.write_protobuf_head().await?;
+        }
+        Ok(chunks)
     }
 
     /// The length of all items stands before the first: they are written once to be counted, and again to be sent.
-    async fn protobuf(shape: Shape, meta: &ListMeta, items: Items) -> Result<Self> {
-        let mut json = Vec::new();
-        shape.write_head(meta, &mut json);
-        shape.write_tail(&mut json);
-        let list = protobuf::List::new(json).map_err(Failure::internal)?;
-        let (mut json, mut item, mut length) = (Vec::new(), Vec::new(), 0);
-        let (mut written, mut counted, mut more) = (Ok(()), items.clone(), true);
-        while more && written.is_ok() {
-            let enough = length + CHUNK_BYTES;
-            more = counted.visit(|record| {
-                json.clear();
-                item.clear();
-                shape.write_item(record, &mut json);
-                written = list.write_item(&json, &mut item);
-                length += item.len();
-                written.is_ok() && length < enough
-            });
-            // Others have their turn between two chunks.
-            tokio::task::yield_now().await;
+    async fn write_protobuf_head(&mut self) -> Result<()> {
+        let (items, mut length) = (self.items.clone(), 0);
+        while !self.items.is_over() {
+            length += self.next().await?.len();
         }
-        let mut head = Vec::new();
-        written.and_then(|()| list.write_head(length, &mut head)).map_err(Failure::internal)?;
-        Ok(Self { shape, head: Some(head), items, protobuf: Some(list), done: false })
+        self.items = items;
+        let Format::Protobuf(list) = &self.format else { return Ok(()) };
+        list.write_head(length, &mut self.head).map_err(Failure::internal)
     }
-}
 
-impl Iterator for Chunks {
-    type Item = Vec<u8>;
+    /// Returns the next chunk. The last one is that after which the items are over.
+    async fn next(&mut self) -> Result<Vec<u8>> {
+        let work = self.work.clone();
+        let batch = self.items.next_batch(&work).await;
+        let is_plain = matches!(self.format, Format::Json) && self.gzip.is_none();
+        let cost = if is_plain { self.shape.cost(batch.bytes) } else { batch.bytes };
+        work.run(cost, || self.encode(&batch).and_then(|chunk| self.compress(chunk))).await
+    }
 
-    fn next(&mut self) -> Option<Vec<u8>> {
-        if self.done {
-            return None;
+    fn encode(&mut self, batch: &Batch) -> Result<Vec<u8>> {
+        let mut out = std::mem::take(&mut self.head);
+        if self.shape.copies() {
+            out.reserve(batch.bytes + batch.bytes / 8);
         }
-        let head = self.head.take();
-        let mut comma = head.is_none();
-        let mut out = Vec::with_capacity(if head.is_none() { CHUNK_BYTES + ITEM_BYTES } else { ITEM_BYTES });
-        out.extend(head.unwrap_or_default());
-        let (shape, protobuf) = (&self.shape, self.protobuf.as_ref());
-        let mut json = Vec::new();
-        let more = self.items.visit(|record| {
-            if let Some(list) = protobuf {
-                json.clear();
-                shape.write_item(record, &mut json);
-                // It went well when it was counted.
-                let _ = list.write_item(&json, &mut out);
-            } else {
-                if comma {
-                    out.push(b',');
+        for record in &batch.records {
+            let record = seal::open(record, self.sealer.as_deref()).map_err(Failure::internal)?;
+            self.write_item(&record, &mut out)?;
+            self.has_items = true;
+        }
+        if self.items.is_over() {
+            match (&self.format, self.has_items) {
+                (Format::Json, _) => self.shape.write_tail(&mut out),
+                (Format::Indented, true) => out.extend_from_slice(b"\n  ]\n}"),
+                (Format::Indented, false) => out.extend_from_slice(b"]\n}"),
+                (Format::Yaml, true) => out.push(b'\n'),
+                (Format::Yaml, false) => out.extend_from_slice(b" []\n"),
+                (Format::Protobuf(_), _) => {}
+            }
+        }
+        Ok(out)
+    }
+
+    fn write_item(&self, record: &Record, out: &mut Vec<u8>) -> Result<()> {
+        if self.has_items && matches!(self.format, Format::Json | Format::Indented) {
+            out.push(b',');
+        }
+        let json = || {
+            let mut json = Vec::new();
+            self.shape.write_item(record, &mut json);
+            json
+        };
+        match &self.format {
+            Format::Json => self.shape.write_item(record, out),
+            Format::Indented => {
+                for line in indented(&json())?.split(|byte| *byte == b'\n') {
+                    out.extend_from_slice(b"\n    ");
+                    out.extend_from_slice(line);
                 }
-                comma = true;
-                shape.write_item(record, &mut out);
             }
-            out.len() < CHUNK_BYTES
-        });
-        if !more {
-            if protobuf.is_none() {
-                shape.write_tail(&mut out);
+            Format::Yaml => {
+                let entry = yaml::from_json(&[&b"["[..], &json(), b"]"].concat()).map_err(Failure::internal)?;
+                out.push(b'\n');
+                out.extend_from_slice(entry.trim_ascii_end());
             }
-            self.done = true;
+            Format::Protobuf(list) => list.write_item(&json(), out).map_err(Failure::internal)?,
         }
-        Some(out)
+        Ok(())
+    }
+
+    /// Passes a chunk through the gzip stream, if there is one. The result may be empty.
+    fn compress(&mut self, chunk: Vec<u8>) -> Result<Vec<u8>> {
+        let Some(encoder) = &mut self.gzip else { return Ok(chunk) };
+        encoder.write_all(&chunk).map_err(Failure::internal)?;
+        if self.items.is_over() {
+            encoder.try_finish().map_err(Failure::internal)?;
+        }
+        Ok(std::mem::take(encoder.get_mut()))
     }
 }
 
-/// Compresses chunk by chunk.
-struct Gzip<I> {
-    inner: Option<(I, GzEncoder<Vec<u8>>)>,
-}
-
-impl<I: Iterator<Item = Vec<u8>>> Iterator for Gzip<I> {
-    type Item = std::io::Result<Bytes>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            let (mut chunks, mut encoder) = self.inner.take()?;
-            let Some(chunk) = chunks.next() else { return Some(encoder.finish().map(Bytes::from)) };
-            if let Err(error) = encoder.write_all(&chunk) {
-                return Some(Err(error));
-            }
-            let out = std::mem::take(encoder.get_mut());
-            self.inner = Some((chunks, encoder));
-            if !out.is_empty() {
-                return Some(Ok(out.into()));
-            }
-        }
-    }
+fn indented(json: &[u8]) -> Result<Vec<u8>> {
+    let value: serde_json::Value = serde_json::from_slice(json).map_err(Failure::internal)?;
+    serde_json::to_vec_pretty(&value).map_err(Failure::internal)
 }

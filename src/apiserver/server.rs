@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -22,7 +23,7 @@ use crate::audit::{Arrived, Notes, Pending, Who};
 use crate::config::Config;
 use crate::discovery::Discovery;
 use crate::impersonate;
-use crate::limits::{Gates, until_sent};
+use crate::limits::{Gates, share, until_sent};
 use crate::negotiate::{self, Encoding};
 use crate::openapi::OpenApi;
 use crate::query::Query;
@@ -31,6 +32,7 @@ use crate::route::{Resource, Route};
 use crate::status::{Failure, Result};
 use crate::warnings::Warnings;
 use crate::watch::SharedFrames;
+use crate::workers::{Work, WorkerPool};
 use crate::{audit, authn, health, measure, reviews, traffic, usage, verbs};
 
 /// What all requests share.
@@ -41,6 +43,7 @@ pub struct Server {
     pub openapi: OpenApi,
     pub frames: SharedFrames,
     pub gates: Gates,
+    workers: Arc<WorkerPool>,
     measured: measure::Requests,
     seeds: Seeds,
     pub authorizer: Authorizer,
@@ -61,6 +64,8 @@ pub struct Call {
     /// For the audit log.
     pub notes: Notes,
     pub warnings: Warnings,
+    pub work: Work,
+    pub connection: crate::Connection,
 }
 
 impl Server {
@@ -72,6 +77,7 @@ impl Server {
             openapi: OpenApi::new(kinds, &format!("{} {}", config.version, config.commit)),
             frames: SharedFrames::default(),
             gates: Gates::new(&config.limits),
+            workers: Arc::default(),
             measured: measure::Requests::default(),
             seeds: Seeds::new(config.seed),
             authorizer: Authorizer::default(),
@@ -107,7 +113,10 @@ impl Server {
             Ok(query) => AssertUnwindSafe(self.answer(&route, &query, &mut who, &warnings, request))
                 .catch_unwind()
                 .await
-                .unwrap_or_else(|_| Err(Failure::internal("the request could not be carried out; the log says why"))),
+                .unwrap_or_else(|_| {
+                    record_panic(&path);
+                    Err(Failure::internal("the request could not be carried out; the log says why"))
+                }),
             Err(failure) => Err(failure),
         };
         let mut response = answer.unwrap_or_else(|mut failure| {
@@ -117,6 +126,8 @@ impl Server {
             failure.into_response()
         });
         warnings.write(response.headers_mut());
+        let is_anonymous = who.user.name.is_empty() || who.user.is_in(authz::UNAUTHENTICATED);
+        let series = if is_anonymous { series.without_resource() } else { series };
         self.measured.record(series, response.status(), start.elapsed());
         note(&route, &who.user.name, response.status(), start.elapsed());
         let Some((audit, resource, arrived)) = audited else { return response };
@@ -139,6 +150,11 @@ impl Server {
             None => authn::of_token(self, request.headers()).await?,
         };
         who.user = user.clone();
+        if let Some(authn::OnAuthenticated(notify)) = request.extensions().get()
+            && !user.is_in(authz::UNAUTHENTICATED)
+        {
+            notify(&user);
+        }
         let switches = request.headers().contains_key(header::UPGRADE);
         let seats = self.gates.enter(route, query, &user, switches)?;
         if user.is_in(authz::UNAUTHENTICATED) && matches!(route, Route::Resource(_)) {
@@ -152,7 +168,9 @@ impl Server {
             Route::Path { path, .. } => self.path(request.method(), path, query, request.headers())?,
             Route::Resource(resource) => {
                 let beside = (who.notes.clone(), warnings.clone());
-                self.resource(resource, query, (user, ends), beside, request).await?
+                let work = Work::new(self.workers.clone(), share(&who.user));
+                let response = pin!(self.resource(resource, query, (user, ends), beside, work.clone(), request));
+                work.drive(response).await?
             }
         };
         Ok(seats.until_sent(response))
@@ -215,6 +233,7 @@ impl Server {
         query: &Query,
         (user, ends): (User, Option<Instant>),
         (notes, warnings): (Notes, Warnings),
+        work: Work,
         request: Request<Body>,
     ) -> Result<Response> {
         if resource.group == usage::GROUP {
@@ -228,7 +247,7 @@ impl Server {
         let Resource { group, version, resource: plural, .. } = resource;
         if let Some(review) = self.kinds.review(group, version, plural) {
             self.check_serving()?;
-            return reviews::answer(self, review, resource, query, (&user, &warnings), request).await;
+            return reviews::answer(self, review, resource, query, (&user, &warnings), &work, request).await;
         }
         let (kind, view) = self.kinds.by_version(group, version, plural).ok_or_else(Failure::no_such_path)?;
         self.check_serving().inspect_err(|_| dismiss(&request))?;
@@ -236,7 +255,8 @@ impl Server {
         let headers = std::mem::take(&mut parts.headers);
         warnings.add(kind.deprecation());
         let (server, resource, query) = (self.clone(), resource.clone(), query.clone());
-        let call = Call { server, kind, view, resource, query, headers, user, ends, notes, warnings };
+        let connection = parts.extensions.get::<crate::Connection>().cloned().unwrap_or_default();
+        let call = Call { server, kind, view, resource, query, headers, user, ends, notes, warnings, work, connection };
         verbs::dispatch(call, parts, body).await
     }
 
@@ -318,6 +338,12 @@ impl Call {
         let indented = encoding == Encoding::Json && self.query.flag("pretty");
         Answer { headers: &self.headers, encoding: if indented { Encoding::Indented } else { encoding } }
     }
+}
+
+/// Logs and counts a panic that was contained to one request. `request` is its path, or the part of it that failed.
+pub fn record_panic(request: &str) {
+    metrics::counter!("hactl_panics_total", "component" => "request").increment(1);
+    tracing::error!(request, "a request panicked");
 }
 
 fn note(route: &Route, user: &str, status: StatusCode, elapsed: std::time::Duration) {

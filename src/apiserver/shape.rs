@@ -10,6 +10,9 @@ use crate::negotiate::Form;
 use crate::server::Call;
 use crate::status::{Failure, Result};
 
+/// Copying an object is taken to be this many times cheaper than parsing it.
+const COPY_DISCOUNT: usize = 16;
+
 /// What a Table row carries beside its cells.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Include {
@@ -68,6 +71,12 @@ impl Shape {
     /// Whether the objects themselves are written, byte by byte as they are stored.
     pub fn copies(&self) -> bool {
         self.form == Form::Object && self.view.is_none() && !self.scale
+    }
+
+    /// Returns the cost of writing stored objects of this size as JSON, as bytes of input for the worker pool.
+    pub fn cost(&self, bytes: usize) -> usize {
+        // Secrets are parsed to be decrypted.
+        if self.copies() && self.kind.plural != "secrets" { bytes / COPY_DISCOUNT } else { bytes }
     }
 
     fn api_version(&self) -> String {

@@ -325,6 +325,7 @@ impl IntoResponse for Failure {
         let status = StatusCode::from_u16(self.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let mut response = (status, self.body().to_string()).into_response();
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        response.extensions_mut().insert(crate::Finite);
         if self.retry_s > 0 {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(self.retry_s));
         }

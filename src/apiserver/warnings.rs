@@ -11,6 +11,8 @@ use serde_json::Value;
 /// A header with more is refused by proxies, and the answer with it.
 const ALL_BYTES_MAX: usize = 4096;
 const TEXT_CHARS_MAX: usize = 1024;
+/// More warnings than this would not fit in the headers.
+const WARNINGS_MAX: usize = 256;
 
 /// Of the annotations that a write gives a workload, a pod or a template, those that look like hactl's and are not: who mistypes one
 /// believes the pod to be protected.
@@ -49,7 +51,7 @@ impl Warnings {
     pub fn add(&self, more: impl IntoIterator<Item = String>) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         for warning in more {
-            if !all.contains(&warning) {
+            if all.len() < WARNINGS_MAX && !all.contains(&warning) {
                 all.push(warning);
             }
         }

@@ -26,7 +26,7 @@ use http::{HeaderValue, header};
 use replica::watch::{Filter, Watcher};
 use state::{Compacted, Event, Record, Revision};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::measure::Watching;
 use crate::negotiate;
@@ -35,8 +35,10 @@ use crate::read;
 use crate::rows::Rows;
 use crate::server::Call;
 use crate::shape::Shape;
+use crate::stale_reads::close_when_compacted;
 use crate::status::{Failure, Result};
 use crate::streams::{Offer, Switched, pieces};
+use crate::workers::{Work, record_bytes};
 
 /// Without `timeoutSeconds` a watch lives 30 to 60 minutes, at random, so that clients do not come back all at once.
 const TIMEOUT_DEFAULT_S: u64 = 1800;
@@ -45,8 +47,6 @@ const TIMEOUT_MAX_S: u64 = 365 * 24 * 3600;
 const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
 /// A bookmark is due this long before the end, so that the client resumes from it.
 const BOOKMARK_BEFORE_END: Duration = Duration::from_secs(2);
-/// Initial objects are written in chunks of about this size.
-const CHUNK_BYTES: usize = 64 * 1024;
 /// The change of an object of at least this size is written once for all watchers; smaller ones cost less to copy than to
 /// look up.
 const SHARED_BYTES_MIN: usize = 16 * 1024;
@@ -88,11 +88,13 @@ pub async fn watch(call: Call, parts: Parts) -> Result<Response> {
         watcher: call.replica().watch(filter(&call, &options.selectors), start),
         now: call.server.config.now.clone(),
         shutdown: call.server.config.shutdown.clone(),
+        initial_guard: initial.then(|| close_when_compacted(&call, root.revision())),
         initial: if initial {
             Rows::new(root, call.kind, namespace, options.selectors.clone())
         } else {
             Rows::none(call.kind, options.selectors.clone())
         },
+        work: call.work.clone(),
         ready: VecDeque::new(),
         shared: call.server.frames.clone(),
         initial_end: (options.initial_events == Some(true) && options.bookmarks).then_some(start),
@@ -168,6 +170,9 @@ struct Frames {
     selectors: Selectors,
     shape: Shape,
     initial: Rows,
+    /// Held while `initial` keeps its root.
+    initial_guard: Option<DropGuard>,
+    work: Work,
     /// What is written and not sent yet: a large frame is a piece of its own.
     ready: VecDeque<Bytes>,
     shared: SharedFrames,
@@ -188,7 +193,7 @@ impl Frames {
         if let Some(chunk) = self.ready.pop_front() {
             return Some(chunk);
         }
-        let mut out = self.next_initial();
+        let mut out = self.next_initial().await;
         while out.is_empty() && self.ready.is_empty() {
             if self.done {
                 return None;
@@ -205,7 +210,7 @@ impl Frames {
                 batch = self.watcher.next() => {
                     self.shape.now = (self.now)();
                     match batch {
-                        Ok(batch) => batch.events.iter().for_each(|event| self.change(event, &mut out)),
+                        Ok(batch) => self.changes(&batch.events, &mut out).await,
                         Err(compacted) => {
                             self.done = true;
                             error(&expired(compacted), &mut out);
@@ -220,22 +225,20 @@ impl Frames {
         self.ready.pop_front()
     }
 
-    fn next_initial(&mut self) -> Vec<u8> {
+    async fn next_initial(&mut self) -> Vec<u8> {
         let mut out = Vec::new();
+        let batch = self.initial.next_batch(&self.work).await;
+        self.initial_guard.take_if(|_| self.initial.is_over());
         let (shape, columns, sealer) = (&self.shape, &mut self.columns_due, self.sealer.as_deref());
-        let mut closed = None;
-        self.initial.visit(|record| {
-            let record = match seal::open(record, sealer) {
-                Ok(record) => record,
-                Err(why) => {
-                    closed = Some(why);
-                    return false;
-                }
-            };
-            let columns = std::mem::take(columns);
-            frame("ADDED", &mut out, |out| shape.write_object(&record, record.revision, columns, out));
-            out.len() < CHUNK_BYTES
-        });
+        let write = || -> std::result::Result<(), String> {
+            for record in &batch.records {
+                let record = seal::open(record, sealer)?;
+                let columns = std::mem::take(columns);
+                frame("ADDED", &mut out, |out| shape.write_object(&record, record.revision, columns, out));
+            }
+            Ok(())
+        };
+        let closed = self.work.run(shape.cost(batch.bytes), write).await.err();
         if let Some(why) = closed {
             self.fail(why, &mut out);
             return out;
@@ -246,6 +249,13 @@ impl Frames {
             frame("BOOKMARK", &mut out, |out| self.shape.write_bookmark(revision, true, out));
         }
         out
+    }
+
+    async fn changes(&mut self, events: &[Arc<Event>], out: &mut Vec<u8>) {
+        let records = events.iter().filter_map(|event| event.new.as_ref().or(event.old.as_ref()));
+        let bytes: usize = records.map(|record| record_bytes(record)).sum();
+        let (work, cost) = (self.work.clone(), self.shape.cost(bytes).max(self.selectors.cost));
+        work.run(cost, || events.iter().for_each(|event| self.change(event, out))).await;
     }
 
     /// What one change is to this watcher: selectors turn it into the appearance or disappearance of an object.

@@ -20,6 +20,7 @@ use crate::route::Resource;
 use crate::server::Server;
 use crate::status::{Failure, Result};
 use crate::warnings::Warnings;
+use crate::workers::Work;
 use crate::{body, negotiate, write};
 
 /// One question, decoded.
@@ -39,6 +40,7 @@ pub async fn answer(
     resource: &Resource,
     query: &Query,
     (user, warnings): (&User, &Warnings),
+    work: &Work,
     request: Request<Body>,
 ) -> Result<Response> {
     if review.namespaced == resource.namespace.is_empty() {
@@ -51,6 +53,7 @@ pub async fn answer(
     let headers = parts.headers;
     let options = WriteOptions::parse(query, &headers, Sent::Create)?;
     let bytes = body::read_of(server, user, body).await?;
+    work.reserve(body::decoding_cost(&headers, &bytes)).await?;
     let parsed = body::decode(&headers, &bytes)?;
     let (mut object, unknown) = decode(review, parsed.value)?;
     let of = (review.api_version(), review.kind);

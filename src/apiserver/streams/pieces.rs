@@ -35,9 +35,17 @@ pub async fn send<E>(socket: WebSocket, pieces: impl Stream<Item = Result<Messag
         let mut pieces = std::pin::pin!(pieces);
         let mut silence = tokio::time::interval(PONG_EVERY);
         loop {
+            // The next piece is polled while a pong waits for the client: it may have been granted a worker of the
+            // pool.
+            let pongs = async {
+                silence.tick().await;
+                while to.send(Message::Pong(Bytes::new())).await.is_ok() {
+                    silence.tick().await;
+                }
+            };
             let piece = tokio::select! {
                 piece = pieces.next() => piece,
-                _ = silence.tick() => Some(Ok(Message::Pong(Bytes::new()))),
+                () = pongs => return false,
             };
             let sent = match piece {
                 Some(Ok(message)) => to.send(message).await.is_ok(),

@@ -1,11 +1,13 @@
 //! How a client asks for another protocol on its connection, and the answer that switches to it.
 
 use std::future::Future;
+use std::panic::AssertUnwindSafe;
 
 use axum::body::Body;
 use axum::extract::FromRequestParts;
 use axum::extract::ws::{WebSocket, WebSocketUpgrade};
 use axum::response::Response;
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
@@ -34,7 +36,7 @@ pub struct Connection {
     pub dismissed: CancellationToken,
     /// What still goes on on it.
     pub tasks: TaskTracker,
-    /// Ends that.
+    /// Ends those tasks, and closes the connection.
     pub ended: CancellationToken,
 }
 
@@ -80,15 +82,13 @@ impl Offer {
         if !spdy && !asked.eq_ignore_ascii_case("websocket") {
             return Err(Failure::bad_request("Upgrade request required: this is spoken over WebSocket or SPDY/3.1"));
         }
-        let connection = parts.extensions.get::<Connection>().cloned().unwrap_or_default();
         let way = if spdy { spoken.spdy(&mut parts)? } else { spoken.websocket(&mut parts).await? };
-        Ok(Self { way, connection, over: call.over() })
+        Ok(Self { way, connection: call.connection.clone(), over: call.over() })
     }
 
     /// To pass on what a program behind a proxy has answered with 101. `switch` is the client's connection.
-    pub fn passed_on(call: &Call, parts: &Parts, switch: OnUpgrade, answer: Response) -> Self {
-        let connection = parts.extensions.get::<Connection>().cloned().unwrap_or_default();
-        Self { way: Way::Bytes { switch, answer }, connection, over: call.over() }
+    pub fn passed_on(call: &Call, switch: OnUpgrade, answer: Response) -> Self {
+        Self { way: Way::Bytes { switch, answer }, connection: call.connection.clone(), over: call.over() }
     }
 
     /// A WebSocket on which only this server speaks, and its protocol; `None`: the request asks for no other protocol.
@@ -109,10 +109,9 @@ impl Offer {
             return Err(not_spoken(spoken));
         }
         let chosen = chosen.cloned();
-        let connection = parts.extensions.get::<Connection>().cloned().unwrap_or_default();
         let upgrade = accepted(&mut parts).await?.protocols(chosen.clone());
         let way = Way::WebSocket(Box::new(upgrade));
-        let offer = Self { way, connection, over: call.over() };
+        let offer = Self { way, connection: call.connection.clone(), over: call.over() };
         Ok(Some((offer, chosen.unwrap_or_default())))
     }
 
@@ -133,7 +132,11 @@ impl Offer {
         let run = move |switched: Switched| async move {
             let _held = held;
             tokio::select! {
-                () = session(switched) => {}
+                outcome = AssertUnwindSafe(session(switched)).catch_unwind() => {
+                    if outcome.is_err() {
+                        crate::record_panic("upgraded connection");
+                    }
+                }
                 () = ended.cancelled() => {}
                 () = over => {}
             }

@@ -33,7 +33,7 @@ pub async fn show(call: &Call) -> Result<Response> {
             let selectors = ListOptions::parse(call, false)?.selectors;
             all.retain(|component| selectors.matches(component));
             let meta = ListMeta { revision, ..ListMeta::default() };
-            call.answer(accepted.encoding).list(shape, &meta, Items::Page(all.into_iter())).await
+            call.answer(accepted.encoding).list(call, shape, &meta, Items::Page(all.into_iter())).await
         }
         "get" => {
             let named =

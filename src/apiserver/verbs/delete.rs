@@ -16,6 +16,7 @@ use crate::query::{self, Query};
 use crate::reply::Reply;
 use crate::server::Call;
 use crate::status::{self, Failure, Result};
+use crate::workers::record_bytes;
 use crate::write::{self, ATTEMPTS_MAX};
 
 /// Waits for dependents with `blockOwnerDeletion`.
@@ -175,6 +176,7 @@ async fn step(
     options: &DeleteOptions,
 ) -> Result<Option<Removal>> {
     check_preconditions(call.kind, key, record, options)?;
+    call.work.reserve(record_bytes(record)).await?;
     let old = control::record::parse(&*call.opened(record)?);
     let mut cx = call.server.context();
     let mut judged = old.clone();

@@ -1,10 +1,8 @@
 //! LIST: which state, which page, which objects.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use axum::response::Response;
-use control::seal;
 use state::{Key, Record, Revision};
 
 use crate::negotiate;
@@ -25,37 +23,23 @@ pub async fn list(call: &Call) -> Result<Response> {
     let accepted = negotiate::accepted(&call.headers, true)?;
     let options = ListOptions::parse(call, false)?;
     let shape = Shape::new(call, accepted.form)?;
-    // What lies sealed is opened first, so that one that does not open fails the list instead of cutting it short.
-    let sealed = seal::concerns(&call.key());
     // Few have a label, as a rule: those are found by it, and need not be streamed.
     let by_label = !call.resource.namespace.is_empty() && !options.selectors.labels.pairs().is_empty();
     let present = options.limit == 0 && options.token.is_none() && !matches!(options.version, Version::Exact(_));
-    let (meta, items) = if present && !sealed && !by_label {
+    let (meta, items) = if present && !by_label {
         let root = read::at(call.replica(), options.version).await?;
         let meta = ListMeta { revision: root.revision(), ..ListMeta::default() };
         (meta, Items::All(Rows::new(root, call.kind, &call.resource.namespace, options.selectors)))
     } else {
         let page = page(call, &options).await?;
-        (page.meta.clone(), page.items(call)?)
+        (page.meta, Items::Page(page.records.into_iter()))
     };
-    call.answer(accepted.encoding).list(shape, &meta, items).await
+    call.answer(accepted.encoding).list(call, shape, &meta, items).await
 }
 
 pub struct Page {
     pub meta: ListMeta,
     pub records: Vec<Arc<Record>>,
-}
-
-impl Page {
-    /// What is answered of it.
-    pub fn items(mut self, call: &Call) -> Result<Items> {
-        for record in &mut self.records {
-            if let Cow::Owned(opened) = call.opened(record)? {
-                *record = Arc::new(opened);
-            }
-        }
-        Ok(Items::Page(self.records.into_iter()))
-    }
 }
 
 /// One page of the objects that match.
@@ -67,6 +51,7 @@ pub async fn page(call: &Call, options: &ListOptions) -> Result<Page> {
         None => options.version,
     };
     let root = read::at(call.replica(), version).await?;
+    call.work.reserve(options.selectors.cost).await?;
     let exact = match version {
         Version::Exact(revision) if revision != root.revision() => Some(revision),
         _ => None,

@@ -12,6 +12,7 @@ use crate::query::{self, Sent, WriteOptions};
 use crate::reply::Reply;
 use crate::server::Call;
 use crate::status::{Failure, Result};
+use crate::workers::record_bytes;
 use crate::write::{self, ATTEMPTS_MAX};
 use crate::{body, reviews};
 
@@ -38,6 +39,7 @@ pub async fn bind(call: &Call, body: Body) -> Result<Response> {
     for attempt in 1.. {
         let root = write::root(call, true).await?;
         let record = root.get(&key).ok_or_else(|| Failure::not_found(call.kind, name))?;
+        call.work.reserve(record_bytes(record)).await?;
         let cx = call.server.context();
         let pod = bound(&root, control::record::parse(record), &binding, &cx)
             .map_err(|why| Failure::conflict_on("pods/binding", name, &why))?;

@@ -22,6 +22,7 @@ use crate::read;
 use crate::server::Call;
 use crate::status::{Failure, Result};
 use crate::streams::{Offer, Switched, over_link, switch};
+use crate::workers::record_bytes;
 
 /// What concerns one connection, and who the user is here.
 const NOT_PASSED_ON: &[&str] = &[
@@ -96,7 +97,7 @@ pub async fn proxy(call: &Call, mut parts: Parts, body: Body) -> Result<Response
         let unasked = || Failure::no_answer("error trying to reach service: it switched protocols unasked");
         let switch = switch.ok_or_else(unasked)?;
         let program = hyper::upgrade::on(&mut response);
-        let offer = Offer::passed_on(call, &parts, switch, response.map(|_| Body::empty()));
+        let offer = Offer::passed_on(call, switch, response.map(|_| Body::empty()));
         return Ok(offer.switch(|switched| async move {
             let (Switched::Bytes(mut client), Ok(program)) = (switched, program.await) else { return };
             // Whichever ends first ends the other; how is nobody's news.
@@ -149,11 +150,9 @@ fn strip(headers: &mut HeaderMap) {
         .flat_map(|value| value.split(','))
         .filter_map(|name| name.trim().parse().ok())
         .collect();
-    let gone = |name: &HeaderName| {
-        NOT_PASSED_ON.contains(&name.as_str()) || name.as_str().starts_with(IMPERSONATION) || named.contains(name)
-    };
+    let gone = |name: &HeaderName| NOT_PASSED_ON.contains(&name.as_str()) || name.as_str().starts_with(IMPERSONATION);
     let gone: Vec<HeaderName> = headers.keys().filter(|name| gone(name)).cloned().collect();
-    for name in gone {
+    for name in gone.into_iter().chain(named) {
         headers.remove(name);
     }
 }
@@ -211,15 +210,20 @@ async fn service(call: &Call, name: &Name<'_>) -> Result<(PodRef, u16)> {
     let namespace = &call.resource.namespace;
     let key = control::record::key(call.kind, namespace, name.name);
     let record = root.get(&key).ok_or_else(|| Failure::not_found(call.kind, name.name))?;
-    let port = service_port(&control::record::parse(record), name.port).ok_or_else(|| {
+    let port = call.work.run(record_bytes(record), || service_port(&control::record::parse(record), name.port)).await;
+    let port = port.ok_or_else(|| {
         Failure::no_answer(format!("no service port {:?} found for service {:?}", name.port, name.name))
     })?;
     let label = (SERVICE_NAME, name.name);
     let slices = root.labelled("discovery.k8s.io", "endpointslices", namespace, &[label]);
     let mut ready: Vec<(String, u16)> = Vec::new();
-    for (_, slice) in slices {
-        ready.extend(endpoints(&control::record::parse(slice), &port));
-    }
+    let bytes = slices.iter().map(|(_, slice)| record_bytes(slice)).sum();
+    let collect = || {
+        for (_, slice) in slices {
+            ready.extend(endpoints(&control::record::parse(slice), &port));
+        }
+    };
+    call.work.run(bytes, collect).await;
     let none = || Failure::no_answer(format!("no endpoints available for service {:?}", name.name));
     if ready.is_empty() {
         return Err(none());

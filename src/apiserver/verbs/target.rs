@@ -1,18 +1,19 @@
 //! The pod and container that a stream is meant for.
 
 use objects::meta;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::config::{PodRef, StreamError};
 use crate::query::Version;
 use crate::read;
 use crate::server::Call;
 use crate::status::{Failure, Result};
+use crate::workers::record_bytes;
 
 /// The annotation that names the container meant when none is named.
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 
-/// A pod, and its object.
+/// A pod, and the fields of its object that select a container or a port.
 pub struct Target {
     pub pod: PodRef,
     pub object: Value,
@@ -35,7 +36,8 @@ impl Target {
             uid: control::emit::uid_on_node(record).to_owned(),
             node: record.header.node.clone(),
         };
-        Ok(Self { pod, object: control::record::parse(record) })
+        let object = call.work.run(record_bytes(record), || summary(&control::record::parse(record))).await;
+        Ok(Self { pod, object })
     }
 
     /// One that has a node.
@@ -60,6 +62,22 @@ impl Target {
     pub fn container(&self, asked: &str) -> Result<String> {
         container(asked, &self.object)
     }
+}
+
+/// Copies the fields that a [`Target`] needs. A request holds them for as long as the node takes to respond.
+fn summary(pod: &Value) -> Value {
+    let mut summary = json!({});
+    for path in [&["metadata", "name"][..], &["metadata", "annotations", DEFAULT_CONTAINER], &["status", "phase"]] {
+        meta::copy(&mut summary, pod, path);
+    }
+    for field in ["containers", "initContainers", "ephemeralContainers"] {
+        let containers = meta::list(pod, &["spec", field]).iter().map(|container| {
+            let first_port = Vec::from_iter(meta::list(container, &["ports"]).first());
+            json!({"name": container["name"], "ports": first_port})
+        });
+        meta::set(&mut summary, &["spec", field], containers.collect());
+    }
+    summary
 }
 
 fn container(asked: &str, pod: &Value) -> Result<String> {

@@ -21,6 +21,7 @@ use crate::query::{Sent, WriteOptions};
 use crate::reply::{Reply, Written};
 use crate::server::Call;
 use crate::status::{Failure, Result};
+use crate::workers::record_bytes;
 use crate::write::{self, ATTEMPTS_MAX, Writer};
 use crate::{body, negotiate};
 
@@ -38,6 +39,9 @@ enum PatchType {
     Merge,
     Strategic,
 }
+
+/// The size to which `copy` operations are assumed to grow an object, as bytes of input for the worker pool.
+const COPY_BYTES: usize = 1 << 20;
 
 const PATCH_TYPES: &str = "application/json-patch+json, application/merge-patch+json, \
      application/strategic-merge-patch+json, application/apply-patch+yaml";
@@ -58,6 +62,11 @@ pub async fn write(call: &Call, body: Body) -> Result<Response> {
         None if patches => configuration(call, &bytes, &options)?,
         None => Change::Put(body::decode(&call.headers, &bytes)?),
     };
+    if let Change::Patch(PatchType::Json, patch) = &change
+        && meta::list(&patch.value, &[]).iter().any(|operation| operation["op"] == "copy")
+    {
+        call.work.reserve(COPY_BYTES).await?;
+    }
     let writer = Writer {
         manager: &options.manager,
         subresource: match call.resource.subresource.as_str() {
@@ -120,6 +129,8 @@ async fn attempt_on(
     writer: &Writer<'_>,
     options: &WriteOptions,
 ) -> Result<Written, Attempt> {
+    // The object may have grown since the body was read.
+    call.work.reserve(record_bytes(record)).await?;
     let old = control::record::parse(&*call.opened(record)?);
     let mut cx = call.server.context();
     let mut object = next(call, change, &old, writer, options, &cx)?;

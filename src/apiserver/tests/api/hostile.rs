@@ -142,19 +142,16 @@ async fn slow_large_bodies_of_one_user_leave_room_for_others() {
     let body = futures::stream::iter([Ok::<_, std::io::Error>(beginning)]).chain(futures::stream::pending());
     let mut request = Request::post(MAPS).body(Body::from_stream(body)).expect("a request");
     request.extensions_mut().insert(api.user.clone().expect("somebody"));
-    let slow = tokio::spawn(api.router.clone().oneshot(request));
-    while api.post(MAPS, large("refused")).await.status != StatusCode::TOO_MANY_REQUESTS {
-        api.delete(&format!("{MAPS}/refused"), json!(null)).await;
-        tokio::task::yield_now().await;
-    }
+    let mut slow = Box::pin(api.router.clone().oneshot(request));
+    assert!(futures::FutureExt::now_or_never(&mut slow).is_none(), "it waits for the rest of its body");
     let refused = api.post(MAPS, large("refused")).await;
+    assert_eq!(refused.status, StatusCode::TOO_MANY_REQUESTS, "{}", refused.text);
     assert!(refused.text.contains("api-large-bodies"), "{}", refused.text);
     assert_eq!(api.config_map("small", json!({})).await.status, StatusCode::CREATED);
     let user = api.user.replace(User::authenticated("other", vec![MASTERS.into()]));
     assert_eq!(api.post(MAPS, large("other")).await.status, StatusCode::CREATED, "another user has room");
     api.user = user;
-    slow.abort();
-    assert!(slow.await.is_err(), "given up");
+    drop(slow);
     assert_eq!(api.post(MAPS, large("later")).await.status, StatusCode::CREATED);
 }
 

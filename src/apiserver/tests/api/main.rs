@@ -8,6 +8,7 @@ mod ephemeral;
 mod eviction;
 mod forms;
 mod hostile;
+mod large;
 mod protobuf;
 mod resize;
 mod reviews;

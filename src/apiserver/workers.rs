@@ -1,0 +1,261 @@
+//! The worker pool for large requests: it keeps decoding, patching, validating and encoding of large objects off the
+//! async threads that serve node heartbeats and small requests.
+//!
+//! ```text
+//! small ─▶ runs where it is, without a lock
+//! large ─▶ bytes in progress (per user, in total) ─▶ a worker (per user, in total) for each stretch between two awaits
+//! ```
+//!
+//! A worker is a permit to call [`tokio::task::block_in_place`], which hands the thread's other tasks to another
+//! thread. The work therefore borrows from its request, and a panic unwinds into the request. On a single-threaded
+//! runtime (tests and the simulation) the permits apply, but the work stays on that thread.
+//!
+//! **Invariant:** one user occupies at most half of the workers and a quarter of the bytes. The queues are first in,
+//! first out, and bounded by the inflight limits, because every waiter is an admitted request.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::task::Poll;
+use std::time::Duration;
+
+use state::Record;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::status::{Failure, Result};
+
+/// Work on more input than this runs on the pool.
+pub const INLINE_BYTES_MAX: usize = 32 << 10;
+/// The input of one user's large requests in progress. Parsed JSON takes up to 50 times the size of its text.
+pub const USER_BYTES_MAX: usize = 4 << 20;
+/// The input of all large requests in progress.
+const TOTAL_BYTES_MAX: usize = 4 * USER_BYTES_MAX;
+/// The pool has one worker for each core, within these bounds.
+const WORKERS_MIN: usize = 2;
+const WORKERS_MAX: usize = 16;
+/// A request that cannot start within this time is rejected with 429.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns the size of a stored object in bytes.
+pub fn record_bytes(record: &Record) -> usize {
+    record.body.len() + record.managed_fields.len()
+}
+
+/// The pool of one API server.
+pub struct WorkerPool {
+    total: Capacity,
+    workers_per_user: usize,
+    users: Mutex<HashMap<String, Weak<Capacity>>>,
+}
+
+struct Capacity {
+    workers: Arc<Semaphore>,
+    bytes: Arc<Semaphore>,
+}
+
+impl Capacity {
+    fn new(workers: usize, bytes: usize) -> Self {
+        Self { workers: Arc::new(Semaphore::new(workers)), bytes: Arc::new(Semaphore::new(bytes)) }
+    }
+}
+
+/// A part of one user's capacity and of the total capacity, returned on drop.
+struct Permit {
+    _permits: [Option<OwnedSemaphorePermit>; 2],
+    _user: Arc<Capacity>,
+}
+
+impl Default for WorkerPool {
+    fn default() -> Self {
+        let cores = std::thread::available_parallelism().map_or(WORKERS_MIN, usize::from);
+        Self::new(cores.clamp(WORKERS_MIN, WORKERS_MAX))
+    }
+}
+
+impl WorkerPool {
+    fn new(workers: usize) -> Self {
+        Self { total: Capacity::new(workers, TOTAL_BYTES_MAX), workers_per_user: workers / 2, users: Mutex::default() }
+    }
+
+    fn capacity_of(&self, user: &str) -> Arc<Capacity> {
+        let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(capacity) = users.get(user).and_then(Weak::upgrade) {
+            return capacity;
+        }
+        users.retain(|_, capacity| capacity.strong_count() > 0);
+        let capacity = Arc::new(Capacity::new(self.workers_per_user, USER_BYTES_MAX));
+        users.insert(user.to_owned(), Arc::downgrade(&capacity));
+        capacity
+    }
+
+    async fn acquire(&self, user: &str, resource: fn(&Capacity) -> &Arc<Semaphore>, amount: u32) -> Permit {
+        let user = self.capacity_of(user);
+        // Acquiring fails only on a closed semaphore, and these are never closed.
+        let own = resource(&user).clone().acquire_many_owned(amount).await.ok();
+        let shared = resource(&self.total).clone().acquire_many_owned(amount).await.ok();
+        Permit { _permits: [own, shared], _user: user }
+    }
+}
+
+/// One request's handle on the pool. Clones share their state.
+#[derive(Clone)]
+pub struct Work(Arc<WorkState>);
+
+struct WorkState {
+    pool: Arc<WorkerPool>,
+    user: String,
+    /// Whether [`Work::drive`] polls the request on the pool.
+    is_large: AtomicBool,
+    bytes: Mutex<Option<Permit>>,
+}
+
+impl Work {
+    /// `user` is the key by which the pool is shared fairly.
+    pub fn new(pool: Arc<WorkerPool>, user: &str) -> Self {
+        let (is_large, bytes) = (AtomicBool::new(false), Mutex::default());
+        Self(Arc::new(WorkState { pool, user: user.to_owned(), is_large, bytes }))
+    }
+
+    /// Runs a request: in place at first, and on the pool once it has called [`Work::reserve`] with a large size.
+    pub async fn drive<T>(&self, request: impl Future<Output = T>) -> T {
+        let mut request = std::pin::pin!(request);
+        loop {
+            let polled = if self.is_large() {
+                let _worker = self.worker().await;
+                std::future::poll_fn(|cx| Poll::Ready(off_thread(|| request.as_mut().poll(cx)))).await
+            } else {
+                std::future::poll_fn(|cx| Poll::Ready(request.as_mut().poll(cx))).await
+            };
+            if let Poll::Ready(output) = polled {
+                self.0.is_large.store(false, Ordering::Relaxed);
+                self.set_bytes(None);
+                return output;
+            }
+            // The request has registered this task's waker.
+            suspend(false).await;
+        }
+    }
+
+    /// Declares that the rest of the request works on `bytes` of input, and moves it to the pool if that is large.
+    /// The request must not wait for its client or for a pod afterwards. Only the first large size counts.
+    ///
+    /// # Errors
+    /// 429 when earlier large requests do not make room within [`QUEUE_TIMEOUT`].
+    pub async fn reserve(&self, bytes: usize) -> Result<()> {
+        if bytes <= INLINE_BYTES_MAX || self.is_large() {
+            return Ok(());
+        }
+        let permit = self.0.pool.acquire(&self.0.user, |capacity| &capacity.bytes, bytes.min(USER_BYTES_MAX) as u32);
+        let permit = tokio::time::timeout(QUEUE_TIMEOUT, permit).await.map_err(|_| {
+            Failure::too_many_requests("too many large requests are in progress, please try again later")
+        })?;
+        self.set_bytes(Some(permit));
+        self.0.is_large.store(true, Ordering::Relaxed);
+        suspend(true).await;
+        Ok(())
+    }
+
+    /// Runs one step that works on `bytes` of input and keeps little of it, on the pool if that is large.
+    /// The caller must keep polling the future or drop it, because a worker is granted to it while it waits.
+    pub async fn run<T>(&self, bytes: usize, step: impl FnOnce() -> T) -> T {
+        // A large request is on a worker already, and would wait for itself.
+        if bytes <= INLINE_BYTES_MAX || self.is_large() {
+            return step();
+        }
+        let _worker = self.worker().await;
+        off_thread(step)
+    }
+
+    fn is_large(&self) -> bool {
+        self.0.is_large.load(Ordering::Relaxed)
+    }
+
+    fn set_bytes(&self, permit: Option<Permit>) {
+        *self.0.bytes.lock().unwrap_or_else(PoisonError::into_inner) = permit;
+    }
+
+    async fn worker(&self) -> Permit {
+        self.0.pool.acquire(&self.0.user, |capacity| &capacity.workers, 1).await
+    }
+}
+
+fn off_thread<T>(step: impl FnOnce() -> T) -> T {
+    match Handle::current().runtime_flavor() {
+        RuntimeFlavor::MultiThread => tokio::task::block_in_place(step),
+        _ => step(),
+    }
+}
+
+/// Returns `Pending` once. Without `wake`, something else must wake the task.
+async fn suspend(wake: bool) {
+    let mut is_first = true;
+    std::future::poll_fn(|cx| {
+        if !std::mem::take(&mut is_first) {
+            return Poll::Ready(());
+        }
+        if wake {
+            cx.waker().wake_by_ref();
+        }
+        Poll::Pending
+    })
+    .await;
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    const LARGE: usize = INLINE_BYTES_MAX + 1;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn a_busy_user_blocks_neither_the_runtime_nor_other_users() {
+        let pool = Arc::new(WorkerPool::new(2));
+        let (started, has_started) = oneshot::channel();
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let work = Work::new(pool.clone(), "busy");
+        let busy = tokio::spawn(async move {
+            let inner = work.clone();
+            let request = async move {
+                assert!(inner.reserve(LARGE).await.is_ok());
+                started.send(()).expect("the test waits");
+                released.recv().expect("released");
+                inner.run(LARGE, || ()).await;
+            };
+            work.drive(request).await;
+        });
+        has_started.await.expect("started");
+
+        let other = Work::new(pool.clone(), "other");
+        let other = tokio::spawn(async move { other.run(LARGE, || 1).await });
+        assert_eq!(tokio::time::timeout(QUEUE_TIMEOUT, other).await.expect("in time").expect("no panic"), 1);
+        let again = Work::new(pool, "busy");
+        assert!(again.run(LARGE, || ()).now_or_never().is_none(), "the user's half is taken");
+        assert!(again.run(INLINE_BYTES_MAX, || ()).now_or_never().is_some(), "small work never waits");
+        release.send(()).expect("the request waits");
+        busy.await.expect("no panic");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn bytes_in_progress_are_limited_per_user() {
+        let pool = Arc::new(WorkerPool::new(2));
+        let [first, second, other] = ["a", "a", "b"].map(|user| Work::new(pool.clone(), user));
+        assert!(first.reserve(usize::MAX).await.is_ok());
+        assert_eq!(second.reserve(LARGE).await.err().map(|failure| failure.code), Some(429));
+        assert!(other.reserve(LARGE).await.is_ok());
+        drop(first);
+        assert!(second.reserve(LARGE).await.is_ok());
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn a_panic_returns_its_worker() {
+        let work = Work::new(Arc::new(WorkerPool::new(2)), "a");
+        let failing = work.clone();
+        assert!(tokio::spawn(async move { failing.run::<()>(LARGE, || panic!("on purpose")).await }).await.is_err());
+        assert_eq!(work.0.pool.total.workers.available_permits(), 2);
+        assert_eq!(work.run(LARGE, || 1).await, 1);
+    }
+}
