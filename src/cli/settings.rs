@@ -349,9 +349,15 @@ pub const ALL: &[Setting] = &[
         "api-connections",
         Unit::Count,
         "10000",
-        "Open connections to the API; one more is closed at once",
+        "Open connections to the API. At this limit a new connection replaces one that is not authenticated",
     ),
-    row(Group::Master, "api-connections-per-address", Unit::Count, "4000", "Open connections from one address"),
+    row(
+        Group::Master,
+        "api-connections-per-address",
+        Unit::Count,
+        "4000",
+        "Open connections from one address; one user gets half of them",
+    ),
     row(
         Group::Master,
         "api-streams",

@@ -20,6 +20,10 @@ use crate::Error;
 const QUEUE_BYTES_MAX: usize = 16 << 20;
 /// So much is written at once, at most.
 const CHUNK_BYTES_MAX: usize = 256 << 10;
+/// The rate at which failed anonymous requests are logged, so that they cannot rotate the other lines away.
+const ANONYMOUS_BYTES_PER_SECOND: u32 = 1 << 10;
+/// They may use this much of that rate ahead of time.
+const ANONYMOUS_BURST: Duration = Duration::from_secs(256);
 /// A disk that refuses is said this often.
 const SAY_EVERY: Duration = Duration::from_secs(60);
 
@@ -37,6 +41,8 @@ pub struct Plan {
 pub struct Log {
     lines: Mutex<Option<mpsc::Sender<String>>>,
     waiting: Arc<AtomicUsize>,
+    /// The time until which the rate for failed anonymous requests is used up.
+    anonymous_used_until: Mutex<Instant>,
     thread: Mutex<Option<std::thread::JoinHandle<()>>>,
 }
 
@@ -55,7 +61,8 @@ impl Log {
         let left = waiting.clone();
         let thread = std::thread::Builder::new().name("audit".into()).spawn(move || out.run(&taken, &left));
         let thread = Mutex::new(Some(thread.map_err(refused)?));
-        Ok(Arc::new(Self { lines: Mutex::new(Some(lines)), waiting, thread }))
+        let anonymous_used_until = Mutex::new(Instant::now());
+        Ok(Arc::new(Self { lines: Mutex::new(Some(lines)), waiting, anonymous_used_until, thread }))
     }
 
     /// Writes what waits, and takes no more. Blocks.
@@ -79,6 +86,17 @@ impl apiserver::Audit for Log {
             self.waiting.fetch_sub(length, Ordering::Relaxed);
             lost(1);
         }
+    }
+
+    fn note_anonymous_failure(&self, line: String) {
+        let now = Instant::now();
+        let mut used_until = self.anonymous_used_until.lock().unwrap_or_else(PoisonError::into_inner);
+        if used_until.saturating_duration_since(now) > ANONYMOUS_BURST {
+            return metrics::counter!("hactl_audit_suppressed_total").increment(1);
+        }
+        *used_until = now.max(*used_until) + Duration::from_secs(line.len() as u64) / ANONYMOUS_BYTES_PER_SECOND;
+        drop(used_until);
+        self.note(line);
     }
 }
 
@@ -195,6 +213,20 @@ mod tests {
         assert_eq!(lines(&aside(&path, 1)), ["line 6", "line 7"]);
         assert_eq!(lines(&aside(&path, 2)), ["line 4", "line 5"]);
         assert!(!aside(&path, 3).exists());
+    }
+
+    #[test]
+    fn failed_anonymous_requests_do_not_rotate_other_lines_away() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("audit.log");
+        let log = Log::start(Plan { path: path.clone(), bytes_max: 1 << 20, keep: 0 }).expect("starts");
+        log.note("evidence".to_owned());
+        for _ in 0..4000 {
+            log.note_anonymous_failure("x".repeat(1000));
+        }
+        log.close();
+        let lines = lines(&path);
+        assert!(lines[0] == "evidence" && lines.len() > 100, "{} lines", lines.len());
     }
 
     #[test]

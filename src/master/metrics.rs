@@ -146,6 +146,24 @@ const ALL: &[Metric] = &[
     ),
     row("hactl_api_stalled_total", Counter, "", "Connections closed because their client took nothing of an answer"),
     row(
+        "hactl_api_responses_aborted_total",
+        Counter,
+        "",
+        "Responses aborted because their user had too many unsent bytes",
+    ),
+    row(
+        "hactl_connections_evicted_total",
+        Counter,
+        "stage",
+        "Connections closed to make room for others: handshaking, anonymous or authenticated",
+    ),
+    row(
+        "hactl_audit_suppressed_total",
+        Counter,
+        "",
+        "Failed anonymous requests left out of the audit log by its rate limit",
+    ),
+    row(
         "hactl_panics_total",
         Counter,
         "component",

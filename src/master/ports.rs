@@ -8,16 +8,21 @@
 //! Nobody is known before the handshake, so that what comes before it is bounded by address: one address never takes all. And
 //! a turn is for the work, not for the wait: clients that stop half way keep nobody out.
 //!
-//! A connection that announces bulk is served on another runtime, where the port has one: see [`Handlers::bulk`].
+//! At a limit, connections that are not authenticated make room for new ones ([`crate::connections`]).
+//!
+//! Handshakes, and connections that announce bulk, are served on another runtime where the port has one: see
+//! [`Handlers::bulk`].
 //!
 //! **Invariant:** every request carries the verified [`Identity`] of its connection, put there before any handler.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use apiserver::Pool;
+use apiserver::OnAuthenticated;
 use axum::body::Body;
 use control::authz::User;
 use futures::FutureExt;
@@ -32,16 +37,15 @@ use rpc::tls::{Identifier, Live};
 use rpc::transport::{Io, Listener, Transport};
 use rustls::ServerConfig;
 use tokio::runtime::Handle;
-use tokio::time::Instant;
-use tokio::time::error::Elapsed;
+use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
-use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
 use crate::Error;
 use crate::bounds::{Activity, PortLimits, Turns};
+use crate::connections::{Connections, HandshakeLimit, Registration};
 use crate::stalls::{Socket, Stalls};
 
 /// Half-open HTTP/2 connections are noticed within twice this.
@@ -51,6 +55,11 @@ const SEND_BUFFER_BYTES: usize = 64 * 1024;
 /// What all streams of one connection may have sent that was not read yet. A node has one connection for all its logs and
 /// programs: with the window of a stream on the API port, as many of them as a node opens keep no other waiting that is read.
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
+/// The same for every connection that is not a node's, a peer's or an administrator's.
+const USER_CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
+/// An anonymous HTTP/2 connection is closed after this many requests, and is sent GOAWAY after half of them. Kubernetes
+/// does so after the first one (`UnauthenticatedHTTP2DOSMitigation`).
+pub const ANONYMOUS_REQUESTS_MAX: usize = 64;
 /// All headers of one request.
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
 /// How long open requests may take to end at shutdown.
@@ -82,8 +91,8 @@ pub struct Handlers {
     pub admitted: Admitted,
     /// Its connections are closed then.
     pub revoked: Revoked,
-    /// Where connections are served that announce bulk; none: where the port is. Only the system's signs that there is
-    /// something to read or room to write come by the port's own runtime then.
+    /// The runtime for TLS handshakes, which anyone can cause, and for connections that announce bulk. The port's own
+    /// runtime only delivers their readiness events. `None` serves everything where the port is.
     pub bulk: Option<Handle>,
 }
 
@@ -170,7 +179,7 @@ impl Port {
     /// Serves until `shutdown`, then lets open requests end for a moment.
     pub async fn serve(self, handlers: Handlers, shutdown: CancellationToken) {
         let limits = self.limits;
-        let seats = Pool::new(
+        let registry = Connections::new(
             (self.which.bound("api-connections"), limits.connections),
             (self.which.bound("api-connections-per-address"), limits.connections_per_address),
         );
@@ -189,8 +198,8 @@ impl Port {
                     continue;
                 }
             };
-            let seat = match seats.take(&from.to_string()) {
-                Ok(seat) => seat,
+            let registration = match registry.accept(from) {
+                Ok(registration) => registration,
                 Err(full) => {
                     tracing::debug!(%from, setting = full.0, "a connection is closed: the bound is met");
                     continue;
@@ -199,26 +208,18 @@ impl Port {
             let (tls, identifier, turns) = (self.tls.load(), self.identifier.clone(), turns.clone());
             let (handlers, shutdown, which) = (handlers.clone(), shutdown.clone(), self.which);
             connections.spawn(async move {
-                let _seat = seat;
-                let began = Instant::now();
-                // Whoever has not said hello yet takes no turn, so that silent connections keep nobody waiting.
-                let greeted = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream);
-                let Some(greeted) = shaken(from, tokio::time::timeout(limits.handshake_time, greeted).await) else {
-                    return;
+                let handshake = tokio::time::timeout(limits.handshake_time, shake_hands(stream, from, tls, turns));
+                let handshake = registration.evicted.clone().run_until_cancelled_owned(handshake);
+                let (stream, is_bulk) = match run_on(handlers.bulk.clone(), handshake).await.flatten() {
+                    Some(Ok(Ok(secured))) => secured,
+                    Some(Ok(Err(error))) => return tracing::debug!(%from, %error, "TLS handshake failed"),
+                    Some(Err(_)) => return tracing::debug!(%from, "TLS handshake took too long"),
+                    None => return,
                 };
-                let bulk = handlers.bulk.clone().filter(|_| rpc::tls::is_bulk(&greeted.client_hello()));
-                let served = async move {
-                    let left = limits.handshake_time.saturating_sub(began.elapsed());
-                    let secured = tokio::time::timeout(left, shake_hands(greeted, from, tls, &turns)).await;
-                    if let Some(stream) = shaken(from, secured) {
-                        serve_connection((stream, from), identifier, handlers, limits, which, shutdown).await;
-                    }
-                };
-                match bulk {
-                    // Fails when that runtime ends, and the connection with it.
-                    Some(runtime) => drop(runtime.spawn(served).await),
-                    None => served.await,
-                }
+                let (runtime, evicted) = (handlers.bulk.clone().filter(|_| is_bulk), registration.evicted.clone());
+                let accepted = Accepted { stream, from, registration };
+                let served = serve_connection(accepted, identifier, handlers, limits, which, shutdown);
+                run_on(runtime, evicted.run_until_cancelled_owned(Box::pin(served))).await;
             });
         }
         connections.close();
@@ -226,35 +227,134 @@ impl Port {
     }
 }
 
-async fn shake_hands(
-    greeted: StartHandshake<Io>,
-    from: IpAddr,
-    tls: Arc<ServerConfig>,
-    turns: &Turns,
-) -> std::io::Result<TlsStream<Io>> {
-    let turn = turns.wait(from).await;
-    let mut handshake = greeted.into_stream(tls);
-    match tokio::time::timeout(TURN_MAX, &mut handshake).await {
-        Ok(secured) => secured,
-        Err(_) => {
-            drop(turn);
-            handshake.await
-        }
+/// Runs `task` on `runtime`, or in place without one. Returns `None` if that runtime ends first.
+async fn run_on<T: Send + 'static>(
+    runtime: Option<Handle>,
+    task: impl Future<Output = T> + Send + 'static,
+) -> Option<T> {
+    match runtime {
+        Some(runtime) => runtime.spawn(task).await.ok(),
+        None => Some(task.await),
     }
 }
 
-/// What came of a part of a handshake that had so long.
-fn shaken<T>(from: IpAddr, outcome: Result<std::io::Result<T>, Elapsed>) -> Option<T> {
-    match outcome {
-        Ok(Ok(done)) => return Some(done),
-        Ok(Err(error)) => tracing::debug!(%from, %error, "TLS handshake failed"),
-        Err(_) => tracing::debug!(%from, "TLS handshake took too long"),
+/// Completes the TLS handshake, and returns the stream and whether its client announced bulk.
+async fn shake_hands(
+    stream: Io,
+    from: IpAddr,
+    tls: Arc<ServerConfig>,
+    turns: Turns,
+) -> std::io::Result<(TlsStream<HandshakeLimit<Io>>, bool)> {
+    // Whoever has not said hello yet takes no turn, so that silent connections keep nobody waiting.
+    let greeted = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), HandshakeLimit::new(stream)).await?;
+    let is_bulk = rpc::tls::is_bulk(&greeted.client_hello());
+    let turn = turns.wait(from).await;
+    let mut handshake = greeted.into_stream(tls);
+    let mut stream = match tokio::time::timeout(TURN_MAX, &mut handshake).await {
+        Ok(secured) => secured?,
+        Err(_) => {
+            drop(turn);
+            handshake.await?
+        }
+    };
+    stream.get_mut().0.lift();
+    Ok((stream, is_bulk))
+}
+
+/// A connection whose handshake is complete.
+struct Accepted {
+    stream: TlsStream<HandshakeLimit<Io>>,
+    from: IpAddr,
+    registration: Arc<Registration>,
+}
+
+/// Registers the holder of a connection's certificate, and returns the connection's HTTP/2 window in bytes.
+fn register(registration: &Registration, identity: &Identity) -> u32 {
+    match identity {
+        Identity::Anonymous => registration.set_anonymous(),
+        Identity::User { .. } if !identity.is_admin() => registration.set_user(apiserver::share(&user(identity))),
+        Identity::Node { name, .. } | Identity::LateNode { name, .. } => {
+            registration.set_user(&User::node(name).name);
+            return CONNECTION_WINDOW_BYTES;
+        }
+        Identity::User { .. } | Identity::Peer { .. } => {
+            registration.set_exempt();
+            return CONNECTION_WINDOW_BYTES;
+        }
     }
-    None
+    USER_CONNECTION_WINDOW_BYTES
+}
+
+/// The requests of one connection.
+struct RequestHandler {
+    identity: Identity,
+    from: IpAddr,
+    handlers: Handlers,
+    registration: Arc<Registration>,
+    connection: apiserver::Connection,
+    activity: Activity,
+    stalls: Stalls,
+    anonymous_requests: AtomicUsize,
+}
+
+impl RequestHandler {
+    /// Starts a request. An error resets its stream, or closes an HTTP/1 connection.
+    fn start(
+        self: &Arc<Self>,
+        mut request: Request<hyper::body::Incoming>,
+    ) -> BoxFuture<'static, std::io::Result<Response<Body>>> {
+        if self.registration.evicted.is_cancelled() {
+            return std::future::ready(Err(std::io::ErrorKind::ConnectionAborted.into())).boxed();
+        }
+        request.extensions_mut().insert(self.connection.clone());
+        // For the audit log.
+        request.extensions_mut().insert(self.from);
+        if self.registration.is_authenticated() {
+            return self.clone().respond(request).boxed();
+        }
+        let registration = self.registration.clone();
+        let on_authenticated = move |user: &User| registration.set_user(apiserver::share(user));
+        request.extensions_mut().insert(OnAuthenticated(Arc::new(on_authenticated)));
+        if request.version() != http::Version::HTTP_2 {
+            return self.clone().respond(request).boxed();
+        }
+        // The first poll verifies the token before the next stream is accepted, so that a client with a valid one may
+        // open any number of streams at once.
+        let mut response = self.clone().respond(request).boxed();
+        let early = (&mut response).now_or_never();
+        if !self.registration.is_authenticated() {
+            let count = self.anonymous_requests.fetch_add(1, Ordering::Relaxed) + 1;
+            if count >= ANONYMOUS_REQUESTS_MAX {
+                self.registration.evicted.cancel();
+            } else if count >= ANONYMOUS_REQUESTS_MAX / 2 {
+                self.connection.dismissed.cancel();
+            }
+        }
+        early.map_or(response, |early| std::future::ready(early).boxed())
+    }
+
+    async fn respond(self: Arc<Self>, mut request: Request<hyper::body::Incoming>) -> std::io::Result<Response<Body>> {
+        let open = self.activity.begin();
+        let (is_grpc, uri) = (is_grpc(&request), request.uri().clone());
+        if is_grpc {
+            request.extensions_mut().insert(self.registration.clone());
+        }
+        let answer = answer(request, self.identity.clone(), self.handlers.clone());
+        let Ok(response) = AssertUnwindSafe(answer).catch_unwind().await.map_err(|_| {
+            apiserver::record_panic(uri.path());
+            std::io::Error::other("the request panicked")
+        })?;
+        // The gRPC streams of a node are few, and their queues are bounded.
+        let response = match self.registration.budget().filter(|_| !is_grpc) {
+            Some(budget) => budget.meter(response)?,
+            None => response,
+        };
+        Ok(self.stalls.watch(apiserver::until_sent(response, open)))
+    }
 }
 
 async fn serve_connection(
-    (stream, from): (TlsStream<Io>, IpAddr),
+    Accepted { stream, from, registration }: Accepted,
     identifier: Identifier,
     handlers: Handlers,
     limits: PortLimits,
@@ -276,21 +376,26 @@ async fn serve_connection(
     let caller = identity.clone();
     let activity = Activity::default();
     let stalls = Stalls::default();
-    let (requests, answers) = (activity.clone(), stalls.clone());
     let beyond = apiserver::Connection::default();
-    let switched = beyond.clone();
     let _ends = beyond.ended.clone().drop_guard();
-    let service = hyper::service::service_fn(move |mut request: Request<hyper::body::Incoming>| {
-        request.extensions_mut().insert(switched.clone());
-        // For the audit log.
-        request.extensions_mut().insert(from);
-        let open = requests.begin();
-        let answer = answer(request, identity.clone(), handlers.clone());
-        let answers = answers.clone();
-        async move { Ok::<_, Infallible>(answers.watch(apiserver::until_sent(answer.await?, open))) }
+    let window_bytes = register(&registration, &identity);
+    let handler = Arc::new(RequestHandler {
+        identity,
+        from,
+        handlers,
+        registration: registration.clone(),
+        connection: beyond.clone(),
+        activity: activity.clone(),
+        stalls: stalls.clone(),
+        anonymous_requests: AtomicUsize::new(0),
     });
+    let service = hyper::service::service_fn(move |request| handler.start(request));
     let mut server = auto::Builder::new(TokioExecutor::new());
-    server.http1().timer(TokioTimer::new()).header_read_timeout(limits.header_time);
+    server
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(limits.header_time)
+        .max_buf_size(HEADER_BYTES_MAX as usize);
     server
         .http2()
         .timer(TokioTimer::new())
@@ -300,7 +405,7 @@ async fn serve_connection(
         .max_send_buf_size(SEND_BUFFER_BYTES)
         .max_header_list_size(HEADER_BYTES_MAX)
         .initial_stream_window_size(which.stream_window_bytes)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+        .initial_connection_window_size(window_bytes);
     let connection = server.serve_connection_with_upgrades(TokioIo::new(Socket::new(stream, limits.stalled)), service);
     tokio::pin!(connection);
     let mut dismissed = beyond.dismissed.cancelled().boxed().fuse();
@@ -314,6 +419,7 @@ async fn serve_connection(
     let ended = tokio::select! {
         ended = served => ended,
         () = activity.none_within(limits.header_time) => return,
+        () = beyond.ended.cancelled() => return,
         why = &mut revoked => {
             tracing::info!(%caller, %why, "its connection is closed");
             connection.as_mut().graceful_shutdown();
@@ -363,13 +469,16 @@ async fn over(holds: Option<Duration>) {
     }
 }
 
+fn is_grpc<B>(request: &Request<B>) -> bool {
+    request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}
+
 async fn answer(
     mut request: Request<hyper::body::Incoming>,
     identity: Identity,
     handlers: Handlers,
 ) -> Result<Response<Body>, Infallible> {
-    let content_type = request.headers().get(CONTENT_TYPE).map(http::HeaderValue::as_bytes);
-    let grpc = content_type.is_some_and(|kind| kind.starts_with(b"application/grpc"));
+    let grpc = is_grpc(&request);
     let refusal = (handlers.admitted)(&identity).err();
     let http = match (grpc, handlers.http, refusal) {
         (true, _, None) => None,

@@ -30,7 +30,7 @@ use crate::peers::Wire;
 use crate::ports::{self, Admitted, Handlers, Port, Revoked};
 use crate::rotate::Rotations;
 use crate::service::{
-    Shared, acts, bench::BenchService, cluster::ClusterService, node::NodeService, peer::PeerService,
+    Shared, acts, bench::BenchService, cluster::ClusterService, gate, node::NodeService, peer::PeerService,
 };
 use crate::sessions::{NodeStreams, OtherMasters, Parts, Sessions};
 use crate::signing::{self, Signer};
@@ -43,6 +43,8 @@ use crate::{
 
 /// The largest message on either port: a batch of commands, or an assignment of many large Secrets.
 const MESSAGE_MAX: usize = 64 << 20;
+/// The largest message of a node. It carries at most one object, which the store limits to 1.5 MiB.
+const NODE_MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// How long a planned stop waits for everything but consensus to end.
 const STOP_LIMIT: Duration = Duration::from_secs(3);
 
@@ -202,7 +204,7 @@ pub(crate) async fn run_with(
     let (tasks, panicked) = (TaskTracker::new(), CancellationToken::new());
     let admitted = admitted(&shared);
     let revoked = revoked(&shared, admitted.clone());
-    let mut grpc = api_grpc(&shared, &stop);
+    let mut grpc = gate::gated(api_grpc(&shared, &stop), shared.clone());
     if let Some(audit) = audit.clone() {
         grpc = acts::audited(grpc, audit, now.clone());
     }
@@ -370,7 +372,7 @@ fn api_grpc(shared: &Arc<Shared>, stop: &CancellationToken) -> axum::Router {
     let network = pb::network_server::NetworkServer::new(NetworkService::new(shared.clone(), stop.clone()));
     let cluster = pb::cluster_server::ClusterServer::new(ClusterService(shared.clone()));
     let node = pb::node_session_server::NodeSessionServer::new(NodeService(shared.clone()))
-        .max_decoding_message_size(MESSAGE_MAX)
+        .max_decoding_message_size(NODE_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_MAX);
     let bench = pb::bench_server::BenchServer::new(BenchService(shared.clone()));
     Routes::new(cluster).add_service(node).add_service(network).add_service(bench).prepare().into_axum_router()

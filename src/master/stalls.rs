@@ -107,9 +107,8 @@ impl http_body::Body for Portions {
             }
         }
         let size = self.rest.len().min(PORTION);
-        // A copy, so that the last portions do not keep the whole.
-        let portion = Bytes::copy_from_slice(&self.rest.split_to(size));
-        Poll::Ready(Some(Ok(Frame::data(portion))))
+        // Not a copy, which would escape the user's response budget.
+        Poll::Ready(Some(Ok(Frame::data(self.rest.split_to(size)))))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::run::{Bound, run_with};
 use crate::{Config, Create, Join, JoinMaster, create, join};
 
+mod anonymous;
 mod bounds;
 mod epochs;
 mod ports;

@@ -3,6 +3,7 @@
 pub mod acts;
 pub mod bench;
 pub mod cluster;
+pub mod gate;
 pub mod join;
 pub mod node;
 mod node_problems;

@@ -31,7 +31,7 @@ impl NodeService {
     }
 
     /// One whose certificate ended lately may ask for a new one, as long as its Node is there: the port has looked.
-    fn renewing<T>(&self, request: &Request<T>) -> Result<(String, String), Status> {
+    pub(super) fn renewing<T>(&self, request: &Request<T>) -> Result<(String, String), Status> {
         match caller(request) {
             Identity::LateNode { cluster_id, name, uid } if cluster_id == self.0.config.cluster_id => Ok((name, uid)),
             _ => self.node(request),

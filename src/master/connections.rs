@@ -1,0 +1,400 @@
+//! The open connections of one port, and which of them is closed when a limit is reached.
+//!
+//! ```text
+//! accept ─▶ handshaking ─▶ anonymous ─(valid bearer token)─▶ authenticated ◀─ certificate of a user or node
+//!                └──────────────────────────────────────────▶ exempt       ◀─ certificate of an administrator or peer
+//! ```
+//!
+//! Rejecting the newest connection would let whoever came first lock out everybody else. A full stage instead closes
+//! the oldest connection of the client that has the most in it. A client is an address before authentication, and a
+//! user afterwards.
+//!
+//! **Invariant:** a connection that is not authenticated never causes an authenticated one to be closed.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io;
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::task::{Context, Poll, ready};
+
+use apiserver::{Full, Pool, Seat};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_util::sync::CancellationToken;
+
+use crate::response_budget::ResponseBudget;
+
+/// Connections whose TLS handshake is not complete.
+const HANDSHAKING_MAX: usize = 4096;
+/// Connections that have presented neither a certificate nor a valid token.
+const ANONYMOUS_MAX: usize = 512;
+/// The bytes that a client may send during its TLS handshake.
+const HANDSHAKE_BYTES_MAX: usize = 16 << 10;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Handshaking,
+    Anonymous,
+    Authenticated,
+}
+
+impl Stage {
+    fn label(self) -> &'static str {
+        match self {
+            Self::Handshaking => "handshaking",
+            Self::Anonymous => "anonymous",
+            Self::Authenticated => "authenticated",
+        }
+    }
+}
+
+/// The connections of one port.
+pub struct Connections {
+    seats: Pool,
+    /// Keyed by user and address: the pods of a node share its address with each other and with its kubelet.
+    seats_per_user: Pool,
+    /// Indexed by [`Stage`].
+    stages: Mutex<[StageTable; 3]>,
+}
+
+/// The connections in one stage, by client.
+#[derive(Default)]
+struct StageTable {
+    max: usize,
+    len: usize,
+    last_id: u64,
+    clients: HashMap<String, Client>,
+    /// The last client has the most connections and, among equals, the oldest one.
+    ranking: BTreeSet<Rank>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    connections: usize,
+    oldest: Reverse<u64>,
+    client: String,
+}
+
+#[derive(Default)]
+struct Client {
+    connections: BTreeMap<u64, Entry>,
+    budget: Arc<ResponseBudget>,
+}
+
+/// Holds a connection's seats, so that an eviction frees them at once.
+struct Entry {
+    seats: Vec<Seat>,
+    evicted: CancellationToken,
+}
+
+impl StageTable {
+    fn rank(&self, client: &str) -> Option<Rank> {
+        let connections = &self.clients.get(client)?.connections;
+        let oldest = Reverse(*connections.first_key_value()?.0);
+        Some(Rank { connections: connections.len(), oldest, client: client.to_owned() })
+    }
+
+    fn update<T>(&mut self, client: &str, change: impl FnOnce(&mut Client) -> T) -> T {
+        if let Some(rank) = self.rank(client) {
+            self.len -= rank.connections;
+            self.ranking.remove(&rank);
+        }
+        let outcome = change(self.clients.entry(client.to_owned()).or_default());
+        match self.rank(client) {
+            Some(rank) => {
+                self.len += rank.connections;
+                self.ranking.insert(rank);
+            }
+            None => drop(self.clients.remove(client)),
+        }
+        outcome
+    }
+
+    fn count(&self, client: Option<&str>) -> usize {
+        match client {
+            Some(client) => self.clients.get(client).map_or(0, |client| client.connections.len()),
+            None => self.len,
+        }
+    }
+
+    /// Closes the oldest connection of `client`, or of the client that has the most.
+    fn evict(&mut self, stage: Stage, client: Option<&str>) {
+        let largest = self.ranking.last().map(|rank| rank.client.as_str());
+        let Some(client) = client.or(largest).map(str::to_owned) else { return };
+        if let Some((_, entry)) = self.update(&client, |client| client.connections.pop_first()) {
+            entry.evicted.cancel();
+            metrics::counter!("hactl_connections_evicted_total", "stage" => stage.label()).increment(1);
+        }
+    }
+}
+
+impl Connections {
+    /// Each limit comes with the setting that names it in `/metrics`, as for [`Pool::new`].
+    pub fn new(total: (&'static str, usize), per_address: (&'static str, usize)) -> Arc<Self> {
+        // A tenth stays free for handshakes, without which no administrator could connect.
+        let limits = [HANDSHAKING_MAX, ANONYMOUS_MAX, total.1 - total.1 / 10];
+        Arc::new(Self {
+            seats: Pool::new(total, per_address),
+            seats_per_user: Pool::new(("", usize::MAX), ("", per_address.1.div_ceil(2))),
+            stages: Mutex::new(limits.map(|max| StageTable { max, ..StageTable::default() })),
+        })
+    }
+
+    /// Registers a new connection, if necessary in the place of one that is not authenticated.
+    ///
+    /// # Errors
+    /// The limit that authenticated connections alone have reached.
+    pub fn accept(self: &Arc<Self>, from: IpAddr) -> Result<Arc<Registration>, Full> {
+        let address = from.to_string();
+        let seat = self.seats.take(&address).or_else(|_| {
+            self.evict_unauthenticated(Some(address.as_str()).filter(|address| self.seats.is_key_full(address)));
+            self.seats.take(&address)
+        })?;
+        let evicted = CancellationToken::new();
+        let entry = Entry { seats: vec![seat], evicted: evicted.clone() };
+        let (position, _) = self.insert(Stage::Handshaking, &address, entry);
+        let position = Mutex::new(position);
+        Ok(Arc::new(Registration { connections: self.clone(), address, position, user: OnceLock::new(), evicted }))
+    }
+
+    fn evict_unauthenticated(&self, client: Option<&str>) {
+        let mut stages = self.stages();
+        let count = |stage: Stage| stages[stage as usize].count(client);
+        let stage =
+            if count(Stage::Anonymous) >= count(Stage::Handshaking) { Stage::Anonymous } else { Stage::Handshaking };
+        stages[stage as usize].evict(stage, client);
+    }
+
+    fn insert(&self, stage: Stage, client: &str, entry: Entry) -> (Position, Arc<ResponseBudget>) {
+        let mut stages = self.stages();
+        let table = &mut stages[stage as usize];
+        if table.len >= table.max {
+            table.evict(stage, None);
+        }
+        table.last_id += 1;
+        let id = table.last_id;
+        let budget = table.update(client, |client| {
+            client.connections.insert(id, entry);
+            client.budget.clone()
+        });
+        (Position::Listed { stage, client: client.to_owned(), id }, budget)
+    }
+
+    /// Returns `None` for a connection that was evicted or is exempt.
+    fn remove(&self, position: &Position) -> Option<Entry> {
+        let Position::Listed { stage, client, id } = position else { return None };
+        self.stages()[*stage as usize].update(client, |client| client.connections.remove(id))
+    }
+
+    fn stages(&self) -> MutexGuard<'_, [StageTable; 3]> {
+        self.stages.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+enum Position {
+    Listed { stage: Stage, client: String, id: u64 },
+    Exempt { _entry: Entry },
+}
+
+/// One open connection. It counts against the limits until it is dropped or evicted.
+pub struct Registration {
+    connections: Arc<Connections>,
+    address: String,
+    position: Mutex<Position>,
+    /// Set by authentication. An exempt connection has no budget.
+    user: OnceLock<Option<Arc<ResponseBudget>>>,
+    /// Cancelled when the connection must be closed.
+    pub evicted: CancellationToken,
+}
+
+impl Registration {
+    /// Notes that the handshake is complete and the client has presented no certificate.
+    pub fn set_anonymous(&self) {
+        let mut position = self.position();
+        if let Some(entry) = self.connections.remove(&position) {
+            *position = self.connections.insert(Stage::Anonymous, &self.address, entry).0;
+        }
+    }
+
+    /// Attributes the connection to its first user. Evicts it if the user has half of its address's connections.
+    pub fn set_user(&self, user: &str) {
+        self.user.get_or_init(|| {
+            let mut position = self.position();
+            let entry = self.connections.remove(&position);
+            let seat = self.connections.seats_per_user.take(&format!("{user}@{}", self.address));
+            let (Some(mut entry), Ok(seat)) = (entry, seat) else {
+                self.evicted.cancel();
+                return Some(Arc::default());
+            };
+            entry.seats.push(seat);
+            let (listed, budget) = self.connections.insert(Stage::Authenticated, user, entry);
+            *position = listed;
+            Some(budget)
+        });
+    }
+
+    /// Exempts the connection of an administrator or a peer from eviction and from the response budget.
+    pub fn set_exempt(&self) {
+        self.user.get_or_init(|| {
+            let mut position = self.position();
+            if let Some(entry) = self.connections.remove(&position) {
+                *position = Position::Exempt { _entry: entry };
+            }
+            None
+        });
+    }
+
+    pub fn is_authenticated(&self) -> bool {
+        self.user.get().is_some()
+    }
+
+    /// Returns the budget that all connections of this connection's user share.
+    pub fn budget(&self) -> Option<&Arc<ResponseBudget>> {
+        self.user.get()?.as_ref()
+    }
+
+    /// Returns the key by which concurrent calls are limited: the user, or before authentication this connection.
+    pub fn caller_key(&self) -> String {
+        match &*self.position() {
+            Position::Listed { stage: Stage::Authenticated, client, .. } => format!("user {client}"),
+            Position::Listed { id, .. } => format!("connection {id}"),
+            Position::Exempt { .. } => "exempt".to_owned(),
+        }
+    }
+
+    fn position(&self) -> MutexGuard<'_, Position> {
+        self.position.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.connections.remove(&self.position());
+    }
+}
+
+/// A stream whose reads fail after [`HANDSHAKE_BYTES_MAX`], until the handshake is complete.
+pub struct HandshakeLimit<S> {
+    stream: S,
+    bytes_left: Option<usize>,
+}
+
+impl<S> HandshakeLimit<S> {
+    pub fn new(stream: S) -> Self {
+        Self { stream, bytes_left: Some(HANDSHAKE_BYTES_MAX) }
+    }
+
+    pub fn lift(&mut self) {
+        self.bytes_left = None;
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for HandshakeLimit<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.bytes_left == Some(0) {
+            return Poll::Ready(Err(io::Error::other(format!("the handshake exceeds {HANDSHAKE_BYTES_MAX} bytes"))));
+        }
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        self.bytes_left = self.bytes_left.map(|left| left.saturating_sub(buffer.filled().len() - before));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for HandshakeLimit<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+
+    use super::*;
+
+    fn accept(connections: &Arc<Connections>, host: u8) -> Arc<Registration> {
+        connections.accept(IpAddr::from([10, 0, 0, host])).expect("accepted")
+    }
+
+    fn evicted(all: &[Arc<Registration>]) -> Vec<usize> {
+        (0..all.len()).filter(|index| all[*index].evicted.is_cancelled()).collect()
+    }
+
+    #[test]
+    fn a_new_connection_replaces_the_oldest_unauthenticated_one_of_the_busiest_address() {
+        let connections = Connections::new(("", 5), ("", 3));
+        let mut all = Vec::from([1, 2, 2, 2, 3].map(|host| accept(&connections, host)));
+        all[1].set_user("jane");
+        all.push(accept(&connections, 2));
+        assert_eq!(evicted(&all), [2], "at the limit of an address");
+        all.push(accept(&connections, 4));
+        assert_eq!(evicted(&all), [2, 3], "at the total limit");
+        all.clear();
+        assert_eq!(connections.seats.used(), 0);
+        assert!(connections.stages().iter().all(|table| table.clients.is_empty() && table.ranking.is_empty()));
+    }
+
+    #[test]
+    fn authenticated_connections_are_not_replaced_by_new_ones() {
+        let connections = Connections::new(("", 10), ("", 2));
+        let all = [1, 1, 2].map(|host| accept(&connections, host));
+        all[0].set_user("jane");
+        all[1].set_exempt();
+        assert!(connections.accept(IpAddr::from([10, 0, 0, 1])).is_err());
+        assert!(evicted(&all).is_empty());
+    }
+
+    #[test]
+    fn anonymous_connections_are_limited() {
+        let connections = Connections::new(("", 10_000), ("", 10_000));
+        let all = Vec::from_iter((0..=ANONYMOUS_MAX).map(|index| accept(&connections, 1 + u8::from(index > 0))));
+        all.iter().for_each(|connection| connection.set_anonymous());
+        assert_eq!(evicted(&all), [1]);
+    }
+
+    #[test]
+    fn one_user_fills_neither_an_address_nor_the_port() {
+        let connections = Connections::new(("", 10), ("", 4));
+        let open = |host, user| {
+            let connection = accept(&connections, host);
+            connection.set_user(user);
+            connection
+        };
+        let mut all = vec![open(1, "node"), open(1, "tenant"), open(1, "tenant"), open(1, "tenant")];
+        assert_eq!(evicted(&all), [3]);
+        all.extend((2..9).map(|host| open(host, "tenant")));
+        all.push(open(9, "other"));
+        assert_eq!(evicted(&all), [1, 2, 3]);
+    }
+
+    #[tokio::test]
+    async fn a_handshake_has_a_size_limit() {
+        let mut stream = HandshakeLimit::new(tokio::io::repeat(0));
+        stream.read_exact(&mut [0; HANDSHAKE_BYTES_MAX]).await.expect("within the limit");
+        assert!(stream.read_u8().await.is_err());
+        stream.lift();
+        assert!(stream.read_u8().await.is_ok());
+    }
+}
