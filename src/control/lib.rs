@@ -62,10 +62,15 @@ pub mod cloud;
 pub mod controllers;
 pub mod emit;
 pub mod eviction;
+#[cfg(test)]
+mod extreme_tests;
 pub mod grants;
 #[cfg(test)]
 mod harness;
 pub mod invariants;
+#[cfg(test)]
+#[path = "../../tests/support/budget.rs"]
+mod item_budget;
 pub mod json;
 mod lease;
 pub mod network;

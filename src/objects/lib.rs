@@ -15,6 +15,7 @@ pub mod apply;
 mod at;
 mod enums;
 mod error;
+pub mod extreme;
 pub mod kinds;
 pub mod meta;
 pub mod names;
