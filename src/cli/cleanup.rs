@@ -223,12 +223,11 @@ pub fn empty_data_dir(data_dir: &Path, delete_volumes: bool) -> Result<KeptPaths
 /// Removes a file, a symbolic link or a directory tree. A mount point is emptied. It is no error if nothing is there.
 ///
 /// # Errors
-/// When something cannot be removed.
+/// When something cannot be removed, or is mounted below `path`.
 pub fn remove(path: &Path) -> Result<()> {
     if path.is_dir() && !path.is_symlink() {
         for child in children(path)? {
-            let removed = if child.is_dir() { fs::remove_dir_all(&child) } else { fs::remove_file(&child) };
-            removed.with_context(|| format!("cannot remove {}", child.display()))?;
+            kubelet::tree::remove(&child).with_context(|| format!("cannot remove {}", child.display()))?;
         }
         return remove_if_empty(path);
     }

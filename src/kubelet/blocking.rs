@@ -9,5 +9,9 @@ pub async fn call<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) 
     if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
         return Ok(call());
     }
-    tokio::task::spawn_blocking(call).await
+    tokio::task::spawn_blocking(call).await.inspect_err(|error| {
+        if error.is_panic() {
+            metrics::counter!("hactl_panics_total", "component" => "node_task").increment(1);
+        }
+    })
 }

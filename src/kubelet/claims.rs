@@ -6,10 +6,11 @@
 use std::fs;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use futures::StreamExt;
 use k8s_openapi::api::core::v1 as core;
 use objects::kinds::{CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM};
 
@@ -17,10 +18,12 @@ use crate::disks::Disk;
 use crate::env::Source;
 use crate::runtime::Volume;
 use crate::shared::Shared;
-use crate::{blocking, limits, podspec, security, volumes};
+use crate::{blocking, podspec, security, tree, volumes};
 
 /// Until the masters have taken a reclaimed volume out of the assignment.
 const RECLAIM_AGAIN: std::time::Duration = std::time::Duration::from_secs(5);
+/// The number of volumes that are removed at the same time.
+const RECLAIMS_MAX: usize = 8;
 
 enum Place {
     Directory(core::HostPathVolumeSource),
@@ -56,15 +59,18 @@ pub async fn reclaim(shared: Arc<Shared>, node_uid: String, shutdown: tokio_util
             metadata.deletion_timestamp.is_some()
                 && metadata.labels.as_ref().and_then(|labels| labels.get(RECLAIM)) == Some(&node_uid)
         }));
-        for volume in doomed.clone() {
-            match remove(&shared, volume.spec.and_then(|spec| Place::of_driver(spec.csi?))).await {
-                Ok(()) => shared.outbox.volume_gone(volume.metadata.uid.unwrap_or_default()),
+        // Each removal is reported when it ends, so a volume with many files does not hold up the others.
+        let (node, node_uid) = (&shared, &node_uid);
+        let removals = futures::stream::iter(doomed.clone()).for_each_concurrent(RECLAIMS_MAX, |volume| async move {
+            match remove(node, volume.spec.and_then(|spec| Place::of_driver(spec.csi?))).await {
+                Ok(()) => node.outbox.volume_gone(volume.metadata.uid.unwrap_or_default()),
                 Err(why) => {
                     let message = format!("volume {}: {why}", volume.metadata.name.unwrap_or_default());
-                    shared.recorder.node(&node_uid, "Warning", "VolumeFailedDelete", &message);
+                    node.recorder.node(node_uid, "Warning", "VolumeFailedDelete", &message);
                 }
             }
-        }
+        });
+        removals.await;
         tokio::select! {
             () = shutdown.cancelled() => return,
             () = shared.volumes_changed.notified() => {}
@@ -78,9 +84,7 @@ async fn remove(shared: &Shared, place: Option<Place>) -> io::Result<()> {
         Some(Place::Engine(volume)) => shared.runtime.remove_volume(&volume.name).await.map_err(io::Error::other),
         Some(Place::Provisioned(name)) => {
             let directory = provisioned(&shared.data_dir).join(name);
-            blocking::call(move || if fs::exists(&directory)? { fs::remove_dir_all(directory) } else { Ok(()) })
-                .await
-                .map_err(io::Error::other)?
+            blocking::call(move || tree::remove(&directory)).await.map_err(io::Error::other)?
         }
         _ => Err(io::Error::other("it is of no driver of hactl's")),
     }
@@ -211,18 +215,17 @@ fn give_to_fs_group(pod: &core::Pod, directory: &Path) -> io::Result<()> {
     if policy == Some("OnRootMismatch") && root.gid() == group && root.mode() & 0o2770 == 0o2770 {
         return Ok(());
     }
-    let give = |path: &Path| {
-        // Held while it is changed: another pod may put a link in its place, or take it away.
-        let held = fs::File::options().read(true).custom_flags(libc::O_PATH | libc::O_NOFOLLOW).open(path);
-        let Ok(held) = held else { return Ok(()) };
-        let meta = held.metadata()?;
-        if meta.is_symlink() {
+    // The change goes through the descriptor: another pod may replace the file with a link.
+    let give = |entry: tree::Entry| {
+        if entry.metadata.is_symlink() {
             return Ok(());
         }
-        let held_at = PathBuf::from(format!("/proc/self/fd/{}", held.as_raw_fd()));
-        volumes::give(&held_at, meta.mode() & 0o1777, volumes::WRITABLE, Some(group)).map_err(io::Error::other)
+        let path = PathBuf::from(format!("/proc/self/fd/{}", entry.file.as_raw_fd()));
+        volumes::give(&path, entry.metadata.mode() & 0o1777, volumes::WRITABLE, Some(group)).map_err(io::Error::other)
     };
-    limits::walk(directory, |path, _| give(path).map(|()| true))?;
+    let mut entries = tree::Walk::new(directory.canonicalize()?).map(|entry| entry.map_err(io::Error::other));
+    let root = entries.next().transpose()?;
+    entries.try_for_each(|entry| give(entry?))?;
     // Last: it says that all below it is done.
-    give(&directory.canonicalize()?)
+    root.map_or(Ok(()), give)
 }

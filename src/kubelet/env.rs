@@ -1,7 +1,9 @@
 //! The environment, command and arguments of a container as Kubernetes defines them. Pure.
 //!
-//! Not here: where ConfigMaps and Secrets come from (`Source`).
+//! Not here: where ConfigMaps and Secrets come from (`Source`). Invariant: every expansion has a budget in bytes, which
+//! is enforced while the text is built.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1 as core;
@@ -9,6 +11,27 @@ use objects::quantity::Quantity;
 
 use crate::podspec;
 use crate::tokens::Wanted;
+
+/// The variables, command and arguments of one container. With the usual stack limit, Linux starts no program with more
+/// than 2 MiB.
+pub const CONTAINER_BYTES_MAX: usize = 4 << 20;
+/// The same for all containers of a pod, which share it equally. The container runtime keeps them in memory.
+const POD_BYTES_MAX: usize = 64 << 20;
+/// Variables may add this much to the commands and arguments of a pod, in equal shares. Every list of the runtime's
+/// containers repeats them.
+const POD_COMMAND_GROWTH_BYTES_MAX: usize = 2 << 20;
+/// The kernel's `MAX_ARG_STRLEN`, without `=` and the zero at the end.
+const VARIABLE_BYTES_MAX: usize = (128 << 10) - 2;
+/// The kernel counts `=`, a zero and a pointer for each variable.
+const ENTRY_OVERHEAD_BYTES: usize = 10;
+/// The data of all ConfigMaps and Secrets that one container's variables refer to, and the memory that each key takes
+/// beside its text.
+const OBJECT_BYTES_MAX: usize = 16 << 20;
+const CACHED_OVERHEAD_BYTES: usize = 64;
+/// A probe's command stays in memory while its container runs.
+const PROBE_GROWTH_BYTES_MAX: usize = 16 << 10;
+/// The kernel's `PATH_MAX`.
+const PATH_BYTES_MAX: usize = 4096;
 
 /// What environment variables and volumes may refer to.
 pub trait Source {
@@ -53,123 +76,232 @@ pub struct Facts {
     pub node: Allocatable,
 }
 
-/// Replaces `$(NAME)` by the variable; `$$` stands for `$`; an unknown name stays as it is.
-pub fn expand(text: &str, variables: &BTreeMap<String, String>) -> String {
-    expand_by(text, |name| variables.get(name).cloned())
+/// The variables, command and arguments of a container, expanded.
+#[derive(Debug, Default)]
+pub struct Environment {
+    /// Names and values, in the order of their first definition.
+    pub variables: Vec<(String, String)>,
+    /// `None` leaves the image's.
+    pub command: Option<Vec<String>>,
+    pub args: Option<Vec<String>>,
 }
 
-/// The same for a path, in which nothing may be missing.
+/// The bytes that may still be produced. Text is charged before it is copied.
+struct Budget {
+    limit: usize,
+    used: usize,
+}
+
+impl Budget {
+    fn new(limit: usize) -> Self {
+        Self { limit, used: 0 }
+    }
+
+    fn charge(&mut self, bytes: usize) -> Result<(), String> {
+        self.used = self.used.saturating_add(bytes);
+        if self.used > self.limit { Err(format!("exceeds the limit of {} bytes", self.limit)) } else { Ok(()) }
+    }
+
+    fn append(&mut self, out: &mut String, text: &str) -> Result<(), String> {
+        self.charge(text.len()).map(|()| out.push_str(text))
+    }
+}
+
+/// Expands a `subPathExpr`.
+///
+/// # Errors
+/// When a variable is missing or empty, or the result is longer than a path can be.
 pub fn expand_whole(text: &str, variables: &BTreeMap<String, String>) -> Result<String, String> {
     let mut missing = BTreeSet::new();
-    let whole = expand_by(text, |name| {
+    let lookup = |name: &str| {
         let value = variables.get(name).filter(|value| !value.is_empty());
         if value.is_none() {
             missing.insert(name.to_owned());
         }
-        value.cloned()
-    });
+        value.map(String::as_str)
+    };
+    let whole =
+        expand_by(text, &mut Budget::new(PATH_BYTES_MAX), lookup).map_err(|why| format!("subPathExpr {why}"))?;
     if missing.is_empty() {
         return Ok(whole);
     }
     Err(format!("missing value for {}", missing.into_iter().collect::<Vec<_>>().join(", ")))
 }
 
-fn expand_by(text: &str, mut value: impl FnMut(&str) -> Option<String>) -> String {
-    let mut out = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some(at) = rest.find('$') {
-        out.push_str(&rest[..at]);
-        rest = &rest[at..];
-        if let Some(after) = rest.strip_prefix("$$") {
-            out.push('$');
-            rest = after;
-        } else if let Some(after) = rest.strip_prefix("$(") {
-            let Some(end) = after.find(')') else {
-                out.push_str("$(");
-                rest = after;
-                continue;
-            };
-            match value(&after[..end]) {
-                Some(value) => out.push_str(&value),
-                None => out.push_str(&rest[..end + 3]),
-            }
-            rest = &after[end + 1..];
-        } else {
-            out.push('$');
-            rest = &rest[1..];
-        }
-    }
-    out.push_str(rest);
-    out
+/// Expands the command of an exec probe. As in a kubelet, only variables with a literal value count.
+///
+/// # Errors
+/// When the result is more than [`PROBE_GROWTH_BYTES_MAX`] longer than the command and the variables together.
+pub fn probe_command(container: &core::Container, command: &[String]) -> Result<Vec<String>, String> {
+    let variables = container.env.iter().flatten();
+    let variables: BTreeMap<&str, &str> =
+        variables.map(|one| (one.name.as_str(), one.value.as_deref().unwrap_or_default())).collect();
+    let literal: usize = command.iter().map(String::as_str).chain(variables.values().copied()).map(str::len).sum();
+    let mut budget = Budget::new(literal + PROBE_GROWTH_BYTES_MAX);
+    let words = command.iter().map(|word| expand_by(word, &mut budget, |name| variables.get(name).copied()));
+    words.collect::<Result<_, _>>().map_err(|why| format!("the expanded exec.command {why}"))
 }
 
-/// All variables of a container, in the order they were given; an error is the message of CreateContainerConfigError.
-pub fn variables(
+/// Replaces `$(NAME)` by the variable; `$$` stands for `$`; an unknown name stays as it is.
+fn expand(text: &str, variables: &BTreeMap<String, String>, budget: &mut Budget) -> Result<String, String> {
+    expand_by(text, budget, |name| variables.get(name).map(String::as_str))
+}
+
+/// Takes time linear in `text` and the result.
+fn expand_by<'a>(
+    text: &str,
+    budget: &mut Budget,
+    mut value: impl FnMut(&str) -> Option<&'a str>,
+) -> Result<String, String> {
+    let mut out = String::new();
+    let mut rest = text;
+    // No reference can end within the last so many bytes.
+    let unclosed = text.len() - text.rfind(')').map_or(0, |at| at + 1);
+    while let Some(at) = rest.find('$') {
+        budget.append(&mut out, &rest[..at])?;
+        rest = &rest[at..];
+        let end = if rest.starts_with("$(") && rest.len() > unclosed { rest.find(')') } else { None };
+        let (replacement, consumed) = match end {
+            Some(end) => (value(&rest[2..end]).unwrap_or(&rest[..=end]), end + 1),
+            None => ("$", if rest.starts_with("$$") { 2 } else { 1 }),
+        };
+        budget.append(&mut out, replacement)?;
+        rest = &rest[consumed..];
+    }
+    budget.append(&mut out, rest)?;
+    Ok(out)
+}
+
+/// The variables that are defined so far.
+struct Variables {
+    order: Vec<String>,
+    values: BTreeMap<String, String>,
+    budget: Budget,
+}
+
+impl Variables {
+    /// Defines a variable whose value is already charged. One that is overwritten counts too, which bounds the time.
+    fn insert(&mut self, name: String, value: String) -> Result<(), String> {
+        self.budget.charge(name.len() + ENTRY_OVERHEAD_BYTES)?;
+        if self.values.insert(name.clone(), value).is_none() {
+            self.order.push(name);
+        }
+        Ok(())
+    }
+
+    fn set(&mut self, name: String, value: &str) -> Result<(), String> {
+        self.budget.charge(value.len())?;
+        self.insert(name, value.to_owned())
+    }
+
+    fn expand_words(&mut self, words: Option<&[String]>) -> Result<Option<Vec<String>>, String> {
+        let words = words.filter(|words| !words.is_empty());
+        words.map(|words| words.iter().map(|word| expand(word, &self.values, &mut self.budget)).collect()).transpose()
+    }
+}
+
+/// Builds a container's environment within its budget: [`CONTAINER_BYTES_MAX`], or its share of [`POD_BYTES_MAX`] if
+/// that is less.
+///
+/// # Errors
+/// The message of CreateContainerConfigError.
+pub fn build(
     pod: &core::Pod,
     container: &core::Container,
     facts: &Facts,
     source: &dyn Source,
-) -> Result<Vec<(String, String)>, String> {
-    let mut order: Vec<String> = Vec::new();
-    let mut values: BTreeMap<String, String> = BTreeMap::new();
-    let mut set = |values: &mut BTreeMap<String, String>, name: String, value: String| {
-        if values.insert(name.clone(), value).is_none() {
-            order.push(name);
-        }
-    };
+) -> Result<Environment, String> {
+    let limit = CONTAINER_BYTES_MAX.min(POD_BYTES_MAX / podspec::container_count(pod).max(1));
+    let mut all = Variables { order: Vec::new(), values: BTreeMap::new(), budget: Budget::new(limit) };
+    let too_large = |field: &str, why: String| format!("{field}: the container's environment with its command {why}");
     let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or("default");
+    let namespace = podspec::namespace(pod);
     for service in source.services() {
         let own = service.metadata.namespace.as_deref() == Some(namespace);
         let api = service.metadata.namespace.as_deref() == Some("default")
             && service.metadata.name.as_deref() == Some("kubernetes");
         if api || (own && links) {
             for (name, value) in service_variables(&service) {
-                set(&mut values, name, value);
+                all.set(name, &value).map_err(|why| too_large("enableServiceLinks", why))?;
             }
         }
     }
-    for from in container.env_from.iter().flatten() {
+    let mut objects = ObjectCache { source, data: BTreeMap::new(), budget: Budget::new(OBJECT_BYTES_MAX) };
+    for (index, from) in container.env_from.iter().flatten().enumerate() {
+        let data = match (&from.config_map_ref, &from.secret_ref) {
+            (Some(map), _) => objects.get(CONFIG_MAP, &map.name, map.optional)?,
+            (_, Some(secret)) => objects.get(SECRET, &secret.name, secret.optional)?,
+            _ => None,
+        };
         let prefix = from.prefix.as_deref().unwrap_or_default();
-        for (key, value) in whole_source(from, source)? {
-            set(&mut values, format!("{prefix}{key}"), value);
+        for (key, value) in data.into_iter().flatten() {
+            all.set(format!("{prefix}{key}"), value).map_err(|why| too_large(&format!("envFrom[{index}]"), why))?;
         }
     }
-    for variable in container.env.iter().flatten() {
-        let value = match (&variable.value, &variable.value_from) {
-            (Some(value), _) if !value.is_empty() => Some(expand(value, &values)),
-            (_, Some(from)) => one_source(pod, container, from, facts, source)?,
-            _ => Some(String::new()),
-        };
-        if let Some(value) = value {
-            set(&mut values, variable.name.clone(), value);
-        }
-    }
-    Ok(order.into_iter().filter_map(|name| values.remove(&name).map(|value| (name, value))).collect())
-}
-
-fn text(bytes: &k8s_openapi::ByteString) -> String {
-    String::from_utf8_lossy(&bytes.0).into_owned()
-}
-
-fn whole_source(from: &core::EnvFromSource, source: &dyn Source) -> Result<Vec<(String, String)>, String> {
-    if let Some(reference) = &from.config_map_ref {
-        return match source.config_map(&reference.name) {
-            Some(map) => Ok(map.data.unwrap_or_default().into_iter().collect()),
-            None if reference.optional == Some(true) => Ok(Vec::new()),
-            None => Err(format!("configmap {:?} not found", reference.name)),
-        };
-    }
-    if let Some(reference) = &from.secret_ref {
-        return match source.secret(&reference.name) {
-            Some(secret) => {
-                Ok(secret.data.unwrap_or_default().iter().map(|(key, value)| (key.clone(), text(value))).collect())
+    for (index, variable) in container.env.iter().flatten().enumerate() {
+        let name = variable.name.clone();
+        let defined = match (&variable.value, &variable.value_from) {
+            (Some(value), _) if !value.is_empty() => {
+                expand(value, &all.values, &mut all.budget).and_then(|value| all.insert(name, value))
             }
-            None if reference.optional == Some(true) => Ok(Vec::new()),
-            None => Err(format!("secret {:?} not found", reference.name)),
+            (_, Some(from)) => {
+                one_source(pod, container, from, facts, &mut objects)?.map_or(Ok(()), |value| all.set(name, &value))
+            }
+            _ => all.set(name, ""),
         };
+        defined.map_err(|why| too_large(&format!("env[{index}]"), why))?;
     }
-    Ok(Vec::new())
+    if let Some((name, value)) = all.values.iter().find(|(name, value)| name.len() + value.len() > VARIABLE_BYTES_MAX) {
+        let bytes = value.len();
+        return Err(format!(
+            "variable {name} has {bytes} bytes, and Linux starts no program with one beyond 128 KiB: mount it as a file"
+        ));
+    }
+    let literal: usize = container.command.iter().chain(&container.args).flatten().map(String::len).sum();
+    let growth = POD_COMMAND_GROWTH_BYTES_MAX / podspec::container_count(pod).max(1);
+    all.budget = Budget::new((limit - all.budget.used).min(literal + growth));
+    let too_large = |field: &str, why: String| format!("{field}: the expanded command with its arguments {why}");
+    let command = all.expand_words(container.command.as_deref()).map_err(|why| too_large("command", why))?;
+    let args = all.expand_words(container.args.as_deref()).map_err(|why| too_large("args", why))?;
+    let variables = all.order.iter().filter_map(|name| all.values.remove_entry(name)).collect();
+    Ok(Environment { variables, command, args })
+}
+
+const CONFIG_MAP: &str = "ConfigMap";
+const SECRET: &str = "Secret";
+type Data = BTreeMap<String, String>;
+
+/// Parses each ConfigMap and Secret once, however often a container refers to it.
+struct ObjectCache<'a> {
+    source: &'a dyn Source,
+    /// By kind and name; `None` if the object does not exist.
+    data: BTreeMap<(&'static str, String), Option<Data>>,
+    budget: Budget,
+}
+
+impl ObjectCache<'_> {
+    /// Returns the object's data, or `None` if it is optional and does not exist.
+    fn get(&mut self, kind: &'static str, name: &str, optional: Option<bool>) -> Result<Option<&Data>, String> {
+        let data = match self.data.entry((kind, name.to_owned())) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let data = if kind == CONFIG_MAP {
+                    self.source.config_map(name).map(|map| map.data.unwrap_or_default())
+                } else {
+                    let values = self.source.secret(name).map(|secret| secret.data.unwrap_or_default().into_iter());
+                    values.map(|all| all.map(|(key, bytes)| (key, String::from_utf8_lossy(&bytes.0).into())).collect())
+                };
+                let sizes = data.iter().flatten().map(|(key, value)| key.len() + value.len() + CACHED_OVERHEAD_BYTES);
+                let charged = self.budget.charge(sizes.sum());
+                charged.map_err(|why| format!("the data of the ConfigMaps and Secrets in env and envFrom {why}"))?;
+                entry.insert(data)
+            }
+        };
+        if data.is_none() && optional != Some(true) {
+            return Err(format!("{} {name:?} not found", kind.to_lowercase()));
+        }
+        Ok(data.as_ref())
+    }
 }
 
 fn one_source(
@@ -177,7 +309,7 @@ fn one_source(
     container: &core::Container,
     from: &core::EnvVarSource,
     facts: &Facts,
-    source: &dyn Source,
+    objects: &mut ObjectCache<'_>,
 ) -> Result<Option<String>, String> {
     if let Some(reference) = &from.field_ref {
         return field(pod, &reference.field_path, facts).map(Some);
@@ -185,30 +317,17 @@ fn one_source(
     if let Some(reference) = &from.resource_field_ref {
         return resource(pod, Some(container), reference, facts.node).map(Some);
     }
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or("default");
-    if let Some(reference) = &from.config_map_key_ref {
-        let optional = reference.optional == Some(true);
-        let Some(map) = source.config_map(&reference.name) else {
-            return if optional { Ok(None) } else { Err(format!("configmap {:?} not found", reference.name)) };
-        };
-        return match map.data.unwrap_or_default().remove(&reference.key) {
-            Some(value) => Ok(Some(value)),
-            None if optional => Ok(None),
-            None => Err(format!("couldn't find key {} in ConfigMap {namespace}/{}", reference.key, reference.name)),
-        };
+    let (kind, name, key, optional) = match (&from.config_map_key_ref, &from.secret_key_ref) {
+        (Some(map), _) => (CONFIG_MAP, &map.name, &map.key, map.optional),
+        (_, Some(secret)) => (SECRET, &secret.name, &secret.key, secret.optional),
+        _ => return Ok(Some(String::new())),
+    };
+    match objects.get(kind, name, optional)?.and_then(|data| data.get(key)) {
+        None if optional != Some(true) => {
+            Err(format!("couldn't find key {key} in {kind} {}/{name}", podspec::namespace(pod)))
+        }
+        value => Ok(value.cloned()),
     }
-    if let Some(reference) = &from.secret_key_ref {
-        let optional = reference.optional == Some(true);
-        let Some(secret) = source.secret(&reference.name) else {
-            return if optional { Ok(None) } else { Err(format!("secret {:?} not found", reference.name)) };
-        };
-        return match secret.data.unwrap_or_default().get(&reference.key) {
-            Some(value) => Ok(Some(text(value))),
-            None if optional => Ok(None),
-            None => Err(format!("couldn't find key {} in Secret {namespace}/{}", reference.key, reference.name)),
-        };
-    }
-    Ok(Some(String::new()))
 }
 
 /// The value of a field reference.
@@ -242,14 +361,17 @@ pub fn resource(
     node: Allocatable,
 ) -> Result<String, String> {
     let named = reference.container_name.as_deref().filter(|name| !name.is_empty());
-    let container = match named {
-        Some(name) => podspec::find(pod, name).ok_or_else(|| format!("container {name} not found"))?,
-        None => own.cloned().unwrap_or_default(),
+    let resources = match named {
+        Some(name) => {
+            let ephemeral = podspec::ephemeral(pod).iter().map(|one| (&one.name, &one.resources));
+            let mut all = crate::security::containers(pod).map(|one| (&one.name, &one.resources)).chain(ephemeral);
+            all.find(|(found, _)| *found == name).ok_or_else(|| format!("container {name} not found"))?.1.as_ref()
+        }
+        None => own.and_then(|container| container.resources.as_ref()),
     };
-    let resources = container.resources.unwrap_or_default();
     let (kind, name) =
         reference.resource.split_once('.').ok_or_else(|| format!("unsupported resource {}", reference.resource))?;
-    let stated = if kind == "limits" { resources.limits } else { resources.requests };
+    let stated = resources.and_then(|all| if kind == "limits" { all.limits.as_ref() } else { all.requests.as_ref() });
     let stated = stated.and_then(|all| all.get(name).map(|q| Quantity::parse(&q.0))).transpose()?;
     // A limit of zero means no limit.
     let milli = match (stated.filter(|amount| !amount.is_zero()), kind, name) {
@@ -263,7 +385,7 @@ pub fn resource(
         Some(Ok(divisor)) if divisor.milli() > 0 => divisor.milli(),
         _ => 1000,
     };
-    Ok(((milli + divisor - 1) / divisor).to_string())
+    Ok(milli.unsigned_abs().div_ceil(divisor.unsigned_abs()).to_string())
 }
 
 /// `NAME_SERVICE_HOST` and its older relatives; nothing for a headless Service.
@@ -316,10 +438,11 @@ mod tests {
             ("$(MISSING)", "$(MISSING)"),
             ("$(B)", "$(A)"),
             ("$(A", "$(A"),
+            ("$(A)$($$", "1$($"),
             ("$A $", "$A $"),
             ("ü$(A)ü", "ü1ü"),
         ] {
-            assert_eq!(expand(given, &variables), expect, "{given}");
+            assert_eq!(expand(given, &variables, &mut Budget::new(100)).as_deref(), Ok(expect), "{given}");
         }
     }
 
@@ -359,7 +482,7 @@ mod tests {
             node: Allocatable { cpu_millis: 2000, memory_bytes: 1 << 30, disk_bytes: 5000 },
         };
         let container = &pod.spec.as_ref().expect("spec").containers[0];
-        let got = variables(&pod, container, &facts, &Fixed);
+        let got = build(&pod, container, &facts, &Fixed).map(|built| built.variables);
         let got = got
             .as_ref()
             .map(|all| all.iter().map(|(a, b)| (a.as_str(), b.as_str())).collect::<Vec<_>>())
@@ -414,5 +537,70 @@ mod tests {
         assert_eq!(find("MY_DB_SERVICE_HOST"), Some("10.96.0.7"));
         assert_eq!(find("MY_DB_SERVICE_PORT_SQL"), Some("5432"));
         assert_eq!(find("MY_DB_PORT_5432_TCP"), Some("tcp://10.96.0.7:5432"));
+    }
+
+    /// Has a ConfigMap of 100 kB under every name, and counts how often one is parsed.
+    #[derive(Default)]
+    struct LargeConfigMaps(std::cell::Cell<usize>);
+    impl Source for LargeConfigMaps {
+        fn config_map(&self, _: &str) -> Option<core::ConfigMap> {
+            self.0.set(self.0.get() + 1);
+            let data = BTreeMap::from([("large".to_owned(), "x".repeat(100_000))]);
+            Some(core::ConfigMap { data: Some(data), ..Default::default() })
+        }
+        fn secret(&self, _: &str) -> Option<core::Secret> {
+            None
+        }
+        fn services(&self) -> Vec<core::Service> {
+            Vec::new()
+        }
+    }
+
+    #[test]
+    fn every_expansion_stops_at_its_budget() {
+        use serde_json::{Value, json};
+        let list = |count: usize, item: &dyn Fn(usize) -> Value| Value::from_iter((0..count).map(item));
+        let doubling = list(64, &|n| json!({"name": "V", "value": if n == 0 { "x" } else { "$(V)$(V)" }}));
+        let prefixes = |count| list(count, &|n| json!({"prefix": format!("P{n}"), "configMapRef": {"name": "a"}}));
+        let optional = |name: String| {
+            let reference = json!({"name": name, "key": "none", "optional": true});
+            json!({"name": "V", "valueFrom": {"configMapKeyRef": reference}})
+        };
+        let downward = json!({"name": "V", "valueFrom": {"fieldRef": {"fieldPath": "metadata.annotations['a']"}}});
+        let many = "$(P0large)".repeat(100_000);
+        for (container, count, error, parsed) in [
+            (json!({"env": doubling}), 1, "env[21]: the container's environment with its command exceeds", 0),
+            (json!({"envFrom": prefixes(1000)}), 1, "envFrom[41]: ", 1),
+            (json!({"envFrom": prefixes(1), "command": [many]}), 1, "command: ", 1),
+            (json!({"envFrom": prefixes(1), "args": vec!["$(P0large)"; 50]}), 1, "args: ", 1),
+            (json!({"envFrom": prefixes(1), "args": ["$(P0large)"]}), 64, "args: ", 1),
+            (json!({"env": vec![downward; 50]}), 1, "env[41]: ", 0),
+            (json!({"envFrom": prefixes(4)}), 1, "", 1),
+            (json!({"envFrom": prefixes(4)}), 256, "exceeds the limit of 262144 bytes", 1),
+            (json!({"env": list(1000, &|_| optional("a".into()))}), 1, "", 1),
+            (json!({"env": list(1000, &|n| optional(n.to_string()))}), 1, "ConfigMaps and Secrets", 168),
+            (json!({"args": ["$(".repeat(700_000)]}), 1, "", 0),
+        ] {
+            let container: core::Container = serde_json::from_value(container).expect("a container");
+            let mut pod = core::Pod::default();
+            pod.metadata.annotations = Some([("a".to_owned(), "x".repeat(100_000))].into());
+            pod.spec.get_or_insert_default().containers = vec![container.clone(); count];
+            let source = LargeConfigMaps::default();
+            let found = build(&pod, &container, &Facts::default(), &source).err().unwrap_or_default();
+            assert!(found.contains(error) && found.is_empty() == error.is_empty(), "{found:?}, not {error:?}");
+            assert_eq!(source.0.get(), parsed, "{error}");
+        }
+    }
+
+    #[test]
+    fn paths_and_probe_commands_have_a_budget() {
+        let value = "x".repeat(4000);
+        let variables = BTreeMap::from([("A".to_owned(), value.clone())]);
+        assert_eq!(expand_whole("$(A)", &variables).as_ref(), Ok(&value));
+        assert_eq!(expand_whole("$(A)$(A)", &variables), Err("subPathExpr exceeds the limit of 4096 bytes".to_owned()));
+        let variable = core::EnvVar { name: "A".to_owned(), value: Some(value), value_from: None };
+        let container = core::Container { env: Some(vec![variable]), ..Default::default() };
+        assert!(probe_command(&container, &["$(A)$(A)".to_owned()]).is_ok());
+        assert!(probe_command(&container, &vec!["$(A)".to_owned(); 10]).is_err());
     }
 }

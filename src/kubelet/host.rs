@@ -61,6 +61,15 @@ pub struct ThisMachine;
 
 const PROCESSES_MAX: u64 = 32_768;
 
+/// Returns how many threads the kernel allows on this machine. The value is read once.
+pub fn threads_max() -> u64 {
+    static THREADS_MAX: std::sync::LazyLock<u64> = std::sync::LazyLock::new(|| {
+        let limit = |name| std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).ok()?.trim().parse().ok();
+        ["pid_max", "threads-max"].into_iter().filter_map(limit).min().unwrap_or(PROCESSES_MAX)
+    });
+    *THREADS_MAX
+}
+
 #[async_trait]
 impl Host for ThisMachine {
     fn machine_id(&self, data_dir: &Path) -> Option<String> {

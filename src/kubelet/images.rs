@@ -54,23 +54,25 @@ fn program(image: &str) -> Option<(&'static str, &'static [u8], bool)> {
     }
 }
 
-/// Says whether the image comes with the binary. The whole `hactl.local/` registry is ours: nothing there can be pulled.
+/// Says whether the image comes with the binary.
 pub fn embedded(image: &str) -> bool {
     program(image).is_some()
 }
 
-/// Makes an embedded image present as this binary has it.
-pub async fn load(runtime: &dyn Runtime, image: &str) -> Result<()> {
+/// Makes an embedded image present as this binary has it, and returns its id.
+pub async fn load(runtime: &dyn Runtime, image: &str) -> Result<String> {
     let Some((name, bytes, serves)) = program(image) else {
         return Err(Error::NotFound(format!("no image {image} in this binary")));
     };
     let Archive { tar, id, layer } =
         archive(image, name, bytes, serves).map_err(|e| Error::Refused(format!("packing {image}: {e}")))?;
     // The containerd image store identifies an image by a manifest that it generates itself.
-    if runtime.image(image).await?.is_some_and(|present| present.id == id || present.layers == [layer]) {
-        return Ok(());
+    if let Some(present) = runtime.image(image).await?.filter(|present| present.id == id || present.layers == [layer]) {
+        return Ok(present.id);
     }
-    runtime.load(tar).await
+    runtime.load(tar).await?;
+    let loaded = runtime.image(image).await?.map(|loaded| loaded.id);
+    loaded.ok_or_else(|| Error::NotFound(format!("image {image} was removed after it was loaded")))
 }
 
 /// An image in the format of `docker save`.

@@ -1,247 +1,226 @@
-//! What pods take of the disk: holds them to their limits and those of their volumes, and removes the volumes of those that have ended.
+//! Evicts pods that exceed a limit of local storage, and frees the storage of pods that have finished.
 //!
-//! Only volumes with a limit are measured, and only where the file system holds as much at all. **Invariant:** measuring takes at
-//! most a fiftieth of one processor, however many files there are.
+//! The limits are `ephemeral-storage`, an `emptyDir`'s `sizeLimit`, and the pod's memory limit for its memory-backed
+//! volumes. The messages are those of the kubelet's eviction manager. Not here: what counts as a pod's usage
+//! (`disk_usage`).
+//!
+//! **Invariant:** every pod has a task of its own, so a slow measurement, eviction or removal delays no other pod.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
-use std::os::fd::{AsFd, AsRawFd};
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
-use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
-use nix::sys::stat::Mode;
-use objects::kinds::{amounts, pod_amounts};
-use objects::meta;
-use objects::quantity::Quantity;
+use objects::kinds::pod_amounts;
+use objects::quantity::{self, Quantity};
+use serde::Deserialize;
 use serde_json::Value;
+use serde_json::value::RawValue;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
-use crate::runtime::{self, State};
+use crate::disk_usage::{Account, Measurement, PodDiskUsage, Scope};
+use crate::runtime::{Container, Error, Result, State, label};
 use crate::shared::Shared;
 use crate::volumes::{self, Home};
-use crate::{blocking, plan, podspec, verdict};
+use crate::{blocking, plan, podspec, roles, verdict};
 
-const EVERY: Duration = Duration::from_secs(10);
-/// A look that took long rests this many times as long.
-const REST: u32 = 50;
-/// But where it waited for the engine, no longer than this.
-const REST_MAX: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// After a slow check, the interval is this many times its duration, up to `CHECK_INTERVAL_MAX`.
+const INTERVAL_FACTOR: u32 = 10;
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// A pod is evicted when its files have prevented this many measurements in a row.
+const OBSTRUCTED_CHECKS_MAX: u32 = 3;
 const STORAGE: &str = "ephemeral-storage";
 
-/// A volume with a limit, in bytes and as it was written.
-#[derive(Debug, PartialEq, Eq)]
-struct Limited {
-    volume: String,
-    bytes: u64,
-    text: String,
+/// The task that checks one pod.
+struct Monitor {
+    pod: watch::Sender<Arc<RawValue>>,
+    task: AbortOnDropHandle<()>,
 }
 
-/// A tmpfs has its own bound.
-fn limited(pod: &core::Pod) -> Vec<Limited> {
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let limits = volumes.filter_map(|volume| {
-        let source = volume.empty_dir.as_ref().filter(|source| source.medium.as_deref() != Some("Memory"))?;
-        let text = source.size_limit.as_ref()?.0.clone();
-        let bytes = u64::try_from(objects::quantity::value(&text)).ok().filter(|bytes| *bytes > 0)?;
-        Some(Limited { volume: volume.name.clone(), bytes, text })
-    });
-    limits.collect()
-}
-
-/// Until shutdown.
+/// Runs until shutdown.
 pub async fn run(shared: Arc<Shared>, shutdown: CancellationToken) {
-    // When each volume is due, by pod and name.
-    let mut rests: BTreeMap<(String, String), Instant> = BTreeMap::new();
-    let mut storage_due = Instant::now();
+    let mut monitors: BTreeMap<String, Monitor> = BTreeMap::new();
     loop {
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(EVERY) => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
-        let mut known = BTreeSet::new();
-        if Instant::now() >= storage_due {
-            let since = Instant::now();
-            if let Err(error) = hold_to_storage_limits(&shared).await {
-                tracing::warn!(%error, "what pods have written is not measured now");
-            }
-            storage_due = Instant::now() + (since.elapsed() * REST).min(REST_MAX);
-        }
+        // A pod that was deleted by force keeps its record, and its limits, until its containers are gone.
+        monitors
+            .retain(|uid, monitor| !monitor.task.is_finished() && shared.saved(|saved| saved.pods.contains_key(uid)));
         for object in shared.objects_of("pods") {
-            if shared.record(&object.uid).finished {
-                if let Err(why) = drop_volumes(&shared, &object.uid).await {
-                    tracing::warn!(pod = object.name, why, "the volumes of a pod that has ended stay for now");
-                }
-                continue;
-            }
-            // Most pods have none, and are not parsed for it.
-            if !object.json.get().contains("\"sizeLimit\"") {
-                continue;
-            }
-            let Ok(pod) = serde_json::from_str::<core::Pod>(object.json.get()) else { continue };
-            for limit in limited(&pod) {
-                let key = (object.uid.clone(), limit.volume.clone());
-                known.insert(key.clone());
-                let since = Instant::now();
-                if rests.get(&key).is_some_and(|until| *until > since) {
-                    continue;
-                }
-                let dir = Home::of(&shared.data_dir, podspec::uid(&pod)).volume(&limit.volume);
-                let size = blocking::call(move || exceeds(&dir, limit.bytes)).await;
-                rests.insert(key, Instant::now() + since.elapsed() * REST);
-                if matches!(size, Ok(Ok(true))) {
-                    let (volume, text) = (&limit.volume, &limit.text);
-                    let message = format!("Usage of EmptyDir volume \"{volume}\" exceeds the limit \"{text}\". ");
-                    if let Err(error) = verdict::evict(&shared, &object.uid, message).await {
-                        tracing::warn!(pod = object.name, %error, "the containers of an evicted pod are not stopped yet");
-                    }
-                    break;
-                }
+            // Most pods have no such limit, and are not parsed.
+            let may_have_limit =
+                || [STORAGE, "\"sizeLimit\"", "\"Memory\""].iter().any(|key| object.json.get().contains(key));
+            if let Some(monitor) = monitors.get(&object.uid) {
+                monitor.pod.send_replace(object.json);
+            } else if may_have_limit() || is_finished(&shared, &object.uid) {
+                let (pod, receiver) = watch::channel(object.json);
+                let task = AbortOnDropHandle::new(tokio::spawn(monitor(shared.clone(), object.uid.clone(), receiver)));
+                monitors.insert(object.uid, Monitor { pod, task });
             }
         }
-        rests.retain(|key, _| known.contains(key));
     }
 }
 
-/// Evicts the pods that have written more than their limits of ephemeral storage allow.
-async fn hold_to_storage_limits(shared: &Shared) -> runtime::Result<()> {
-    let pods = shared.objects_of("pods").into_iter();
-    let pods = pods.filter(|pod| pod.json.get().contains(STORAGE) && !shared.record(&pod.uid).finished);
-    let pods: Vec<Value> = pods.filter_map(|pod| serde_json::from_str(pod.json.get()).ok()).collect();
-    let limited: Vec<_> =
-        pods.iter().filter_map(|pod| Some((pod, *pod_amounts(pod, "limits").get(STORAGE)?))).collect();
-    if limited.is_empty() {
+fn is_finished(shared: &Shared, uid: &str) -> bool {
+    shared.saved(|saved| saved.pods.get(uid).is_some_and(|record| record.finished))
+}
+
+async fn monitor(shared: Arc<Shared>, uid: String, pod: watch::Receiver<Arc<RawValue>>) {
+    let (mut obstructed_checks, mut is_freed) = (0, false);
+    loop {
+        let started = Instant::now();
+        let result = if !is_finished(&shared, &uid) {
+            is_freed = false;
+            let json = pod.borrow().clone();
+            enforce(&shared, &json, &mut obstructed_checks).await
+        } else if is_freed {
+            Ok(())
+        } else {
+            drop_volumes(&shared, &uid).await.map(|freed| is_freed = freed)
+        };
+        if let Err(error) = result {
+            tracing::warn!(pod = uid, %error, "failed to check or free the pod's local storage");
+        }
+        tokio::time::sleep((started.elapsed() * INTERVAL_FACTOR).clamp(CHECK_INTERVAL, CHECK_INTERVAL_MAX)).await;
+    }
+}
+
+/// Measures one pod, and evicts it if it exceeds a limit.
+async fn enforce(shared: &Shared, json: &RawValue, obstructed_checks: &mut u32) -> Result<()> {
+    let invalid = |error: serde_json::Error| Error::Refused(format!("failed to parse the pod: {error}"));
+    let value: Value = serde_json::from_str(json.get()).map_err(invalid)?;
+    let pod = core::Pod::deserialize(&value).map_err(invalid)?;
+    let uid = podspec::uid(&pod);
+    if let Some(message) = memory_violation(shared, &pod).await? {
+        return verdict::evict(shared, uid, message).await;
+    }
+    let total = pod_amounts(&value, "limits").get(STORAGE).copied();
+    if total.is_none() && volume_limits(&pod).next().is_none() {
         return Ok(());
     }
-    let written = shared.runtime.written().await?;
-    for (pod, limit) in limited {
-        let containers = shared.runtime.list(Some(meta::uid(pod))).await?;
-        let newest = plan::latest(&containers).into_iter();
-        let written: BTreeMap<&str, u64> =
-            newest.filter_map(|(name, one)| Some((name, *written.get(&one.id)?))).collect();
-        let volumes = Home::of(&shared.data_dir, meta::uid(pod)).volumes();
-        // A pod without volumes has no such directory.
-        let in_volumes = blocking::call(move || measure(&volumes, u64::MAX).unwrap_or(0)).await.unwrap_or(0);
-        if let Some(message) = beyond_storage_limit(pod, limit, &written, in_volumes) {
-            verdict::evict(shared, meta::uid(pod), message).await?;
+    let mut containers = shared.runtime.list(Some(uid)).await?;
+    containers.retain(|container| container.label(label::CONTAINER) != label::FILES);
+    let limits = StorageLimits::new(&pod, total, &containers);
+    let scope = if total.is_some() { Scope::Everything } else { Scope::LimitedVolumes };
+    let measurement = Measurement::prepare(shared, &pod, &containers, scope).await?;
+    let usage = measurement.run(shared, |usage| limits.violation(usage).is_some()).await?;
+    *obstructed_checks = if usage.is_obstructed { *obstructed_checks + 1 } else { 0 };
+    let obstruction = (*obstructed_checks >= OBSTRUCTED_CHECKS_MAX).then(|| {
+        "Pod ephemeral local storage usage cannot be measured: too many files or nested directories. ".to_owned()
+    });
+    if let Some(message) = limits.violation(&usage).or(obstruction) {
+        return verdict::evict(shared, uid, message).await;
+    }
+    // Kubernetes does not evict a pod for the files of its replaced containers, so these are removed instead.
+    if limits.exceeds_total(usage.accounts.values().map(|usage| usage.bytes)) {
+        for id in &limits.replaced {
+            shared.runtime.remove(id).await?;
         }
     }
     Ok(())
 }
 
-/// The message of the pod's eviction; `written` by container name.
-fn beyond_storage_limit(
-    pod: &Value,
-    limit: Quantity,
-    written: &BTreeMap<&str, u64>,
-    in_volumes: u64,
-) -> Option<String> {
-    if i128::from(in_volumes + written.values().sum::<u64>()) > limit.value() {
-        return Some(format!("Pod ephemeral local storage usage exceeds the total limit of containers {limit}. "));
+/// The limit of one container or volume.
+struct AccountLimit {
+    account: Account,
+    bytes: u64,
+    message: String,
+}
+
+/// The limits of one pod.
+struct StorageLimits {
+    total: Option<Quantity>,
+    accounts: Vec<AccountLimit>,
+    /// The ids of exited containers that have a successor.
+    replaced: BTreeSet<Arc<str>>,
+}
+
+impl StorageLimits {
+    fn new(pod: &core::Pod, total: Option<Quantity>, containers: &[Container]) -> Self {
+        let latest = plan::latest(containers);
+        let of_containers = roles::lasting(pod).filter_map(|container| {
+            let (name, limit) = (&container.name, &container.resources.as_ref()?.limits.as_ref()?.get(STORAGE)?.0);
+            Some(AccountLimit {
+                account: Account::Container(latest.get(name.as_str())?.id.as_str().into()),
+                bytes: positive_bytes(limit)?,
+                message: format!("Container {name} exceeded its local ephemeral storage limit \"{limit}\". "),
+            })
+        });
+        let is_replaced = |container: &&Container| {
+            let newest = latest.get(container.label(label::CONTAINER));
+            container.state == State::Exited && newest.is_some_and(|newest| newest.id != container.id)
+        };
+        let replaced = containers.iter().filter(is_replaced).map(|container| container.id.as_str().into()).collect();
+        Self { total, accounts: volume_limits(pod).chain(of_containers).collect(), replaced }
     }
-    meta::list(pod, &["spec", "containers"]).iter().find_map(|container| {
-        let (name, limit) =
-            (meta::text(container, &["name"]), *amounts(container, &["resources", "limits"]).get(STORAGE)?);
-        (i128::from(*written.get(name)?) > limit.value())
-            .then(|| format!("Container {name} exceeded its local ephemeral storage limit \"{limit}\". "))
+
+    fn exceeds_total(&self, bytes: impl Iterator<Item = u64>) -> bool {
+        self.total.is_some_and(|limit| bytes.map(i128::from).sum::<i128>() > limit.value())
+    }
+
+    /// Returns the message of the pod's eviction, if it exceeds a limit.
+    fn violation(&self, usage: &PodDiskUsage) -> Option<String> {
+        let is_replaced = |account: &Account| matches!(account, Account::Container(id) if self.replaced.contains(id));
+        let current = usage.accounts.iter().filter(|(account, _)| !is_replaced(account)).map(|(_, usage)| usage.bytes);
+        if let Some(limit) = self.total.filter(|_| self.exceeds_total(current)) {
+            return Some(format!("Pod ephemeral local storage usage exceeds the total limit of containers {limit}. "));
+        }
+        self.accounts.iter().find(|limit| usage.bytes(&limit.account) > limit.bytes).map(|limit| limit.message.clone())
+    }
+}
+
+fn positive_bytes(text: &str) -> Option<u64> {
+    u64::try_from(quantity::value(text)).ok().filter(|bytes| *bytes > 0)
+}
+
+/// The size of its tmpfs enforces the limit of a memory-backed volume.
+fn volume_limits(pod: &core::Pod) -> impl Iterator<Item = AccountLimit> {
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    volumes.filter(|volume| volumes::is_on_disk(volume)).filter_map(|volume| {
+        let (name, limit) = (&volume.name, &volume.empty_dir.as_ref()?.size_limit.as_ref()?.0);
+        Some(AccountLimit {
+            account: Account::Volume(name.as_str().into()),
+            bytes: positive_bytes(limit)?,
+            message: format!("Usage of EmptyDir volume \"{name}\" exceeds the limit \"{limit}\". "),
+        })
     })
 }
 
-/// Its containers stay, for their logs, and never run again.
-pub async fn drop_volumes(shared: &Shared, uid: &str) -> Result<(), String> {
-    let home = Home::of(&shared.data_dir, uid);
-    if !home.volumes().exists() {
-        return Ok(());
-    }
-    let containers = shared.runtime.list(Some(uid)).await.map_err(|error| error.to_string())?;
-    if containers.iter().any(|container| container.state == State::Running) {
-        return Ok(());
-    }
-    blocking::call(move || volumes::drop_volumes(&home)).await.unwrap_or_else(|error| Err(error.to_string()))
+/// The pages of a tmpfs stay when their container restarts, and Docker has no cgroup for the pod that would still count
+/// them.
+async fn memory_violation(shared: &Shared, pod: &core::Pod) -> Result<Option<String>> {
+    let Some(limit) = volumes::memory_limit(pod) else { return Ok(None) };
+    let exceeds = memory_volume_bytes(shared, pod).await? > limit.unsigned_abs();
+    let limit = Quantity::from_bytes(limit.into());
+    Ok(exceeds.then(|| format!("Usage of memory-backed EmptyDir volumes exceeds the pod's memory limit {limit}. ")))
 }
 
-fn exceeds(dir: &Path, limit: u64) -> io::Result<bool> {
-    let system = nix::sys::statvfs::statvfs(dir)?;
-    let used = (system.blocks() - system.blocks_free()) * system.fragment_size();
-    Ok(used > limit && measure(dir, limit)? > limit)
+/// Returns the bytes in the pod's memory-backed `emptyDir` volumes.
+pub async fn memory_volume_bytes(shared: &Shared, pod: &core::Pod) -> Result<u64> {
+    let home = volumes::home(&shared.data_dir, pod);
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let paths: Vec<_> =
+        volumes.filter(|volume| volumes::is_memory_backed(volume)).map(|volume| home.volume(&volume.name)).collect();
+    let bytes = blocking::call(move || paths.iter().filter_map(|path| volumes::tmpfs_bytes(path)).sum::<u64>()).await;
+    bytes.map_err(|error| Error::Refused(error.to_string()))
 }
 
-/// What the files below a directory take on disk, as far as it is no more than `enough`. What is mounted in it, and what links lead
-/// to, is not its own.
+/// Frees the volumes and files of a finished pod. Its containers stay for their logs. Returns false while one of them
+/// still runs.
 ///
 /// # Errors
-/// When the directory itself cannot be read.
-pub fn measure(dir: &Path, enough: u64) -> io::Result<u64> {
-    let (mut used, mut linked) = (0, BTreeSet::new());
-    walk(dir, |_, meta| {
-        if meta.is_dir() || meta.nlink() == 1 || linked.insert(meta.ino()) {
-            used += meta.blocks() * 512;
-        }
-        Ok(used <= enough)
-    })?;
-    Ok(used)
-}
-
-/// Visits what lies below a directory for as long as `visit` says so, and follows neither links nor mounts, whatever a pod does
-/// there meanwhile. A path holds only during its visit.
-pub fn walk(dir: &Path, mut visit: impl FnMut(&Path, &fs::Metadata) -> io::Result<bool>) -> io::Result<()> {
-    let root = open(dir, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
-    let inside = ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS | ResolveFlag::RESOLVE_NO_XDEV;
-    let mut left = vec![PathBuf::from(".")];
-    while let Some(path) = left.pop() {
-        let how = OpenHow::new().flags(OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC).resolve(inside);
-        // The pod works on: what is gone by now takes nothing.
-        let Ok(opened) = openat2(root.as_fd(), &path, how) else { continue };
-        let Ok(entries) = fs::read_dir(format!("/proc/self/fd/{}", opened.as_raw_fd())) else { continue };
-        for entry in entries.flatten() {
-            let Ok(meta) = entry.metadata() else { continue };
-            if meta.is_dir() {
-                left.push(path.join(entry.file_name()));
-            }
-            if !visit(&entry.path(), &meta)? {
-                return Ok(());
-            }
-        }
+/// When the runtime does not answer, or something cannot be removed.
+pub async fn drop_volumes(shared: &Shared, uid: &str) -> Result<bool> {
+    if shared.runtime.list(Some(uid)).await?.iter().any(|container| container.state == State::Running) {
+        return Ok(false);
     }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use std::os::unix::fs::symlink;
-
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn only_directories_on_disk_are_measured() {
-        let pod = json!({"spec": {"containers": [], "volumes": [
-            {"name": "a", "emptyDir": {"sizeLimit": "1Ki"}}, {"name": "b", "emptyDir": {}},
-            {"name": "c", "emptyDir": {"sizeLimit": "1Ki", "medium": "Memory"}}, {"name": "d", "emptyDir": {"sizeLimit": "0"}},
-        ]}});
-        let limited = limited(&serde_json::from_value(pod).expect("a pod"));
-        assert_eq!(limited, [Limited { volume: "a".to_owned(), bytes: 1024, text: "1Ki".to_owned() }]);
-    }
-
-    #[test]
-    fn what_a_directory_holds() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let at = |name: &str| dir.path().join("volume").join(name);
-        fs::create_dir_all(at("a/b")).expect("made");
-        fs::write(dir.path().join("outside"), vec![1; 1 << 20]).expect("written");
-        symlink("../../outside", at("a/link")).expect("a link");
-        symlink("..", at("a/b/up")).expect("a link");
-        fs::write(at("a/b/file"), vec![1; 100 << 10]).expect("written");
-        fs::hard_link(at("a/b/file"), at("a/same")).expect("linked");
-        let volume = dir.path().join("volume");
-        assert!(!exceeds(&volume, 150 << 10).expect("measured"), "one file of 100 KiB, counted once");
-        assert!(exceeds(&volume, 90 << 10).expect("measured"));
-        assert!(exceeds(&at("none"), 1).is_err());
-    }
+    let home = Home::of(&shared.data_dir, uid);
+    let dropped = blocking::call(move || volumes::drop_volumes(&home)).await;
+    dropped.unwrap_or_else(|error| Err(error.to_string())).map(|()| true).map_err(Error::Refused)
 }

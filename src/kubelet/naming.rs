@@ -103,16 +103,11 @@ impl Resolver {
                     found.searches =
                         words.map(|word| word.trim_matches('.')).filter(is_valid).map(str::to_owned).collect();
                 }
-                Some("options") => words.for_each(|option| found.set_option(option.to_owned())),
+                Some("options") => found.options.extend(words.map(str::to_owned)),
                 _ => {}
             }
         }
         found
-    }
-
-    fn set_option(&mut self, option: String) {
-        self.options.retain(|known| known.split(':').next() != option.split(':').next());
-        self.options.push(option);
     }
 
     /// Removes duplicates and applies the kubelet's limits. Returns the messages of its `DNSConfigForming` Event.
@@ -122,6 +117,15 @@ impl Resolver {
             list.retain(|one| seen.insert(one.clone()));
         }
         let (mut messages, searches) = (Vec::new(), self.searches.len());
+        // A line break would start another directive.
+        if self.options.extract_if(.., |option| option.contains(char::is_control)).count() > 0 {
+            messages.push("Options that contain control characters have been omitted".to_owned());
+        }
+        // The last value of an option counts.
+        let mut names = std::collections::BTreeSet::new();
+        self.options.reverse();
+        self.options.retain(|option| names.insert(option.split(':').next().map(str::to_owned)));
+        self.options.reverse();
         if self.servers.len() > NAMESERVERS_MAX {
             self.servers.truncate(NAMESERVERS_MAX);
             messages.push(format!(
@@ -149,7 +153,7 @@ impl Resolver {
         for option in config.options.iter().flatten() {
             let name = option.name.clone().unwrap_or_default();
             let value = option.value.as_deref().filter(|value| !value.is_empty());
-            self.set_option(value.map_or_else(|| name.clone(), |value| format!("{name}:{value}")));
+            self.options.push(value.map_or_else(|| name.clone(), |value| format!("{name}:{value}")));
         }
     }
 
@@ -317,5 +321,13 @@ mod tests {
             assert_eq!(text.lines().next().map(|line| line.split(' ').count() - 1), Some(kept));
             assert!(event.is_some_and(|message| message.starts_with("Search Line limits were exceeded")));
         }
+    }
+
+    #[test]
+    fn an_option_cannot_add_a_line() {
+        let options = json!([{"name": "a\nnameserver 192.0.2.9"}, {"name": "ndots", "value": "2"}]);
+        let spec = json!({"dnsPolicy": "None", "dnsConfig": {"options": options}});
+        let (text, event) = resolver(&pod(spec), "", None).expect("a file");
+        assert_eq!((text.as_str(), event.is_some()), ("options ndots:2\n", true));
     }
 }

@@ -17,6 +17,9 @@ use crate::volumes::{self, Home};
 /// The engine mounts these files into every container.
 const ENGINE_FILES: [&str; 3] = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"];
 
+/// No `VOLUME` is mounted for a pod that would then have more mounts on the node.
+const POD_MOUNTS_MAX: usize = 768;
+
 /// The `VOLUME` paths of a container's image.
 #[derive(Debug, Default)]
 pub struct ImageVolumes {
@@ -89,6 +92,11 @@ pub fn prepare(
     }
     for file in ENGINE_FILES.into_iter().filter(|file| !targets.contains(*file)) {
         create_mount_point(&of_volumes, file, || false)?;
+    }
+    if !image.paths.is_empty() && home.mount_count()? + image.paths.len() > POD_MOUNTS_MAX {
+        return Err(format!(
+            "the image's VOLUMEs below volume mounts exceed the limit of {POD_MOUNTS_MAX} mounts for a pod"
+        ));
     }
     for (number, path) in image.paths.iter().enumerate() {
         let target = normalize(path);

@@ -8,7 +8,7 @@ use std::net::Ipv4Addr;
 use k8s_openapi::api::core::v1 as core;
 use objects::quantity;
 
-use crate::env::{self, Facts, Source};
+use crate::env::{Environment, Facts, Source};
 use crate::naming;
 use crate::plan::spec_hash;
 use crate::runtime::{Mount, Network, Port, Processes, Resources, Spec, label};
@@ -17,8 +17,8 @@ use crate::{hook, roles};
 
 /// More cores than any machine has: a greater limit is none.
 const CPU_MILLI_MAX: i64 = 100_000_000;
-/// The kernel's `MAX_ARG_STRLEN`, without `=` and the zero at the end.
-const VARIABLE_BYTES_MAX: usize = (128 << 10) - 2;
+/// The share of the node's threads that one pod may use.
+const POD_THREADS_PERCENT: u64 = 50;
 
 /// The first characters of the names of everything that this node makes: a hash of cluster and node.
 pub fn short_hash(cluster_id: &str, node_uid: &str) -> String {
@@ -47,6 +47,19 @@ fn flag(pod: &core::Pod, of: impl Fn(&core::PodSpec) -> Option<bool>) -> bool {
 pub fn find(pod: &core::Pod, name: &str) -> Option<core::Container> {
     let own = roles::mains(pod).iter().chain(roles::inits(pod)).find(|container| container.name == name).cloned();
     own.or_else(|| ephemeral(pod).iter().find(|container| container.name == name).map(as_container))
+}
+
+/// Returns the number of the pod's containers of all kinds.
+pub fn container_count(pod: &core::Pod) -> usize {
+    roles::mains(pod).len() + roles::inits(pod).len() + ephemeral(pod).len()
+}
+
+/// Returns the most processes and threads for one container of the pod, on a node that allows `node_threads`.
+///
+/// Docker has no cgroup for a pod, so the containers that can run at the same time share the pod's limit equally.
+pub fn pids_limit(pod: &core::Pod, node_threads: u64) -> i64 {
+    let containers = (roles::lasting(pod).count() + ephemeral(pod).len()).max(1) as u64;
+    i64::try_from(node_threads.saturating_mul(POD_THREADS_PERCENT) / 100 / containers).unwrap_or(i64::MAX).max(1)
 }
 
 pub fn ephemeral(pod: &core::Pod) -> &[core::EphemeralContainer] {
@@ -180,22 +193,9 @@ pub fn container(
     pod: &core::Pod,
     wanted: &core::Container,
     place: Place<'_>,
+    environment: &Environment,
     source: &dyn Source,
 ) -> Result<Spec, String> {
-    let variables = env::variables(pod, wanted, place.facts, source)?;
-    if let Some((name, value)) = variables.iter().find(|(name, value)| name.len() + value.len() > VARIABLE_BYTES_MAX) {
-        let bytes = value.len();
-        return Err(format!(
-            "variable {name} has {bytes} bytes, and Linux starts no program with one beyond 128 KiB: mount it as a file"
-        ));
-    }
-    let known: BTreeMap<String, String> = variables.iter().cloned().collect();
-    let expanded = |words: &Option<Vec<String>>| {
-        words
-            .as_ref()
-            .filter(|words| !words.is_empty())
-            .map(|words| words.iter().map(|word| env::expand(word, &known)).collect())
-    };
     let mut labels = labels(pod, &wanted.name, place.attempt);
     labels.insert(label::SPEC_HASH.to_owned(), spec_hash(wanted));
     labels.insert(label::STEP.to_owned(), place.step.to_string());
@@ -211,9 +211,9 @@ pub fn container(
         name: container_name(place.hash, pod, &wanted.name, place.attempt),
         image: wanted.image.clone().unwrap_or_default(),
         labels,
-        entrypoint: expanded(&wanted.command),
-        args: expanded(&wanted.args),
-        env: variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect(),
+        entrypoint: environment.command.clone(),
+        args: environment.args.clone(),
+        env: environment.variables.iter().map(|(name, value)| format!("{name}={value}")).collect(),
         working_dir: wanted.working_dir.clone().filter(|dir| !dir.is_empty()),
         mounts: place.mounts,
         network: Network::Of(place.sandbox_id.to_owned()),
@@ -354,7 +354,8 @@ mod tests {
             known: Known::default(),
         };
         let wanted = &pod.spec.as_ref().expect("spec").containers[0];
-        let spec = container(&pod, wanted, place, &Nothing).expect("a spec");
+        let environment = crate::env::build(&pod, wanted, &facts, &Nothing).expect("an environment");
+        let spec = container(&pod, wanted, place, &environment, &Nothing).expect("a spec");
         assert_eq!(spec.entrypoint, Some(vec!["run".to_owned(), "x".to_owned()]));
         assert_eq!(spec.args, Some(Vec::new()));
         assert_eq!(
@@ -384,7 +385,7 @@ mod tests {
                 known: Known::default(),
             };
             let wanted = pod.spec.as_ref().expect("spec").containers[0].clone();
-            let made = container(&pod, &wanted, place, &Nothing).expect("a spec");
+            let made = container(&pod, &wanted, place, &Environment::default(), &Nothing).expect("a spec");
             let sandbox = sandbox("abcd", &pod, "b", None, 0, &Nothing).expect("a spec");
             (sandbox.processes, made.processes)
         };
@@ -393,5 +394,13 @@ mod tests {
         assert_eq!(seen(|_| {}, Some("t")), (Processes::Own, of("t")));
         assert_eq!(seen(|spec| spec.host_pid = Some(true), None), (Processes::Host, Processes::Host));
         assert_eq!(seen(|spec| spec.share_process_namespace = Some(true), None), (Processes::Own, of("s")));
+    }
+
+    #[test]
+    fn the_containers_of_a_pod_share_half_of_the_threads() {
+        let mut pod = pod(json!({}));
+        assert_eq!(pids_limit(&pod, 32_768), 16_384);
+        pod.spec.as_mut().expect("spec").containers.resize(4, core::Container::default());
+        assert_eq!(pids_limit(&pod, 32_768), 4096);
     }
 }

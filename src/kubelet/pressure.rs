@@ -14,16 +14,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::quantity::{self, Quantity};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
+use crate::disk_usage::{Account, DiskUsage, Measurement, PodDiskUsage, Scope};
 use crate::host::Figures;
-use crate::runtime::{Error, Result, State, label};
+use crate::runtime::{Container, Error, Result, State, label};
 use crate::shared::Shared;
 use crate::sync::in_time;
-use crate::volumes::Home;
-use crate::{blocking, limits, podspec, security, sweep, verdict};
+use crate::{limits, podspec, security, sweep, verdict};
 
 /// A look reads a few numbers of the kernel; memory can go fast.
 const EVERY: Duration = Duration::from_secs(1);
@@ -33,6 +35,13 @@ const SETTLE: Duration = Duration::from_secs(2);
 const SETTLE_DISK: Duration = Duration::from_secs(10);
 const STORAGE: &str = "ephemeral-storage";
 const PIDS: &str = "pids";
+const INODES: &str = "inodes";
+/// The name under which a pod's usage outside its containers is reported.
+const VOLUMES: &str = "volumes";
+/// A pod that cannot be measured in this time ranks as the largest user of the disk.
+const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The next eviction waits this long for a removal of files, which then goes on in the background.
+const REMOVAL_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Younger images may belong to containers that are about to begin.
 const UNUSED_AGE: Duration = Duration::from_secs(120);
 const INODES_FREE_PERCENT: u64 = 5;
@@ -141,7 +150,11 @@ fn order(takers: &mut [Taker]) {
 
 fn message(resource: &str, (wanted, free): (u64, u64), taker: &Taker) -> String {
     let bytes = |amount: u64| {
-        if resource == PIDS { amount.to_string() } else { Quantity::from_bytes(amount.into()).to_string() }
+        if [PIDS, INODES].contains(&resource) {
+            amount.to_string()
+        } else {
+            Quantity::from_bytes(amount.into()).to_string()
+        }
     };
     let mut text = format!(
         "The node was low on resource: {resource}. Threshold quantity: {}, available: {}. ",
@@ -149,6 +162,10 @@ fn message(resource: &str, (wanted, free): (u64, u64), taker: &Taker) -> String 
         bytes(free)
     );
     for (name, used, asked) in taker.containers.iter().filter(|(_, used, asked)| used > asked) {
+        if *used == u64::MAX {
+            text.push_str("The pod has too many files or too deeply nested directories to be measured. ");
+            continue;
+        }
         text.push_str(&format!(
             "Container {name} was using {}, request is {}, has larger consumption of {resource}. ",
             bytes(*used),
@@ -162,6 +179,8 @@ fn message(resource: &str, (wanted, free): (u64, u64), taker: &Taker) -> String 
 pub async fn run(shared: Arc<Shared>, thresholds: Thresholds, shutdown: CancellationToken) {
     let mut seen: BTreeMap<Short, Instant> = BTreeMap::new();
     let mut disks = vec![shared.data_dir.clone()];
+    // Work on the disk takes as long as pods have files, and must not delay an eviction for memory.
+    let mut disk_relief: Option<AbortOnDropHandle<()>> = None;
     let mut looks = tokio::time::interval(EVERY);
     looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -185,13 +204,18 @@ pub async fn run(shared: Arc<Shared>, thresholds: Thresholds, shutdown: Cancella
             known.clone_from(&now);
             changed
         });
-        let (relieved, settle) = match (short.get(&Short::Memory), short.get(&Short::Processes)) {
-            (Some(amounts), _) => (evict_one(&shared, "memory", *amounts).await, SETTLE),
-            (_, Some(amounts)) => (evict_one(&shared, PIDS, *amounts).await, SETTLE),
-            _ if short.is_empty() => continue,
-            _ => (relieve_disk(&shared, &disks, thresholds).await, SETTLE_DISK),
+        let relieved = match (short.get(&Short::Memory), short.get(&Short::Processes)) {
+            (Some(amounts), _) => evict_one(&shared, "memory", *amounts).await,
+            (_, Some(amounts)) => evict_one(&shared, PIDS, *amounts).await,
+            _ => {
+                if !short.is_empty() && disk_relief.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
+                    let relief = relieve_disk(shared.clone(), disks.clone(), thresholds);
+                    disk_relief = Some(AbortOnDropHandle::new(tokio::spawn(relief)));
+                }
+                continue;
+            }
         };
-        looks.reset_after(settle);
+        looks.reset_after(SETTLE);
         if let Err(error) = relieved {
             tracing::warn!(%error, "the node is under pressure, and no pod can be evicted now");
         }
@@ -203,68 +227,162 @@ fn look(shared: &Shared, disks: &[PathBuf], thresholds: Thresholds) -> BTreeMap<
     measured(&figures, thresholds)
 }
 
-/// First what nobody needs.
-async fn relieve_disk(shared: &Arc<Shared>, disks: &[PathBuf], thresholds: Thresholds) -> Result<()> {
-    sweep::remove_dead(shared).await?;
-    sweep::free(shared, u64::MAX, UNUSED_AGE).await?;
-    match look(shared, disks, thresholds).get(&Short::Disk) {
-        Some(amounts) => evict_one(shared, STORAGE, *amounts).await,
-        None => Ok(()),
+/// Removes dead containers and unused images, and evicts one pod if that was not enough.
+async fn relieve_disk(shared: Arc<Shared>, disks: Vec<PathBuf>, thresholds: Thresholds) {
+    let node = shared.clone();
+    wait_for_removal(async move {
+        let removed = sweep::remove_dead(&node).await;
+        sweep::free(&node, u64::MAX, UNUSED_AGE).await.and(removed)
+    })
+    .await;
+    let figures: Vec<Figures> = disks.iter().map(|disk| shared.sources.host.figures(disk)).collect();
+    if let Some((resource, amounts)) = scarce_disk_resource(&figures, thresholds)
+        && let Err(error) = evict_one(&shared, resource, amounts).await
+    {
+        tracing::warn!(%error, "failed to evict a pod under disk pressure");
+    }
+    tokio::time::sleep(SETTLE_DISK).await;
+}
+
+/// Returns whether bytes or inodes are scarce, with the amount that should be free and the amount that is.
+fn scarce_disk_resource(figures: &[Figures], thresholds: Thresholds) -> Option<(&'static str, (u64, u64))> {
+    figures.iter().find_map(|disk| {
+        let (wanted, free) = *measured(std::slice::from_ref(disk), thresholds).get(&Short::Disk)?;
+        let inodes = (disk.inodes / 100 * INODES_FREE_PERCENT, disk.inodes_free);
+        Some(if free < wanted { (STORAGE, (wanted, free)) } else { (INODES, inodes) })
+    })
+}
+
+/// Starts a removal and waits a limited time for it. Neither its failure nor its duration may prevent an eviction.
+async fn wait_for_removal(removal: impl Future<Output = Result<()>> + Send + 'static) {
+    let task = tokio::spawn(async move {
+        if let Err(error) = removal.await {
+            tracing::warn!(%error, "failed to free disk space");
+        }
+    });
+    if tokio::time::timeout(REMOVAL_WAIT_MAX, task).await.is_err() {
+        tracing::info!("freeing disk space continues in the background");
     }
 }
 
-async fn evict_one(shared: &Arc<Shared>, resource: &'static str, amounts: (u64, u64)) -> Result<()> {
+fn is_disk(resource: &str) -> bool {
+    [STORAGE, INODES].contains(&resource)
+}
+
+/// Evicts the first pod in the order for `resource`. `amounts` are the threshold and the available amount.
+pub async fn evict_one(shared: &Arc<Shared>, resource: &'static str, amounts: (u64, u64)) -> Result<()> {
     let mut takers = takers(shared, resource).await?;
     order(&mut takers);
     let Some(first) = takers.first() else { return Ok(()) };
     verdict::evict(shared, &first.uid, message(resource, amounts, first)).await?;
-    if resource == STORAGE {
-        // What its containers wrote goes with them only.
-        for container in shared.runtime.list(Some(&first.uid)).await? {
-            shared.runtime.remove(&container.id).await?;
-        }
-        // Now: the next look must find the room, or another pod goes.
-        limits::drop_volumes(shared, &first.uid).await.map_err(Error::Refused)?;
+    if is_disk(resource) {
+        // The next look must find the room, or another pod goes. What its containers wrote goes with them only.
+        let (shared, uid) = (shared.clone(), first.uid.clone());
+        wait_for_removal(async move {
+            let mut removed = Ok(());
+            for container in shared.runtime.list(Some(&uid)).await? {
+                removed = removed.and(shared.runtime.remove(&container.id).await);
+            }
+            limits::drop_volumes(&shared, &uid).await.and(removed)
+        })
+        .await;
     }
     Ok(())
 }
 
+/// A pod that may be evicted, and its containers.
+struct Candidate {
+    pod: core::Pod,
+    priority: i32,
+    containers: Vec<Container>,
+}
+
+fn candidates(shared: &Shared, containers: Vec<Container>) -> Vec<Candidate> {
+    let mut by_pod: BTreeMap<String, Vec<Container>> = BTreeMap::new();
+    for container in containers {
+        by_pod.entry(container.label(label::POD_UID).to_owned()).or_default().push(container);
+    }
+    let objects: BTreeMap<_, _> = shared.pods().into_iter().map(|object| (object.uid.clone(), object)).collect();
+    let candidate = |(uid, containers): (String, Vec<Container>)| {
+        let record = shared.record(&uid);
+        let runs = containers.iter().any(|container| container.state == State::Running && !container.is_sandbox());
+        let pod: core::Pod = match objects.get(&uid) {
+            Some(object) if object.resource == "pods" => serde_json::from_str(object.json.get()).ok()?,
+            // A pod that was deleted by force runs on for its grace period, which may be long.
+            None if runs && record.allocation.is_some() => {
+                core::Pod { metadata: ObjectMeta { uid: Some(uid), ..Default::default() }, ..Default::default() }
+            }
+            _ => return None,
+        };
+        let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
+        (!record.finished && priority < CRITICAL).then_some(Candidate { pod, priority, containers })
+    };
+    by_pod.into_iter().filter_map(candidate).collect()
+}
+
+impl Candidate {
+    /// `used` gives the amount of a container by its id, and `in_volumes` is the amount that belongs to no container.
+    fn taker(&self, resource: &str, used: impl Fn(&str) -> u64, in_volumes: u64) -> Taker {
+        let mut sums = BTreeMap::from([(VOLUMES, in_volumes)]);
+        // One that was started again has several. The sandbox has the files in `/etc` that the containers share.
+        for container in &self.containers {
+            let sum = sums.entry(if container.is_sandbox() { VOLUMES } else { container.label(label::CONTAINER) });
+            let sum = sum.or_default();
+            *sum = sum.saturating_add(used(&container.id));
+        }
+        let requested = |name: &str| {
+            let container = security::containers(&self.pod).find(|container| container.name == name)?;
+            u64::try_from(quantity::value(&container.resources.as_ref()?.requests.as_ref()?.get(resource)?.0)).ok()
+        };
+        let containers = sums.into_iter().map(|(name, sum)| (name.to_owned(), sum, requested(name).unwrap_or(0)));
+        Taker { uid: podspec::uid(&self.pod).to_owned(), priority: self.priority, containers: containers.collect() }
+    }
+
+    async fn measure_disk(&self, shared: &Shared, resource: &str) -> Result<Taker> {
+        let measurement = Measurement::prepare(shared, &self.pod, &self.containers, Scope::Everything).await?;
+        let usage = match tokio::time::timeout(MEASUREMENT_TIMEOUT, measurement.run(shared, |_| false)).await {
+            Ok(usage) => usage?,
+            Err(_) => PodDiskUsage { is_obstructed: true, ..PodDiskUsage::default() },
+        };
+        let amount = |usage: &DiskUsage| if resource == INODES { usage.inodes } else { usage.bytes };
+        let others = usage.accounts.iter().filter(|(account, _)| !matches!(account, Account::Container(_)));
+        let in_volumes = others.map(|(_, usage)| amount(usage)).fold(0, u64::saturating_add);
+        let used = |id: &str| usage.accounts.get(&Account::Container(id.into())).map_or(0, amount);
+        Ok(self.taker(resource, used, if usage.is_obstructed { u64::MAX } else { in_volumes }))
+    }
+}
+
 async fn takers(shared: &Arc<Shared>, resource: &str) -> Result<Vec<Taker>> {
     let mut containers = shared.runtime.list(None).await?;
-    // What a container wrote stays on the disk when it has ended.
-    containers.retain(|one| !one.is_sandbox() && (one.state == State::Running || resource == STORAGE));
-    let ids: Vec<String> = containers.iter().map(|one| one.id.clone()).collect();
-    let used: BTreeMap<String, u64> = match resource {
-        "memory" => shared.runtime.usage(&ids).await?.into_iter().map(|(id, used)| (id, used.memory_bytes)).collect(),
-        PIDS => shared.runtime.usage(&ids).await?.into_iter().map(|(id, used)| (id, used.processes)).collect(),
-        _ => shared.runtime.written().await?,
-    };
     let mut takers = Vec::new();
-    for object in shared.objects_of("pods") {
-        let Ok(pod) = serde_json::from_str::<core::Pod>(object.json.get()) else { continue };
-        let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
-        let own: Vec<_> = containers.iter().filter(|one| one.label(label::POD_UID) == object.uid).collect();
-        if own.is_empty() || priority >= CRITICAL || shared.record(&object.uid).finished {
-            continue;
+    if is_disk(resource) {
+        let candidates = candidates(shared, containers);
+        let mut measurements = Vec::new();
+        for candidate in &candidates {
+            measurements.push(candidate.measure_disk(shared, resource));
         }
-        // One that was started again has several.
-        let mut sums: BTreeMap<&str, u64> = BTreeMap::new();
-        for one in own {
-            *sums.entry(one.label(label::CONTAINER)).or_default() += used.get(&one.id).copied().unwrap_or(0);
+        for (candidate, taker) in candidates.iter().zip(futures::future::join_all(measurements).await) {
+            match taker {
+                Ok(taker) => takers.push(taker),
+                // Without the runtime's answer the order could be wrong.
+                Err(error @ Error::Down(_)) => return Err(error),
+                Err(error) => tracing::warn!(pod = podspec::uid(&candidate.pod), %error, "failed to measure a pod"),
+            }
         }
-        let mut taken: Vec<(String, u64, u64)> = Vec::new();
-        for (name, sum) in sums {
-            let asked = security::containers(&pod).find(|container| container.name == name);
-            let asked = asked.and_then(|container| container.resources.as_ref()?.requests.as_ref()?.get(resource));
-            let asked = asked.map_or(0, |asked| u64::try_from(quantity::value(&asked.0)).unwrap_or(0));
-            taken.push((name.to_owned(), sum, asked));
+        return Ok(takers);
+    }
+    containers.retain(|container| container.state == State::Running);
+    let ids: Vec<String> = containers.iter().filter(|one| !one.is_sandbox()).map(|one| one.id.clone()).collect();
+    let usage = shared.runtime.usage(&ids).await?;
+    let used =
+        |id: &str| usage.get(id).map_or(0, |used| if resource == PIDS { used.processes } else { used.memory_bytes });
+    for candidate in candidates(shared, containers) {
+        // The pages of a tmpfs count for the container that wrote them, and for none after its restart.
+        let in_volumes = if resource == PIDS { 0 } else { limits::memory_volume_bytes(shared, &candidate.pod).await? };
+        let counted: u64 = candidate.containers.iter().map(|container| used(&container.id)).sum();
+        if in_volumes > 0 || candidate.containers.iter().any(|container| !container.is_sandbox()) {
+            takers.push(candidate.taker(resource, used, in_volumes.saturating_sub(counted)));
         }
-        if resource == STORAGE {
-            let home = Home::of(&shared.data_dir, &object.uid);
-            let size = blocking::call(move || limits::measure(&home.volumes(), u64::MAX)).await;
-            taken.push(("volumes".to_owned(), size.ok().and_then(std::io::Result::ok).unwrap_or(0), 0));
-        }
-        takers.push(Taker { uid: object.uid, priority, containers: taken });
     }
     Ok(takers)
 }
@@ -301,6 +419,14 @@ mod tests {
             let short = measured(&[PLENTY, figures], Thresholds::default());
             assert_eq!(short.into_iter().collect::<Vec<_>>(), expected.into_iter().collect::<Vec<_>>(), "{figures:?}");
         }
+    }
+
+    #[test]
+    fn a_lack_of_inodes_is_told_from_a_lack_of_bytes() {
+        let scarce = |figures| scarce_disk_resource(&[PLENTY, figures], Thresholds::default());
+        assert_eq!(scarce(PLENTY), None);
+        assert_eq!(scarce(Figures { disk_free_bytes: 99, ..PLENTY }), Some((STORAGE, (100, 99))));
+        assert_eq!(scarce(Figures { inodes: 1000, inodes_free: 49, ..PLENTY }), Some((INODES, (50, 49))));
     }
 
     #[test]

@@ -9,13 +9,15 @@ pub mod web;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use k8s_openapi::api::core::v1 as core;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::AbortHandle;
 
 pub use check::port_of;
 use check::{Check, Outcome};
 
+use crate::containment::catch_panic;
 use crate::runtime::Runtime;
 
 /// Attempts at a probe that finds nothing out.
@@ -118,6 +120,8 @@ pub struct Target<'a> {
     pub pod_ip: &'a str,
     /// How long it runs already.
     pub since_start: Duration,
+    /// Limits the pod's concurrent exec probes. Waiting for it does not count against a probe's timeout.
+    pub execs: &'a Arc<Semaphore>,
 }
 
 /// Starts one probe of a running container.
@@ -136,19 +140,26 @@ pub fn start(
     let delay =
         Duration::from_secs(u64::from(positive(probe.initial_delay_seconds, 0))).saturating_sub(target.since_start);
     let (container, container_id) = (target.spec.name.clone(), target.id.to_owned());
+    let execs = matches!(check, Check::Exec(_)).then(|| target.execs.clone());
     let task = tokio::spawn(async move {
         tokio::time::sleep(delay).await;
         let mut ticks = tokio::time::interval(period);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let mut outcome = check.run(runtime.as_ref(), &container_id, timeout).await;
-            for _ in 1..TRIES {
-                if matches!(outcome, Outcome::Error(_)) {
-                    outcome = check.run(runtime.as_ref(), &container_id, timeout).await;
+            let attempts = async {
+                let _permit = OptionFuture::from(execs.as_deref().map(Semaphore::acquire)).await;
+                let mut outcome = check.run(runtime.as_ref(), &container_id, timeout).await;
+                for _ in 1..TRIES {
+                    if matches!(outcome, Outcome::Error(_)) {
+                        outcome = check.run(runtime.as_ref(), &container_id, timeout).await;
+                    }
                 }
-            }
-            let (result, event) = judged(kind, outcome);
+                judged(kind, outcome)
+            };
+            // A panic is no result, so it neither restarts the container nor changes its readiness.
+            let caught = catch_panic("probe", &container_id, attempts).await;
+            let (result, event) = caught.unwrap_or_else(|message| (None, Some(("InternalError", message))));
             if result != Some(true) {
                 metrics::counter!("hactl_kubelet_probe_failures_total", "kind" => kind.name()).increment(1);
             }

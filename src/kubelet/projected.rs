@@ -12,6 +12,59 @@ use crate::tokens::Wanted;
 use crate::{podspec, security};
 
 const FILE_MODE: u32 = 0o644;
+/// A file or directory takes whole pages, and at least one.
+const PAGE_BYTES: u64 = 4096;
+/// The limit for the ConfigMaps and Secrets that the volumes of a pod read, counted once for each reference.
+const SOURCE_BYTES_MAX: u64 = 256 << 20;
+
+/// Returns the bytes that a file of this length counts as.
+pub fn allocated_bytes(length: u64) -> u64 {
+    length.max(1).next_multiple_of(PAGE_BYTES)
+}
+
+/// Limits the files of a pod's volumes while they are built: one key may be projected to any number of paths.
+#[derive(Default)]
+pub struct Budget {
+    bytes_left: u64,
+    source_bytes: u64,
+    /// The error for exceeding `bytes_left`.
+    exceeded: String,
+}
+
+impl Budget {
+    /// Allows the next volume files of `bytes` in total, counted by [`allocated_bytes`]. `exceeded` is the error beyond
+    /// that.
+    pub fn allow(&mut self, bytes: u64, exceeded: String) {
+        (self.bytes_left, self.exceeded) = (bytes, exceeded);
+    }
+
+    /// Returns the bytes that are not used yet.
+    pub fn bytes_left(&self) -> u64 {
+        self.bytes_left
+    }
+
+    fn add(&mut self, files: &mut Files, path: &str, file: File) -> Result<(), String> {
+        inside(Path::new(path))?;
+        // Such names are the kubelet's, for the volume's versions.
+        let first = Path::new(path).components().find(|part| *part != Component::CurDir);
+        if first.is_none_or(|name| name.as_os_str().as_encoded_bytes().starts_with(b"..")) {
+            return Err(format!("the path {path:?} must not be empty or start with '..'"));
+        }
+        let directories = path.matches('/').count() as u64;
+        let bytes = allocated_bytes(file.bytes.len() as u64) + directories * PAGE_BYTES;
+        self.bytes_left = self.bytes_left.checked_sub(bytes).ok_or_else(|| self.exceeded.clone())?;
+        files.insert(path.to_owned(), file);
+        Ok(())
+    }
+
+    fn read(&mut self, contents: &BTreeMap<String, Vec<u8>>) -> Result<(), String> {
+        self.source_bytes += contents.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum::<u64>();
+        if self.source_bytes > SOURCE_BYTES_MAX {
+            return Err(format!("the sources of the pod's volumes exceed the limit of {} MiB", SOURCE_BYTES_MAX >> 20));
+        }
+        Ok(())
+    }
+}
 
 /// By path below the volume.
 pub type Files = BTreeMap<String, File>;
@@ -31,7 +84,7 @@ impl File {
 }
 
 fn mode(own: Option<i32>, of_all: Option<i32>) -> u32 {
-    own.or(of_all).and_then(|mode| u32::try_from(mode).ok()).unwrap_or(FILE_MODE)
+    own.or(of_all).and_then(|mode| u32::try_from(mode).ok()).unwrap_or(FILE_MODE) & 0o777
 }
 
 /// Of a ConfigMap.
@@ -41,6 +94,7 @@ pub fn config_map(
     mode: Option<i32>,
     optional: bool,
     source: &dyn Source,
+    budget: &mut Budget,
 ) -> Result<Files, String> {
     let contents = match source.config_map(name) {
         Some(found) => {
@@ -50,7 +104,7 @@ pub fn config_map(
         None if optional => BTreeMap::new(),
         None => return Err(format!("configmap {name:?} not found")),
     };
-    select(contents, items, mode, optional)
+    select(contents, items, mode, optional, budget)
 }
 
 /// Of a Secret.
@@ -60,13 +114,14 @@ pub fn secret(
     mode: Option<i32>,
     optional: bool,
     source: &dyn Source,
+    budget: &mut Budget,
 ) -> Result<Files, String> {
     let contents = match source.secret(name) {
         Some(found) => found.data.unwrap_or_default().into_iter().map(|(key, value)| (key, value.0)).collect(),
         None if optional => BTreeMap::new(),
         None => return Err(format!("secret {name:?} not found")),
     };
-    select(contents, items, mode, optional)
+    select(contents, items, mode, optional, budget)
 }
 
 /// What is known of the pod.
@@ -75,10 +130,10 @@ pub fn downward(
     items: Option<&[core::DownwardAPIVolumeFile]>,
     of_all: Option<i32>,
     source: &dyn Source,
+    budget: &mut Budget,
 ) -> Result<Files, String> {
     let mut files = Files::new();
     for item in items.unwrap_or_default() {
-        inside(Path::new(&item.path))?;
         let path = item.field_ref.as_ref().map(|reference| reference.field_path.as_str()).unwrap_or_default();
         let text = match (path, &item.resource_field_ref) {
             (_, Some(reference)) => env::resource(pod, None, reference, source.node())?,
@@ -86,7 +141,7 @@ pub fn downward(
             ("metadata.annotations", _) => listed(pod.metadata.annotations.as_ref()),
             (path, _) => env::field(pod, path, &Facts::default())?,
         };
-        files.insert(item.path.clone(), File::new(text.into_bytes(), mode(item.mode, of_all)));
+        budget.add(&mut files, &item.path, File::new(text.into_bytes(), mode(item.mode, of_all)))?;
     }
     Ok(files)
 }
@@ -98,28 +153,39 @@ fn listed(map: Option<&BTreeMap<String, String>>) -> String {
 }
 
 /// Several sources in one directory.
-pub fn projected(pod: &core::Pod, volume: &core::ProjectedVolumeSource, source: &dyn Source) -> Result<Files, String> {
+pub fn projected(
+    pod: &core::Pod,
+    volume: &core::ProjectedVolumeSource,
+    source: &dyn Source,
+    budget: &mut Budget,
+) -> Result<Files, String> {
     let of_all = volume.default_mode;
     let mut files = Files::new();
     for one in volume.sources.iter().flatten() {
         if let Some(map) = &one.config_map {
             let optional = map.optional == Some(true);
-            files.extend(config_map(&map.name, map.items.as_deref(), of_all, optional, source)?);
+            files.extend(config_map(&map.name, map.items.as_deref(), of_all, optional, source, budget)?);
         }
         if let Some(from) = &one.secret {
-            files.extend(secret(&from.name, from.items.as_deref(), of_all, from.optional == Some(true), source)?);
+            files.extend(secret(
+                &from.name,
+                from.items.as_deref(),
+                of_all,
+                from.optional == Some(true),
+                source,
+                budget,
+            )?);
         }
         if let Some(of_pod) = &one.downward_api {
-            files.extend(downward(pod, of_pod.items.as_deref(), of_all, source)?);
+            files.extend(downward(pod, of_pod.items.as_deref(), of_all, source, budget)?);
         }
         if let Some(wanted) = &one.service_account_token {
-            inside(Path::new(&wanted.path))?;
             let token = source.token(podspec::uid(pod), &Wanted::of(wanted));
             let token = token.ok_or("the token of the pod's ServiceAccount has not come yet")?;
             let owner = security::only_user(pod).and_then(|user| u32::try_from(user).ok());
             // Whoever it can be given to reads it; nobody else needs to.
             let mode = if owner.is_some() || security::fs_group(pod).is_some() { 0o600 } else { mode(None, of_all) };
-            files.insert(wanted.path.clone(), File { owner, ..File::new(token.into_bytes(), mode) });
+            budget.add(&mut files, &wanted.path, File { owner, ..File::new(token.into_bytes(), mode) })?;
         }
     }
     Ok(files)
@@ -131,17 +197,19 @@ fn select(
     items: Option<&[core::KeyToPath]>,
     of_all: Option<i32>,
     optional: bool,
+    budget: &mut Budget,
 ) -> Result<Files, String> {
-    let Some(items) = items.filter(|items| !items.is_empty()) else {
-        return Ok(contents.into_iter().map(|(key, bytes)| (key, File::new(bytes, mode(None, of_all)))).collect());
-    };
+    budget.read(&contents)?;
     let mut files = Files::new();
+    let Some(items) = items.filter(|items| !items.is_empty()) else {
+        for (key, bytes) in contents {
+            budget.add(&mut files, &key, File::new(bytes, mode(None, of_all)))?;
+        }
+        return Ok(files);
+    };
     for item in items {
-        inside(Path::new(&item.path))?;
         match contents.get(&item.key).cloned() {
-            Some(bytes) => {
-                files.insert(item.path.clone(), File::new(bytes, mode(item.mode, of_all)));
-            }
+            Some(bytes) => budget.add(&mut files, &item.path, File::new(bytes, mode(item.mode, of_all)))?,
             None if optional => {}
             None => return Err(format!("references non-existent key: {}", item.key)),
         }
@@ -182,12 +250,16 @@ mod tests {
         }
     }
 
+    fn budget() -> Budget {
+        Budget { bytes_left: 1 << 20, source_bytes: 0, exceeded: "too large".to_owned() }
+    }
+
     fn files(uid: &str, sources: serde_json::Value) -> Result<Vec<(String, String, u32)>, String> {
         let pod = serde_json::from_value(
             json!({"metadata": {"uid": uid, "namespace": "shop", "labels": {"b": "2", "a": "\"1\""}}}),
         );
         let volume = serde_json::from_value(json!({"defaultMode": 0o600, "sources": sources}));
-        let files = projected(&pod.expect("a pod"), &volume.expect("a volume"), &Given)?;
+        let files = projected(&pod.expect("a pod"), &volume.expect("a volume"), &Given, &mut budget())?;
         Ok(files
             .into_iter()
             .map(|(path, file)| (path, String::from_utf8_lossy(&file.bytes).into_owned(), file.mode))
@@ -222,7 +294,8 @@ mod tests {
                 {"name": "a"}, {"name": "b", "securityContext": second}]}});
             let volume = json!({"defaultMode": 0o644, "sources": [{"serviceAccountToken": {"path": "t"}}]});
             let (pod, volume) = (serde_json::from_value(pod), serde_json::from_value(volume));
-            let files = projected(&pod.expect("a pod"), &volume.expect("a volume"), &Given).expect("files");
+            let files =
+                projected(&pod.expect("a pod"), &volume.expect("a volume"), &Given, &mut budget()).expect("files");
             (files["t"].owner, files["t"].mode)
         };
         assert_eq!(token(json!({}), json!({})), (None, 0o644));
@@ -232,7 +305,26 @@ mod tests {
     }
 
     #[test]
+    fn a_key_cannot_be_multiplied_without_limit_or_name_another_place() {
+        let contents = |key: &str, bytes: usize| BTreeMap::from([(key.to_owned(), vec![0; bytes])]);
+        let items: Vec<_> = (0..100_000)
+            .map(|number| core::KeyToPath { key: "k".into(), path: number.to_string(), mode: None })
+            .collect();
+        for bytes in [0, 1 << 20] {
+            assert_eq!(select(contents("k", bytes), Some(&items), None, false, &mut budget()), Err("too large".into()));
+        }
+        for key in ["../x", "/x", "..data", "./..data/x", ".", ""] {
+            assert!(select(contents(key, 1), None, None, false, &mut budget()).is_err(), "{key:?}");
+        }
+        let mut budget = budget();
+        let large = contents("k", 1 << 20);
+        assert!((0..1000).any(|_| budget.read(&large).is_err()));
+    }
+
+    #[test]
     fn items_select_and_name() {
+        let select =
+            |contents, items: Option<&[_]>, mode, optional| select(contents, items, mode, optional, &mut budget());
         let contents = BTreeMap::from([("k".to_owned(), b"v".to_vec()), ("l".to_owned(), b"w".to_vec())]);
         let item =
             |key: &str, path: &str| core::KeyToPath { key: key.to_owned(), path: path.to_owned(), mode: Some(0o400) };

@@ -52,26 +52,28 @@ pub struct Pull<'a> {
     pub was_known: bool,
 }
 
+/// Returns whether one of the image's names is in `repository`.
+pub fn has_repository(image: &Image, repository: &str) -> bool {
+    image.tags.iter().chain(&image.digest).any(|name| crate::registry::repository(name) == repository)
+}
+
 fn hash(credentials: &Credentials) -> String {
     let text = format!("{}\0{}", credentials.username, credentials.password);
     hex::encode(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()))
 }
 
 impl Pulled {
-    /// Whether a pod that has these credentials for the repository may use the image as it is.
-    pub fn may_use(&self, id: &str, repository: &str, credentials: &[Credentials]) -> bool {
-        match self.0.get(id).and_then(|own| own.access.get(repository)) {
-            // Somebody else brought it, or gave it this name.
-            None | Some(Access::Anyone) => true,
+    /// Returns whether a pod that names `image` by `repository`, and has these credentials for it, may use it without a
+    /// pull.
+    pub fn may_use(&self, image: &Image, repository: &str, credentials: &[Credentials]) -> bool {
+        let Some(own) = self.0.get(&image.id) else { return true };
+        match own.access.get(repository) {
+            Some(Access::Anyone) => true,
             Some(Access::Holders(known)) => credentials.iter().any(|one| known.contains(&hash(one))),
+            // Either the engine's owner gave it this name, or the engine found it by an id, a prefix of one or a bare
+            // digest.
+            None => has_repository(image, repository),
         }
-    }
-
-    /// Whether the engine found an image of this kubelet by the beginning of its id alone: who names it so has shown no right to it.
-    pub fn is_guessed(&self, found: &Image, name: &str) -> bool {
-        let digits = found.id.trim_start_matches("sha256:");
-        let named = found.tags.iter().any(|tag| tag == name || tag.strip_suffix(":latest") == Some(name));
-        !named && self.0.contains_key(&found.id) && digits.starts_with(name.trim_start_matches("sha256:"))
     }
 
     /// A container is about to be made of it.
@@ -111,17 +113,18 @@ mod tests {
     #[test]
     fn who_may_use_an_image_that_is_there() {
         let mut pulled = Pulled::default();
+        let image = Image { id: "i".to_owned(), tags: vec!["mine:1".to_owned()], ..Image::default() };
         let (good, other) = (credentials("good"), credentials("other"));
         let pull = |with| Pull { id: "i", name: "r/a:1", repository: "r/a", with, was_there: false, was_known: false };
-        assert!(pulled.may_use("i", "r/a", &[]), "somebody else brought it");
+        assert!(pulled.may_use(&image, "r/a", &[]), "somebody else brought it");
         pulled.add(&pull(Some(&good)), 1);
-        assert!(!pulled.may_use("i", "r/a", &[]));
-        assert!(!pulled.may_use("i", "r/a", std::slice::from_ref(&other)));
-        assert!(pulled.may_use("i", "r/a", &[other, good.clone()]));
-        assert!(pulled.may_use("i", "docker.io/library/mine", &[]), "the engine's owner named it so");
+        assert!(!pulled.may_use(&image, "r/a", &[]));
+        assert!(!pulled.may_use(&image, "r/a", std::slice::from_ref(&other)));
+        assert!(pulled.may_use(&image, "r/a", &[other, good.clone()]));
+        assert!(pulled.may_use(&image, "docker.io/library/mine", &[]), "the engine's owner named it so");
         pulled.add(&pull(None), 2);
         pulled.add(&pull(Some(&good)), 3);
-        assert!(pulled.may_use("i", "r/a", &[]), "the registry is open by now");
+        assert!(pulled.may_use(&image, "r/a", &[]), "the registry is open by now");
         assert_eq!((pulled.0["i"].since, pulled.0["i"].used), (1, 3));
         assert!(!serde_json::to_string(&pulled).expect("JSON").contains("good"));
     }
@@ -146,16 +149,21 @@ mod tests {
     fn an_id_is_no_name() {
         let mut pulled = Pulled::default();
         let mut found = Image { id: "sha256:3f2a99".to_owned(), ..Image::default() };
-        assert!(!pulled.is_guessed(&found, "3f2a"), "somebody else brought it");
-        let pull =
-            Pull { id: &found.id, name: "r/a:1", repository: "r/a", with: None, was_there: false, was_known: false };
-        pulled.add(&pull, 0);
+        let may_use = |pulled: &Pulled, found: &Image, name: &str| {
+            pulled.may_use(found, &crate::registry::repository(name), &[credentials("good")])
+        };
+        assert!(may_use(&pulled, &found, "3f2a"), "somebody else brought it");
+        let (with, repository) = (Some(&credentials("good")), "r.example/a");
+        pulled.add(
+            &Pull { id: &found.id, name: "r.example/a:1", repository, with, was_there: false, was_known: false },
+            0,
+        );
         for (name, expected) in
-            [("3f2a", true), ("sha256:3f2a99", true), ("r/a:1", false), ("r/a@sha256:3f2a99", false)]
+            [("3f2a", false), ("sha256:3f2a99", false), ("other/a@sha256:3f2a99", false), ("r.example/a:1", true)]
         {
-            assert_eq!(pulled.is_guessed(&found, name), expected, "{name}");
+            assert_eq!(may_use(&pulled, &found, name), expected, "{name}");
         }
         found.tags = vec!["3f2a:latest".to_owned()];
-        assert!(!pulled.is_guessed(&found, "3f2a"), "it has this name");
+        assert!(may_use(&pulled, &found, "3f2a"), "it has this name");
     }
 }

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::address::AddressTracker;
 use crate::certificate::Keeper;
+use crate::containment::restart_on_panic;
 use crate::endpoint::Sources;
 use crate::guard::{self, Guard};
 use crate::host::{Host, ThisMachine};
@@ -184,17 +185,24 @@ async fn run_known(
         shutdown.clone(),
     ));
     let (capacity, data_dir) = (config.capacity.clone(), config.data_dir.clone());
-    tasks.spawn(usage::run(shared.clone(), host, capacity, data_dir, measured, shutdown.clone()));
+    tasks.spawn(restart_on_panic("usage", shared.clone(), shutdown.clone(), move |shared, stop| {
+        usage::run(shared, host.clone(), capacity.clone(), data_dir.clone(), measured.clone(), stop)
+    }));
     let (keeps, stop) = (crate::disks::keep(shared.clone()), shutdown.clone());
     tasks.spawn(async move { stop.run_until_cancelled(keeps).await.unwrap_or_default() });
     let seen = node::Seen { engine: engine_seen, certificate: said };
     tasks.spawn(node::run(config.clone(), machine, shared.clone(), seen, node_changed, shutdown.clone()));
-    tasks.spawn(sweep::run(shared.clone(), config.node_uid.clone(), config.images, shutdown.clone()));
-    tasks.spawn(pressure::run(shared.clone(), config.pressure, shutdown.clone()));
+    let (node_uid, images, thresholds) = (config.node_uid.clone(), config.images, config.pressure);
+    tasks.spawn(restart_on_panic("image_gc", shared.clone(), shutdown.clone(), move |shared, stop| {
+        sweep::run(shared, node_uid.clone(), images, stop)
+    }));
+    tasks.spawn(restart_on_panic("pressure", shared.clone(), shutdown.clone(), move |shared, stop| {
+        pressure::run(shared, thresholds, stop)
+    }));
     tasks.spawn(crate::claims::reclaim(shared.clone(), config.node_uid.clone(), shutdown.clone()));
     let (tracking, stop) = (address.run(shared.clone(), config.node_uid.clone()), shutdown.clone());
     tasks.spawn(async move { stop.run_until_cancelled(tracking).await.unwrap_or_default() });
-    tasks.spawn(limits::run(shared.clone(), shutdown.clone()));
+    tasks.spawn(restart_on_panic("limits", shared.clone(), shutdown.clone(), limits::run));
     tasks.spawn(statics::run(shared.clone(), config.clone(), shutdown.clone()));
     if let Some(grace) = config.shutdown_grace {
         tasks.spawn(crate::shutdown::run(shared.clone(), grace, config.interrupted.clone(), shutdown.clone()));

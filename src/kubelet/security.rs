@@ -51,8 +51,9 @@ pub fn admit(pod: &core::Pod, has_apparmor: bool) -> Result<(), Rejection> {
     if let Some(name) = sysctls(pod).keys().find(|name| !SAFE_SYSCTLS.contains(&name.as_str())) {
         return Err(("SysctlForbidden", format!("forbidden sysctl: {name:?} not allowlisted")));
     }
+    let default = of_pod(pod).app_armor_profile;
     let confined = containers(pod).any(|container| {
-        let profile = of_container(container).app_armor_profile.or_else(|| of_pod(pod).app_armor_profile);
+        let profile = of_container(container).app_armor_profile.or_else(|| default.clone());
         profile.is_some_and(|profile| profile.type_ != "Unconfined")
     });
     if confined && !has_apparmor {
@@ -123,12 +124,17 @@ pub struct Known<'a> {
 /// Completes what the engine is asked. An error is the message of CreateContainerConfigError.
 pub fn apply(pod: &core::Pod, wanted: &core::Container, known: Known<'_>, spec: &mut Spec) -> Result<(), String> {
     let (of_pod, own) = (of_pod(pod), of_container(wanted));
-    non_root(pod, wanted, known.image_user)?;
+    let verified_uid = non_root(pod, wanted, known.image_user)?;
     let stated = own.run_as_user.or(of_pod.run_as_user).is_some();
-    let user = user(pod, wanted, known.image_user);
+    let user = verified_uid.map_or_else(|| user(pod, wanted, known.image_user), |uid| uid.to_string());
     // With a group the engine leaves out those that the image gives the user.
     spec.user = match own.run_as_group.or(of_pod.run_as_group).or(known.first_group) {
         Some(group) => Some(format!("{}:{group}", if user.is_empty() { "0" } else { &user })),
+        // The runtime gets the number that was verified, so it cannot read the image's text in another way.
+        None if verified_uid.is_some() => match known.image_user.split_once(':') {
+            Some((_, group)) => Some(format!("{user}:{group}")),
+            None => Some(user),
+        },
         None => stated.then_some(user),
     };
     spec.groups =
@@ -148,18 +154,23 @@ pub fn apply(pod: &core::Pod, wanted: &core::Container, known: Known<'_>, spec: 
         spec.seccomp = profile(&wanted.type_, known.seccomp);
     }
     if let Some(wanted) = own.app_armor_profile.or(of_pod.app_armor_profile) {
+        if wanted.localhost_profile.as_deref().is_some_and(objects::names::is_unconfined_profile) {
+            return Err("appArmorProfile.localhostProfile must not be \"unconfined\": use type Unconfined".to_owned());
+        }
         spec.apparmor = profile(&wanted.type_, wanted.localhost_profile.as_deref());
     }
     let selinux = own.se_linux_options.or(of_pod.se_linux_options).unwrap_or_default();
     let selinux = [("user", selinux.user), ("role", selinux.role), ("type", selinux.type_), ("level", selinux.level)];
-    spec.selinux = selinux.into_iter().filter_map(|(name, value)| Some(format!("{name}:{}", value?))).collect();
+    let option = |(name, value): (&str, Option<String>)| Some(format!("{name}:{}", value.filter(|v| !v.is_empty())?));
+    spec.selinux = selinux.into_iter().filter_map(option).collect();
     Ok(())
 }
 
-fn non_root(pod: &core::Pod, wanted: &core::Container, image_user: &str) -> Result<(), String> {
+/// Enforces `runAsNonRoot`. Returns the uid if it comes from the image's `USER`.
+fn non_root(pod: &core::Pod, wanted: &core::Container, image_user: &str) -> Result<Option<i32>, String> {
     let (of_pod, own) = (of_pod(pod), of_container(wanted));
     if own.run_as_non_root.or(of_pod.run_as_non_root) != Some(true) {
-        return Ok(());
+        return Ok(None);
     }
     let refuse = |why: &str| {
         let (name, namespace, uid) = (podspec::name(pod), podspec::namespace(pod), podspec::uid(pod));
@@ -167,13 +178,15 @@ fn non_root(pod: &core::Pod, wanted: &core::Container, image_user: &str) -> Resu
     };
     match own.run_as_user.or(of_pod.run_as_user) {
         Some(0) => return refuse("container's runAsUser breaks non-root policy"),
-        Some(_) => return Ok(()),
+        Some(_) => return Ok(None),
         None => {}
     }
-    match image_user.split(':').next().unwrap_or_default() {
-        "" | "0" => refuse("container has runAsNonRoot and image will run as root"),
-        user if user.parse::<i64>().is_ok() => Ok(()),
-        user => refuse(&format!(
+    let user = image_user.split(':').next().unwrap_or_default();
+    match if user.is_empty() { Ok(0) } else { user.parse::<i64>() }.map(i32::try_from) {
+        Ok(Ok(0)) => refuse("container has runAsNonRoot and image will run as root"),
+        Ok(Ok(uid @ 1..)) => Ok(Some(uid)),
+        Ok(_) => refuse(&format!("container has runAsNonRoot and image's user ({user}) is not in 1..={}", i32::MAX)),
+        Err(_) => refuse(&format!(
             "container has runAsNonRoot and image has non-numeric user ({user}), cannot verify user is non-root"
         )),
     }
@@ -207,7 +220,8 @@ mod tests {
             (json!({"runAsUser": 1, "runAsGroup": 2}), json!({"runAsUser": 0}), "", Ok(Some("0:2"))),
             (json!({"runAsGroup": 2}), json!({}), "app:app", Ok(Some("app:2"))),
             (json!({"runAsGroup": 2}), json!({}), "", Ok(Some("0:2"))),
-            (json!({"runAsNonRoot": true}), json!({}), "1000:1000", Ok(None)),
+            (json!({"runAsNonRoot": true}), json!({}), "1000:1000", Ok(Some("1000:1000"))),
+            (json!({"runAsNonRoot": true}), json!({}), "+010", Ok(Some("10"))),
             (json!({"runAsNonRoot": true}), json!({"runAsNonRoot": false}), "", Ok(None)),
             (json!({"runAsNonRoot": true}), json!({"runAsUser": 5}), "", Ok(Some("5"))),
             (
@@ -278,6 +292,23 @@ mod tests {
         ] {
             let judged = admit(&pod(context.clone(), json!({})), has_apparmor);
             assert_eq!(judged.err().map(|(reason, _)| reason), reason, "{context}");
+        }
+    }
+
+    #[test]
+    fn no_spelling_of_root_passes_run_as_non_root() {
+        let zeros = ["", ":5", "0", "00", "+0", "-0", "0:0", "00:7", "root", " 0", "0 ", "0\n", "0x0"];
+        for image_user in zeros.into_iter().chain(["-1", "4294967296", "2147483648", "18446744073709551616"]) {
+            let spec = applied(json!({"runAsNonRoot": true}), json!({}), Known { image_user, ..Known::default() });
+            assert!(spec.is_err(), "{image_user:?}");
+        }
+    }
+
+    #[test]
+    fn a_localhost_profile_cannot_turn_apparmor_off() {
+        for (name, is_accepted) in [("unconfined", false), (":ns:unconfined", false), ("not-unconfined", true)] {
+            let context = json!({"appArmorProfile": {"type": "Localhost", "localhostProfile": name}});
+            assert_eq!(applied(context, json!({}), Known::default()).is_ok(), is_accepted, "{name}");
         }
     }
 }

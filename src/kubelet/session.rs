@@ -418,7 +418,11 @@ impl Session {
                 tokio::spawn(async move {
                     // Of its own, so that bulk never delays a heartbeat.
                     match streams.get_or_try_init(|| masters.connect_to(&address)).await {
-                        Ok(channel) => streams::serve(shared, channel.clone(), request).await,
+                        Ok(channel) => {
+                            // After a panic, which is logged, the client sees its stream end.
+                            let serve = streams::serve(shared, channel.clone(), request);
+                            drop(crate::containment::catch_panic("stream", &address, serve).await);
+                        }
                         Err(error) => tracing::warn!(%error, "cannot open the connection for streams"),
                     }
                 });

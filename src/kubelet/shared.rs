@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::node::v1::RuntimeClass;
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Notify, watch};
 
 use crate::admission::RejectionBackOff;
 use crate::allocation::{Allocation, Lack};
@@ -15,6 +15,7 @@ use crate::endpoint::Sources;
 use crate::env::{Allocatable, Source};
 use crate::grants::Grants;
 use crate::guard::Guard;
+use crate::limiter::NamespaceLimiter;
 use crate::network::Addresses;
 use crate::outbox::Outbox;
 use crate::pressure::Short;
@@ -25,9 +26,14 @@ use crate::streams::Places;
 use crate::tokens::{Tokens, Wanted};
 use crate::verdict::End;
 
-/// Docker takes no advantage of more changes at once.
+/// Concurrent changes for one namespace. Docker takes no advantage of more.
 pub const DOCKER_OPERATIONS_MAX: usize = 8;
-pub const PULLS_MAX: usize = 4;
+/// Concurrent changes on the node. It leaves room beside a namespace whose calls hang.
+const NODE_OPERATIONS_MAX: usize = 12;
+/// Concurrent image pulls on the node.
+pub const PULLS_MAX: usize = 16;
+/// Concurrent image pulls for one namespace: fewer than the three layers that Docker downloads at once.
+const NAMESPACE_PULLS_MAX: usize = 2;
 /// Registries limit their clients: five pulls a second, as a kubelet's `registryPullQPS`.
 const PULL_EVERY: std::time::Duration = std::time::Duration::from_millis(200);
 /// Stands for the bridge until it was tried to make it.
@@ -48,8 +54,11 @@ pub struct Shared {
     pub sources: Sources,
     pub outbox: Arc<Outbox>,
     pub recorder: Recorder,
-    pub operations: Semaphore,
-    pub pulls: Semaphore,
+    pub operations: NamespaceLimiter,
+    pub pulls: NamespaceLimiter,
+    /// A turn to run one slice of a measurement of disk usage.
+    pub measurements: tokio::sync::Semaphore,
+    pub private_pulls: crate::pull::PrivatePulls,
     /// Ticks when another pull may begin.
     pub pull_turns: tokio::sync::Mutex<tokio::time::Interval>,
     pub grants: Grants,
@@ -128,8 +137,10 @@ impl Shared {
             node_name: parts.node_name,
             sources: parts.sources,
             outbox,
-            operations: Semaphore::new(DOCKER_OPERATIONS_MAX),
-            pulls: Semaphore::new(PULLS_MAX),
+            operations: NamespaceLimiter::new(NODE_OPERATIONS_MAX, DOCKER_OPERATIONS_MAX),
+            pulls: NamespaceLimiter::new(PULLS_MAX, NAMESPACE_PULLS_MAX),
+            measurements: tokio::sync::Semaphore::new(crate::disk_usage::CONCURRENT_SLICES_MAX),
+            private_pulls: Default::default(),
             pull_turns: pull_turns.into(),
             grants: Grants::new(parts.guard),
             static_pods: watch::Sender::default(),

@@ -114,6 +114,10 @@ pub fn share(dir: &Path) -> Result<(), String> {
 }
 
 fn bind(source: &Path, place: &Path, more: MsFlags) -> Result<(), String> {
+    // Links can lead to a path of any length, which would then be in the mount table. See `volumes::unmount_sub_paths`.
+    if fs::read_link(source).is_err_and(|error| error.raw_os_error() == Some(libc::ENAMETOOLONG)) {
+        return Err("the resolved path exceeds the limit of 4096 bytes".to_owned());
+    }
     mount(Some(source), place, None::<&str>, MsFlags::MS_BIND | more, None::<&str>)
         .map_err(|error| format!("mounting {}: {error} (the kubelet must run as root)", place.display()))
 }
@@ -208,7 +212,7 @@ pub fn unmount_below(path: &Path) -> Result<(), String> {
 }
 
 /// Where, outermost first, and what must be said again when its flags are changed.
-fn mounts_below(dir: &Path) -> Result<Vec<(PathBuf, MsFlags)>, String> {
+pub fn mounts_below(dir: &Path) -> Result<Vec<(PathBuf, MsFlags)>, String> {
     let text = fs::read("/proc/self/mountinfo").map_err(|error| format!("reading the mounts: {error}"))?;
     Ok(below(&String::from_utf8_lossy(&text), dir))
 }
@@ -235,7 +239,8 @@ fn flags(options: &str) -> MsFlags {
     named.fold(MsFlags::empty(), |all, (_, flag)| all | *flag)
 }
 
-fn plain(text: &str) -> String {
+/// Decodes the octal escapes of a path in the mount table.
+pub fn plain(text: &str) -> String {
     let mut rest = text;
     let mut plain = String::new();
     while let Some((before, after)) = rest.split_once('\\') {

@@ -67,10 +67,12 @@ async fn sweep(shared: &Shared, node_uid: &str, bounds: Bounds) -> Result<()> {
 /// Removes images that have not been used for so long until that many bytes are free; how many there are.
 pub async fn free(shared: &Shared, wanted: u64, age: Duration) -> Result<u64> {
     remember(shared).await?;
-    let (turn, data_dir) = (shared.unpacking.lock().await, shared.data_dir.clone());
-    // What cannot be removed now is tried again.
-    let _ = blocking::call(move || drop_unpacked(&data_dir)).await;
-    drop(turn);
+    // A large image may take long to unpack, and an eviction must not wait for it.
+    if let Ok(_turn) = shared.unpacking.try_lock() {
+        let data_dir = shared.data_dir.clone();
+        // What cannot be removed now is tried again.
+        let _ = blocking::call(move || drop_unpacked(&data_dir)).await;
+    }
     let mut freed: u64 = 0;
     let unused = || shared.saved(|saved| idle(&saved.images, age, Timestamp::now().as_second()));
     for id in unused() {
@@ -174,7 +176,7 @@ fn drop_unpacked(data_dir: &Path) -> std::io::Result<()> {
         entries(&volumes::pods_dir(data_dir)).flat_map(|pod| entries(&pod.join("volumes")).collect::<Vec<_>>());
     let mounted: BTreeSet<_> = volumes.filter_map(|volume| fs::read_link(volume).ok()).collect();
     for dir in entries(&volumes::images_dir(data_dir)).filter(|dir| !mounted.contains(dir)) {
-        fs::remove_dir_all(dir)?;
+        crate::tree::remove(&dir)?;
     }
     Ok(())
 }

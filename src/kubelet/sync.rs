@@ -21,7 +21,7 @@ use crate::plan::Order;
 use crate::runtime::{self, Container, State, label};
 use crate::saved::Object;
 use crate::shared::{Shared, key};
-use crate::worker::{Wanted, Worker};
+use crate::worker::{Wanted, supervise};
 use crate::{roles, statics};
 
 /// A look at everything although nothing was reported.
@@ -397,7 +397,7 @@ impl Pods {
     fn spawn(&mut self, uid: &str, namespace: &str, seen: Seen, stopping: Option<Timestamp>, wanted: Wanted) {
         let (sender, receiver) = watch::channel(wanted);
         let wake = Arc::new(Notify::new());
-        let task = tokio::spawn(Worker::new(self.shared.clone(), uid, receiver, wake.clone()).run());
+        let task = tokio::spawn(supervise(self.shared.clone(), uid.to_owned(), receiver, wake.clone()));
         let handle = Handle { wanted: sender, wake, task, namespace: namespace.to_owned(), seen, stopping };
         self.workers.insert(uid.to_owned(), handle);
     }

@@ -16,10 +16,14 @@ use crate::shared::Parts;
 
 #[path = "sync_admission_tests.rs"]
 mod admission;
+#[path = "sync_containment_tests.rs"]
+mod containment;
 #[path = "sync_history_tests.rs"]
 mod history;
 #[path = "sync_life_tests.rs"]
 mod life;
+#[path = "sync_storage_tests.rs"]
+mod storage;
 
 struct Node {
     shared: Arc<Shared>,

@@ -17,6 +17,10 @@ use crate::{blocking, podspec};
 
 /// An `/etc/passwd` that is longer is cut off.
 const PASSWD_BYTES_MAX: u64 = 1 << 20;
+/// A larger file or directory at `/etc/passwd` is an error.
+const PASSWD_ARCHIVE_BYTES_MAX: u64 = 16 << 20;
+/// The archive of an image volume and its files each take at most this share of the free disk space.
+const FREE_SPACE_PERCENT_MAX: u64 = 45;
 /// What engines put into every container: empty, or a link.
 const ADDED: &[&str] = &[
     ".dockerenv",
@@ -32,12 +36,14 @@ const ADDED: &[&str] = &[
     "sys",
 ];
 
-/// Reads what lies at `path` in the image, off the async threads.
+/// Reads the archive of `path` in the image, off the async threads. It fails if the archive has more than `bytes_max`:
+/// a sparse file is small in an image, and has its whole length in the archive.
 async fn read<T: Send + 'static>(
     shared: &Shared,
     pod: &core::Pod,
     image: &str,
     path: &str,
+    bytes_max: u64,
     read: impl FnOnce(BufReader<File>) -> io::Result<T> + Send + 'static,
 ) -> Result<T> {
     let runtime = &shared.runtime;
@@ -46,7 +52,12 @@ async fn read<T: Send + 'static>(
         let mut files = runtime.files(&id, path).await?;
         // It has no name, so that nothing of it stays after a crash.
         let mut kept = tempfile::tempfile_in(&shared.data_dir).map_err(told)?;
+        let mut bytes: u64 = 0;
         while let Some(part) = files.next().await.transpose()? {
+            bytes += part.len() as u64;
+            if bytes > bytes_max {
+                return Err(Error::Refused(format!("{path} in the image exceeds the limit of {bytes_max} bytes")));
+            }
             kept = in_turn(move || kept.write_all(&part).map(|()| kept)).await?;
         }
         in_turn(move || kept.rewind().and_then(|()| read(BufReader::new(kept)))).await
@@ -69,7 +80,7 @@ async fn in_turn<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send 
 
 /// The image's `/etc/passwd`; empty where it has none.
 pub async fn passwd(shared: &Shared, pod: &core::Pod, image: &str) -> Result<String> {
-    let text = read(shared, pod, image, "/etc/passwd", |tar| {
+    let text = read(shared, pod, image, "/etc/passwd", PASSWD_ARCHIVE_BYTES_MAX, |tar| {
         let mut text = Vec::new();
         if let Some(file) = tar::Archive::new(tar).entries()?.next() {
             file?.take(PASSWD_BYTES_MAX).read_to_end(&mut text)?;
@@ -94,7 +105,9 @@ pub async fn volume(shared: &Shared, pod: &core::Pod, volume: &str, id: &str) ->
     let dir = volumes::images_dir(&shared.data_dir).join(id.trim_start_matches("sha256:"));
     if !dir.exists() {
         let (new, place) = (dir.with_extension("new"), dir.clone());
-        read(shared, pod, id, "/.", move |tar| unpack(tar, &new).and_then(|()| fs::rename(&new, &place))).await?;
+        let bytes_max = shared.sources.host.figures(&shared.data_dir).disk_free_bytes / 100 * FREE_SPACE_PERCENT_MAX;
+        let install = move |tar| unpack(tar, &new).and_then(|()| fs::rename(&new, &place));
+        read(shared, pod, id, "/.", bytes_max, install).await?;
     }
     let link = home.volume(volume);
     // No directory is made for it: a pod that was released meanwhile gets none anew.
@@ -103,7 +116,7 @@ pub async fn volume(shared: &Shared, pod: &core::Pod, volume: &str, id: &str) ->
 
 fn unpack(tar: impl Read, to: &Path) -> io::Result<()> {
     // What a crash left.
-    let _ = fs::remove_dir_all(to);
+    crate::tree::remove(to)?;
     fs::create_dir_all(to)?;
     let mut archive = tar::Archive::new(tar);
     archive.set_preserve_permissions(true);

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
 use std::io;
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, symlink};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1 as core;
@@ -26,7 +26,11 @@ use crate::env::{self, Source};
 use crate::podspec::uid;
 use crate::projected::{self, Files, inside};
 use crate::runtime::Mount;
-use crate::{nested_mounts, security, subpath};
+use crate::{nested_mounts, security, subpath, tree};
+
+mod budget;
+
+use budget::PodBudget;
 
 /// The end of a termination message that is kept.
 pub const MESSAGE_BYTES_MAX: u64 = 4096;
@@ -37,24 +41,46 @@ pub struct Home(PathBuf);
 
 impl Home {
     pub fn of(data_dir: &Path, uid: &str) -> Home {
-        Home(pods_dir(data_dir).join(uid))
+        Home(pods_dir(data_dir).join(file_name(uid)))
     }
     pub fn volumes(&self) -> PathBuf {
         self.0.join("volumes")
     }
     pub fn volume(&self, name: &str) -> PathBuf {
-        self.volumes().join(name)
+        self.volumes().join(file_name(name))
+    }
+    /// The directory of the files that are mounted in `/etc`.
+    pub fn files(&self) -> PathBuf {
+        self.0.join("files")
     }
     fn file(&self, name: &str) -> PathBuf {
-        self.0.join("files").join(name)
+        self.files().join(name)
+    }
+    /// Returns the number of mounts in the pod's directory.
+    pub fn mount_count(&self) -> Result<usize, String> {
+        let path = self.0.canonicalize().map_err(told("finding", &self.0))?;
+        Ok(subpath::mounts_below(&path)?.len())
+    }
+    /// The directory of the termination logs.
+    pub fn messages(&self) -> PathBuf {
+        self.0.join("messages")
     }
     /// The directory of the bind mounts that are prepared for a container.
     pub fn sub_paths(&self, container: &str) -> PathBuf {
-        self.0.join("subpaths").join(container)
+        self.0.join("subpaths").join(file_name(container))
     }
     fn message(&self, container: &str, attempt: u32) -> PathBuf {
-        self.0.join("messages").join(format!("{container}_{attempt}"))
+        self.messages().join(format!("{}_{attempt}", file_name(container)))
     }
+}
+
+/// Returns `name` if it is one ordinary path component, as every valid name and uid is, and otherwise its digest. No
+/// text from an object or a container's label can therefore name another pod's directory, or the directory of all pods.
+fn file_name(name: &str) -> String {
+    if name.is_empty() || name == "." || name.starts_with("..") || name.contains(['/', '\0']) {
+        return format!("invalid-{}", hex::encode(ring::digest::digest(&ring::digest::SHA256, name.as_bytes())));
+    }
+    name.to_owned()
 }
 
 pub fn pods_dir(data_dir: &Path) -> PathBuf {
@@ -73,8 +99,12 @@ fn told(what: &str, path: &Path) -> impl FnOnce(io::Error) -> String {
 
 /// Makes all volumes of the pod as they should be. An error is the message of a FailedMount event.
 pub fn prepare(pod: &core::Pod, home: &Home, source: &dyn Source) -> Result<(), String> {
+    budget::check_counts(pod)?;
+    let mut budget = PodBudget::measure(pod, home)?;
     for volume in pod.spec.as_ref().and_then(|spec| spec.volumes.as_ref()).into_iter().flatten() {
-        one(pod, volume, home, source)
+        budget
+            .build(volume, |budget| contents(pod, volume, source, budget))
+            .and_then(|files| one(pod, volume, files, home, source))
             .map_err(|error| format!("MountVolume.SetUp failed for volume {:?} : {error}", volume.name))?;
     }
     Ok(())
@@ -84,15 +114,28 @@ pub fn prepare(pod: &core::Pod, home: &Home, source: &dyn Source) -> Result<(), 
 /// contents stay.
 pub fn refresh(pod: &core::Pod, home: &Home, source: &dyn Source) -> Result<(), String> {
     let mut first = Ok(());
-    for volume in pod.spec.as_ref().and_then(|spec| spec.volumes.as_ref()).into_iter().flatten() {
-        if contents(pod, volume, source).is_ok_and(|made| made.is_some()) {
-            first = first.and(one(pod, volume, home, source));
+    let mut budget = PodBudget::measure(pod, home)?;
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    // Only `prepare` creates volumes, after it has checked their number.
+    for volume in volumes.filter(|volume| budget::is_projected(volume) && home.volume(&volume.name).exists()) {
+        match budget.build(volume, |budget| contents(pod, volume, source, budget)) {
+            Ok(files) => first = first.and(one(pod, volume, files, home, source)),
+            Err(error) => {
+                tracing::warn!(pod = uid(pod), volume = volume.name, error, "keeping a volume's old contents")
+            }
         }
     }
     first
 }
 
-fn one(pod: &core::Pod, volume: &core::Volume, home: &Home, source: &dyn Source) -> Result<(), String> {
+/// Sets up one volume. `files` are its [`contents`].
+fn one(
+    pod: &core::Pod,
+    volume: &core::Volume,
+    files: Option<Files>,
+    home: &Home,
+    source: &dyn Source,
+) -> Result<(), String> {
     let dir = home.volume(&volume.name);
     let group = security::fs_group(pod);
     if let Some(host) = &volume.host_path {
@@ -105,16 +148,16 @@ fn one(pod: &core::Pod, volume: &core::Volume, home: &Home, source: &dyn Source)
         // It comes into this directory before the first container that mounts it.
         return fs::create_dir_all(home.volumes()).map_err(told("making", &home.volumes()));
     }
-    match contents(pod, volume, source)? {
-        Some((files, secret)) => {
+    match files {
+        Some(files) => {
             fs::create_dir_all(&dir).map_err(told("making", &dir))?;
-            if secret {
+            if !is_on_disk(volume) {
                 tmpfs(&dir, None)?;
             }
             publish(&dir, &files, group)?;
         }
         // A volume without a source is an emptyDir.
-        None => empty_dir(&dir, volume.empty_dir.as_ref(), group)?,
+        None => empty_dir(&dir, is_memory_backed(volume).then(|| tmpfs_size(pod, volume, source)), group)?,
     }
     if is_propagated(pod, &volume.name) { subpath::share(&dir) } else { Ok(()) }
 }
@@ -122,6 +165,44 @@ fn one(pod: &core::Pod, volume: &core::Volume, home: &Home, source: &dyn Source)
 /// Returns whether the files of the volume lie outside the pod's directory, which only has a link to them.
 pub fn is_linked(volume: &core::Volume) -> bool {
     volume.image.is_some() || volume.persistent_volume_claim.is_some()
+}
+
+/// Returns whether the volume is an `emptyDir` with the medium `Memory`.
+pub fn is_memory_backed(volume: &core::Volume) -> bool {
+    volume.empty_dir.as_ref().is_some_and(|source| source.medium.as_deref() == Some("Memory"))
+}
+
+/// Returns whether the volume's files are in the pod's directory on the node's disk.
+pub fn is_on_disk(volume: &core::Volume) -> bool {
+    let is_tmpfs = is_memory_backed(volume) || volume.secret.is_some() || volume.projected.is_some();
+    !is_tmpfs && !is_linked(volume) && volume.host_path.is_none()
+}
+
+/// Returns the bytes of memory that the pod may use at most, if every container has a limit.
+pub fn memory_limit(pod: &core::Pod) -> Option<i64> {
+    let mut limits = security::containers(pod).map(|container| crate::podspec::resources(container).memory);
+    limits.try_fold(0_i64, |sum, limit| Some(sum.saturating_add(limit?))).filter(|bytes| *bytes > 0)
+}
+
+/// Returns the smallest of the volume's limit, the pod's and the node's memory in bytes, as in Kubernetes; 0 if none is
+/// known.
+fn tmpfs_size(pod: &core::Pod, volume: &core::Volume, source: &dyn Source) -> i64 {
+    let size_limit = volume.empty_dir.as_ref().and_then(|source| source.size_limit.as_ref());
+    let limits = [
+        size_limit.map(|limit| objects::quantity::value(&limit.0)),
+        memory_limit(pod),
+        Some(source.node().memory_bytes),
+    ];
+    limits.into_iter().flatten().filter(|bytes| *bytes > 0).min().unwrap_or(0)
+}
+
+/// Returns the used bytes of the tmpfs that is mounted at a volume's directory, or `None` if there is none.
+pub fn tmpfs_bytes(dir: &Path) -> Option<u64> {
+    if dir.is_symlink() || !is_mount_point(dir) {
+        return None;
+    }
+    let system = nix::sys::statvfs::statvfs(dir).ok()?;
+    Some(system.blocks().saturating_sub(system.blocks_free()) * system.fragment_size())
 }
 
 /// Whether a container wants to see what is mounted in the volume later, or lets others see what it mounts there.
@@ -138,34 +219,37 @@ fn propagation(mount: &core::VolumeMount) -> Option<&'static str> {
     }
 }
 
-/// The files of a volume that is made of the cluster's objects, and whether they are secret; none of another.
-fn contents(pod: &core::Pod, volume: &core::Volume, source: &dyn Source) -> Result<Option<(Files, bool)>, String> {
+/// The files of a volume that is made of the cluster's objects; none of another.
+fn contents(
+    pod: &core::Pod,
+    volume: &core::Volume,
+    source: &dyn Source,
+    budget: &mut projected::Budget,
+) -> Result<Option<Files>, String> {
     if let Some(map) = &volume.config_map {
         let optional = map.optional == Some(true);
-        let files = projected::config_map(&map.name, map.items.as_deref(), map.default_mode, optional, source)?;
-        return Ok(Some((files, false)));
+        return projected::config_map(&map.name, map.items.as_deref(), map.default_mode, optional, source, budget)
+            .map(Some);
     }
     if let Some(secret) = &volume.secret {
         let (name, optional) = (secret.secret_name.as_deref().unwrap_or_default(), secret.optional == Some(true));
-        let files = projected::secret(name, secret.items.as_deref(), secret.default_mode, optional, source)?;
-        return Ok(Some((files, true)));
+        return projected::secret(name, secret.items.as_deref(), secret.default_mode, optional, source, budget)
+            .map(Some);
     }
     if let Some(of_pod) = &volume.downward_api {
-        let files = projected::downward(pod, of_pod.items.as_deref(), of_pod.default_mode, source)?;
-        return Ok(Some((files, false)));
+        return projected::downward(pod, of_pod.items.as_deref(), of_pod.default_mode, source, budget).map(Some);
     }
-    volume.projected.as_ref().map(|all| Ok((projected::projected(pod, all, source)?, true))).transpose()
+    volume.projected.as_ref().map(|all| projected::projected(pod, all, source, budget)).transpose()
 }
 
-/// Made and opened once: what the pod then makes of its directory is its own.
-fn empty_dir(dir: &Path, source: Option<&core::EmptyDirVolumeSource>, group: Option<u32>) -> Result<(), String> {
-    let source = source.cloned().unwrap_or_default();
-    if source.medium.as_deref() == Some("Memory") {
+/// Made and opened once: what the pod then makes of its directory is its own. With `tmpfs_size` it is in memory.
+fn empty_dir(dir: &Path, tmpfs_size: Option<i64>, group: Option<u32>) -> Result<(), String> {
+    if tmpfs_size.is_some() {
         fs::create_dir_all(dir).map_err(told("making", dir))?;
         if is_mount_point(dir) {
             return Ok(());
         }
-        tmpfs(dir, source.size_limit.as_ref().map(|limit| objects::quantity::value(&limit.0)))?;
+        tmpfs(dir, tmpfs_size)?;
         return give(dir, 0o777, WRITABLE, group);
     }
     if dir.exists() {
@@ -194,6 +278,9 @@ pub fn give(path: &Path, mode: u32, at_least: u32, group: Option<u32>) -> Result
 
 pub fn host_path(host: &core::HostPathVolumeSource) -> Result<(), String> {
     let path = Path::new(&host.path);
+    if !path.is_absolute() || path.components().any(|part| part == std::path::Component::ParentDir) {
+        return Err(format!("the host path {:?} must be absolute and must not contain '..'", host.path));
+    }
     let wrong = |what: &str| Err(format!("hostPath type check failed: {} is not {what}", host.path));
     let kind = fs::metadata(path).map(|meta| meta.file_type()).ok();
     let is = |check: fn(&fs::FileType) -> bool| kind.as_ref().is_some_and(check);
@@ -238,7 +325,7 @@ fn publish(dir: &Path, files: &Files, group: Option<u32>) -> Result<(), String> 
     }
     let target = dir.join(&fresh);
     // What a crash left.
-    let _ = fs::remove_dir_all(&target);
+    tree::remove(&target).map_err(told("removing", &target))?;
     fs::create_dir(&target).map_err(told("making", &target))?;
     for (name, file) in files {
         let path = target.join(name);
@@ -277,7 +364,7 @@ fn publish(dir: &Path, files: &Files, group: Option<u32>) -> Result<(), String> 
     }
     if let Some(old) = old {
         // Still open files keep their contents.
-        let _ = fs::remove_dir_all(dir.join(old));
+        tree::remove(&dir.join(old)).map_err(told("removing the old contents of", dir))?;
     }
     Ok(())
 }
@@ -305,6 +392,7 @@ pub fn mounts(
     variables: &BTreeMap<String, String>,
 ) -> Result<Vec<Mount>, String> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
+    budget::check_volume_mounts(container.volume_mounts.as_ref().map_or(0, Vec::len))?;
     let mut out = Vec::new();
     // The places of earlier attempts: the engine has its own mounts of them, for as long as such a container is there.
     remove(&home.sub_paths(&container.name))?;
@@ -337,11 +425,45 @@ pub fn mounts(
     let message_path = container.termination_message_path.as_deref().unwrap_or("/dev/termination-log");
     let message_target = nested_mounts::normalize(message_path);
     if !message_path.is_empty() && !taken(&out, &message_target) {
+        // The status shows the last two attempts only, and the files count as the pod's ephemeral storage.
+        if let Some(old) = attempt.checked_sub(2) {
+            remove(&home.message(&container.name, old))?;
+        }
         let path = home.message(&container.name, attempt);
         write_file(&path, b"", 0o666)?;
         out.push(bind(&path, &message_target));
     }
     Ok(out)
+}
+
+/// Removes the node's mounts of files and directories that a pod can move. A container that has started has its own
+/// mounts.
+///
+/// The mount table shows the present path of each mount's source. A pod can make that path as long as it likes, and
+/// runc starts no container on a node whose table has a line of 64 KiB.
+pub fn unmount_sub_paths(pod: &core::Pod, home: &Home, _: &dyn Source) -> Result<(), String> {
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let fixed: std::collections::BTreeSet<_> =
+        volumes.filter(|volume| is_fixed(volume)).map(|volume| &volume.name).collect();
+    // Most pods have no such directory.
+    for name in names(&home.0.join("subpaths")).unwrap_or_default() {
+        let directory = home.0.join("subpaths").join(&name);
+        let container = security::containers(pod).find(|container| name == container.name.as_str());
+        let mounts = container.and_then(|container| container.volume_mounts.as_deref()).unwrap_or_default();
+        for place in names(&directory).map_err(told("reading", &directory))? {
+            let mount = place.to_str().and_then(|place| mounts.get(place.split_once('_')?.1.parse::<usize>().ok()?));
+            // The mount point goes too, so that `docker start` fails and does not give the container an empty
+            // directory.
+            if mount.is_none_or(|mount| !fixed.contains(&mount.name) && has_sub_path(mount)) {
+                remove(&directory.join(place))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn has_sub_path(mount: &core::VolumeMount) -> bool {
+    [&mount.sub_path, &mount.sub_path_expr].into_iter().flatten().any(|path| !path.is_empty())
 }
 
 /// What of the volume the engine is to mount. `place`: where parts of volumes are held fast.
@@ -409,15 +531,19 @@ fn write_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), String> {
 
 /// What a container left as its last words.
 pub fn message(home: &Home, container: &str, attempt: u32) -> String {
+    // A message that cannot be read is no message.
+    String::from_utf8_lossy(&read_message(&home.message(container, attempt)).unwrap_or_default()).into_owned()
+}
+
+/// Returns the end of a termination log.
+fn read_message(path: &Path) -> io::Result<Vec<u8>> {
     use std::io::{Read, Seek, SeekFrom};
+    // A container may hold a lease on the file, for which a blocking open would wait.
+    let mut file = fs::File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW).open(path)?;
+    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(MESSAGE_BYTES_MAX)))?;
     let mut bytes = Vec::new();
-    if let Ok(mut file) = fs::File::open(home.message(container, attempt)) {
-        let length = file.metadata().map_or(0, |meta| meta.len());
-        // A message that cannot be read is no message.
-        let _ = file.seek(SeekFrom::Start(length.saturating_sub(MESSAGE_BYTES_MAX)));
-        let _ = file.take(MESSAGE_BYTES_MAX).read_to_end(&mut bytes);
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
+    file.take(MESSAGE_BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 /// Unmounts and removes everything of the pod.
@@ -425,19 +551,27 @@ pub fn release(home: &Home) -> Result<(), String> {
     remove(&home.0)
 }
 
-/// Unmounts and removes its volumes, and no other file of it.
+/// Frees all that the containers of a finished pod could write, except the ends of their termination logs.
 pub fn drop_volumes(home: &Home) -> Result<(), String> {
     remove(&home.0.join("subpaths"))?;
+    remove(&home.files())?;
+    // A pod without containers has no such directory.
+    for name in names(&home.messages()).unwrap_or_default() {
+        let (path, shortened) = (home.messages().join(name), home.0.join("message.new"));
+        // Space may be allocated beyond the end of a file, so every log is replaced.
+        let message = read_message(&path).map_err(told("reading", &path))?;
+        if fs::write(&shortened, message).and_then(|()| fs::rename(&shortened, &path)).is_err() {
+            // On a full disk the space matters more than the message.
+            tree::remove(&path).map_err(told("removing", &path))?;
+        }
+    }
     remove(&home.volumes())
 }
 
 fn remove(dir: &Path) -> Result<(), String> {
     // What is mounted here lies elsewhere, and must not be removed with the pod.
     subpath::unmount_below(dir)?;
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(told("removing", dir)(error)),
-        _ => Ok(()),
-    }
+    tree::remove(dir).map_err(told("removing", dir))
 }
 
 /// The pods that have files here.
@@ -545,7 +679,7 @@ mod tests {
             let pod = pod(json!({"fsGroup": group}), volumes.clone(), json!([]));
             prepare(&pod, &ground.home(), &Given).expect("prepared");
             for (path, mode, owner) in expected {
-                let meta = fs::metadata(ground.home().volume(path)).expect("there");
+                let meta = fs::metadata(ground.home().volumes().join(path)).expect("there");
                 assert_eq!((meta.mode() & 0o7777, meta.gid()), (mode, owner), "{path} {:o}", meta.mode());
             }
             // Doing it again leaves alone what the pod made of it.
@@ -589,7 +723,58 @@ mod tests {
                 Err(why) => assert!(made.as_ref().is_err_and(|said| said.contains(why)), "{mount}: {made:?}"),
             }
         }
-        assert!(ground.home().volume("v/a/$(A)").is_dir());
+        assert!(ground.home().volume("v").join("a/$(A)").is_dir());
+    }
+
+    #[test]
+    fn no_name_leads_out_of_its_directory() {
+        for name in ["", ".", "..", "../other", "/etc", "a/b"] {
+            let home = Home::of(Path::new("/data"), name);
+            for path in [home.volume(name), home.sub_paths(name), home.message(name, 0)] {
+                assert!(
+                    path.starts_with("/data/kubelet/pods") && inside(path.strip_prefix("/").expect("absolute")).is_ok()
+                );
+                assert_eq!(path.components().count(), 7, "{}", path.display());
+            }
+        }
+    }
+
+    #[test]
+    fn a_memory_backed_volume_is_no_larger_than_the_pods_memory() {
+        let ground = Ground::new();
+        let mut pod =
+            pod(json!({}), json!([{"name": "v", "emptyDir": {"medium": "Memory", "sizeLimit": "1Gi"}}]), json!([]));
+        let resources = serde_json::from_value(json!({"limits": {"memory": "1Mi"}})).expect("resources");
+        pod.spec.as_mut().expect("a spec").containers[0].resources = resources;
+        prepare(&pod, &ground.home(), &Given).expect("prepared");
+        let written = fs::write(ground.home().volume("v").join("file"), vec![1; 2 << 20]);
+        assert_eq!(written.map_err(|error| error.kind()), Err(io::ErrorKind::StorageFull));
+        assert_eq!(tmpfs_bytes(&ground.home().volume("v")), Some(1 << 20));
+    }
+
+    #[test]
+    fn too_many_mounts_fail_the_pod_before_any_is_made() {
+        let ground = Ground::new();
+        let volumes = (0..600).map(|number| json!({"name": format!("v{number}"), "projected": {}})).collect();
+        let pod = pod(json!({}), volumes, json!([]));
+        assert!(prepare(&pod, &ground.home(), &Given).is_err_and(|error| error.contains("limit of 512")));
+        refresh(&pod, &ground.home(), &Given).expect("nothing to refresh");
+        assert!(!ground.home().volumes().exists());
+    }
+
+    #[test]
+    fn a_sub_path_that_the_pod_can_move_does_not_stay_mounted_on_the_node() {
+        let ground = Ground::new();
+        let volumes = json!([{"name": "v"}, {"name": "map", "configMap": {"name": "m"}}]);
+        let of_volumes = json!([{"name": "v", "mountPath": "/a", "subPath": "a"}, {"name": "map", "mountPath": "/b", "subPath": "a.txt"}]);
+        let (pod, home) = (pod(json!({}), volumes, of_volumes), ground.home());
+        prepare(&pod, &home, &Given).expect("prepared");
+        let container = &pod.spec.as_ref().expect("a spec").containers[0];
+        let made = mounts(&pod, container, &home, 0, &[], &BTreeMap::new()).expect("mounts");
+        fs::write(Path::new(&made[0].source).join("data"), "").expect("written");
+        unmount_sub_paths(&pod, &home, &Given).expect("unmounted");
+        assert_eq!((home.mount_count(), Path::new(&made[0].source).exists()), (Ok(1), false));
+        assert!(home.volume("v").join("a/data").exists());
     }
 
     #[test]

@@ -6,10 +6,12 @@
 mod admit;
 mod configure;
 mod hooks;
+mod images;
 mod make;
 mod recall;
 mod renew;
 mod report;
+mod supervise;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,10 +20,11 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use rpc::pb;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::admission::NodeFit;
+use crate::containment::truncated;
 use crate::env::Facts;
 use crate::hook;
 use crate::plan::{self, Action, Failure, Given, ImageState, Memory, Order, Plan};
@@ -33,6 +36,7 @@ use crate::status::DEADLINE_EXCEEDED;
 use crate::volumes::{self, Home};
 use crate::{blocking, podspec};
 use make::Begun;
+pub use supervise::supervise;
 
 /// What the node wants of one pod.
 #[derive(Debug, Clone)]
@@ -49,9 +53,11 @@ pub struct Wanted {
 
 /// After an engine that does not answer, and after an action that failed without a back-off of its own.
 const RETRY: Duration = Duration::from_secs(1);
+/// The time for which the removal of a container counts as one of the concurrent operations of the runtime.
+const REMOVAL_SLOT_MAX: Duration = Duration::from_secs(2);
 
-/// Container name and what became of its image.
-type Pulled = (String, ImageState);
+/// Concurrent exec probes of one pod. Each costs the container runtime a process and three calls.
+const EXEC_PROBES_MAX: usize = 8;
 
 pub struct Worker {
     shared: Arc<Shared>,
@@ -62,7 +68,10 @@ pub struct Worker {
     hooks: JoinSet<hooks::Ran>,
     probes: BTreeMap<(String, Kind), probe::Running>,
     reports: (mpsc::Sender<Report>, mpsc::Receiver<Report>),
-    pulled: (mpsc::Sender<Pulled>, mpsc::Receiver<Pulled>),
+    pulled: (mpsc::Sender<images::PullResult>, mpsc::Receiver<images::PullResult>),
+    /// By container name.
+    image_requests: BTreeMap<String, images::ImageRequest>,
+    exec_probes: Arc<Semaphore>,
     messages: BTreeMap<String, String>,
     digests: BTreeMap<String, String>,
     record: PodRecord,
@@ -94,6 +103,8 @@ impl Worker {
             probes: BTreeMap::new(),
             reports: mpsc::channel(16),
             pulled: mpsc::channel(16),
+            image_requests: BTreeMap::new(),
+            exec_probes: Arc::new(Semaphore::new(EXEC_PROBES_MAX)),
             messages: BTreeMap::new(),
             digests: BTreeMap::new(),
             record,
@@ -148,9 +159,18 @@ impl Worker {
                     }
                 }
                 Some(report) = self.reports.1.recv() => self.report(report),
-                Some((container, state)) = self.pulled.1.recv() => self.image(container, state),
+                Some(result) = self.pulled.1.recv() => self.image(result),
                 Some(Ok(ran)) = self.hooks.join_next() => self.hooked(ran),
                 answer = self.renewal.answer() => self.renewed(answer).await,
+            }
+            // One step serves all results that are waiting, however many containers the pod has.
+            for _ in 0..self.reports.1.len() {
+                if let Ok(report) = self.reports.1.try_recv() {
+                    self.report(report);
+                }
+            }
+            while let Ok(result) = self.pulled.1.try_recv() {
+                self.image(result);
             }
         }
     }
@@ -167,6 +187,7 @@ impl Worker {
                 self.memory.drains = Some(crate::proxy::is_behind_service(&self.shared, pod));
             }
         }
+        self.cancel_unneeded_pulls(wanted);
         let mut containers = match self.shared.runtime.list(Some(&self.uid)).await {
             Ok(containers) => containers,
             Err(error) => {
@@ -175,6 +196,10 @@ impl Worker {
             }
         };
         let now = Timestamp::now();
+        if let Some(pod) = wanted.pod.as_ref().filter(|_| !self.recovered && !containers.is_empty()) {
+            // The previous kubelet may have left them.
+            self.unmount_sub_paths(pod).await;
+        }
         self.merge_history(wanted.pod.as_deref(), &mut containers, now).await;
         self.forget_old(&containers);
         self.rewind(&mut containers, now);
@@ -228,7 +253,7 @@ impl Worker {
             tracing::debug!(pod = %self.uid, ?action, "acting");
             let result = match action {
                 Action::Pull { container } => {
-                    self.pull(wanted, container).await;
+                    self.pull(wanted, container);
                     Ok(())
                 }
                 Action::Sandbox { attempt } => {
@@ -277,8 +302,8 @@ impl Worker {
                 }
                 Action::Remove { id } => {
                     look_again = true;
-                    let _slot = self.shared.operations.acquire().await;
-                    self.shared.runtime.remove(id).await.map(|()| self.record.containers.forget(id))
+                    let namespace = find(id).map_or("", |container| container.label(label::POD_NAMESPACE));
+                    remove_container(&self.shared, namespace, id).await.map(|()| self.record.containers.forget(id))
                 }
                 Action::Release => self.release(wanted, containers.is_empty()).await,
             };
@@ -316,7 +341,7 @@ impl Worker {
 
     fn fail(&mut self, subject: &str, reason: &'static str, message: String) {
         let tries = self.memory.failures.get(subject).map_or(0, |failure| failure.tries) + 1;
-        let at = Timestamp::now();
+        let (at, message) = (Timestamp::now(), truncated(&message).to_owned());
         self.memory.failures.insert(subject.to_owned(), Failure { reason, message, at, tries });
     }
 
@@ -349,6 +374,12 @@ impl Worker {
         done.await.unwrap_or_else(|error| Err(error.to_string()))
     }
 
+    async fn unmount_sub_paths(&self, pod: &Arc<core::Pod>) {
+        if let Err(error) = self.files(pod, volumes::unmount_sub_paths).await {
+            tracing::warn!(pod = podspec::name(pod), error, "failed to unmount the pod's subPaths on the node");
+        }
+    }
+
     /// Objects may have changed: what failed for want of one is tried at once, volumes are brought up to date.
     async fn refresh(&mut self) {
         // Its volumes are gone, and stay so.
@@ -365,33 +396,6 @@ impl Worker {
         }
     }
 
-    async fn pull(&mut self, wanted: &Wanted, container: &str) {
-        let Some(pod) = wanted.pod.clone() else { return };
-        let Some(spec) = podspec::find(&pod, container) else { return };
-        let tries = match self.memory.images.get(container) {
-            Some(ImageState::Failed { tries, .. }) => {
-                let text = format!("Back-off pulling image \"{}\"", spec.image.as_deref().unwrap_or_default());
-                self.shared.recorder.pod(&pod, Some(container), "Normal", "BackOff", &text);
-                self.shared.recorder.pod(&pod, Some(container), "Warning", "Failed", "Error: ImagePullBackOff");
-                *tries
-            }
-            _ => 0,
-        };
-        self.memory.images.insert(container.to_owned(), ImageState::Pulling);
-        let (shared, pulled, name) = (self.shared.clone(), self.pulled.0.clone(), container.to_owned());
-        tokio::spawn(async move {
-            let state = crate::pull::ensure(&shared, &pod, &spec, tries).await;
-            // The worker has ended: nobody wants the image.
-            let _ = pulled.send((name, state)).await;
-        });
-    }
-
-    fn image(&mut self, container: String, state: ImageState) {
-        if self.memory.images.get(&container) == Some(&ImageState::Pulling) {
-            self.memory.images.insert(container, state);
-        }
-    }
-
     async fn start(&mut self, wanted: &Wanted, containers: &[Container], name: &str, attempt: u32, step: u32) {
         let Some(pod) = wanted.pod.clone() else { return };
         let Some(spec) = podspec::find(&pod, name) else { return };
@@ -402,7 +406,9 @@ impl Worker {
         let made = match beside(&pod, name, &newest) {
             Ok(target_id) => {
                 let begun = Begun { sandbox_id: sandbox, target_id, attempt, step };
-                self.make_container(&pod, &spec, begun).await
+                let made = self.make_container(&pod, &spec, begun).await;
+                self.unmount_sub_paths(&pod).await;
+                made
             }
             Err(refusal) => Err(refusal),
         };
@@ -421,7 +427,11 @@ impl Worker {
     async fn signal(&mut self, container: Option<&Container>) -> Result<(), Error> {
         let Some(container) = container else { return Ok(()) };
         let signal = if container.stop_signal.is_empty() { "SIGTERM" } else { &container.stop_signal };
-        self.shared.runtime.signal(&container.id, signal).await?;
+        match self.shared.runtime.signal(&container.id, signal).await {
+            // An image can name a signal that does not exist. The container is still killed when its grace period ends.
+            Err(Error::Refused(error)) => tracing::warn!(pod = %self.uid, signal, error, "failed to send stop signal"),
+            result => result?,
+        }
         if let Some(ending) = self.memory.endings.get_mut(&container.id) {
             ending.signalled = Some(Timestamp::now());
         }
@@ -454,6 +464,18 @@ impl Worker {
         }
         Ok(())
     }
+}
+
+/// Removes a container. A removal takes as long as the container has files, so a slow one frees its slot for other
+/// pods.
+async fn remove_container(shared: &Shared, namespace: &str, id: &str) -> Result<(), Error> {
+    let slot = shared.operations.acquire(namespace).await;
+    let mut removal = shared.runtime.remove(id);
+    if let Ok(result) = tokio::time::timeout(REMOVAL_SLOT_MAX, &mut removal).await {
+        return result;
+    }
+    drop(slot);
+    removal.await
 }
 
 /// The running container whose processes this one shall see, where it names one.

@@ -25,6 +25,7 @@ mod secrets;
 mod security;
 #[path = "../support/mod.rs"]
 mod support;
+mod tenants;
 mod tokens;
 mod volumes;
 mod web;

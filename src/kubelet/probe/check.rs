@@ -52,10 +52,7 @@ impl Check {
     pub fn of(container: &core::Container, probe: &core::Probe, pod_ip: &str) -> Check {
         let port = |port: &IntOrString| port_of(container, port);
         let made = if let Some(exec) = &probe.exec {
-            // A kubelet expands only the variables that have a literal value.
-            let variables = container.env.iter().flatten();
-            let variables = variables.map(|one| (one.name.clone(), one.value.clone().unwrap_or_default())).collect();
-            Ok(Check::Exec(exec.command.iter().flatten().map(|word| crate::env::expand(word, &variables)).collect()))
+            crate::env::probe_command(container, exec.command.as_deref().unwrap_or_default()).map(Check::Exec)
         } else if let Some(get) = &probe.http_get {
             port(&get.port).map(|port| Check::Http(Get::of(get, port, pod_ip)))
         } else if let Some(tcp) = &probe.tcp_socket {

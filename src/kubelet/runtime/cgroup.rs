@@ -62,6 +62,14 @@ fn default_groups(id: &str) -> [String; 2] {
     [format!("docker/{id}"), format!("system.slice/docker-{id}.scope")]
 }
 
+/// Returns the ids of the container's processes, or `None` if its group is not one of Docker's default groups.
+/// Blocking.
+pub fn pids(id: &str) -> Option<Vec<i32>> {
+    let root = if is_unified() { PathBuf::from(ROOT) } else { Path::new(ROOT).join("memory") };
+    let list = default_groups(id).iter().find_map(|name| read(&root.join(name), "cgroup.procs"))?;
+    Some(list.lines().filter_map(|pid| pid.parse().ok()).collect())
+}
+
 /// `None` where the group is not seen from here, or is gone.
 pub fn usage(id: &str) -> Option<Usage> {
     usage_below(Path::new(ROOT), id)

@@ -97,7 +97,8 @@ async fn contract(runtime: &dyn Runtime, hash: &str) {
     assert!(matches!(runtime.update("none", more).await, Err(Error::NotFound(_))));
     assert!(matches!(runtime.volume_path("hactl-no-such-volume").await, Err(Error::NotFound(_))));
 
-    assert!(runtime.written().await.expect("counted").contains_key(&app_id));
+    assert!(runtime.layer_size(&app_id).await.expect("counted").is_some());
+    assert!(runtime.storage(&app_id).await.expect("located").volumes.is_empty());
 
     let second = Spec { name: format!("{hash}_second"), labels: labels("pod-b", label::SANDBOX), ..sandbox.clone() };
     let second_id = runtime.create(&second).await.expect("created");
@@ -115,7 +116,7 @@ async fn contract(runtime: &dyn Runtime, hash: &str) {
     runtime.signal(&app_id, "SIGTERM").await.expect("signalled");
     let ended = until(runtime, &app_id, State::Exited).await;
     assert_eq!(ended.exit_code, 0);
-    assert!(runtime.written().await.expect("counted").contains_key(&app_id), "what it wrote is still there");
+    assert!(runtime.layer_size(&app_id).await.expect("counted").is_some(), "what it wrote is still there");
     assert_eq!(runtime.usage(std::slice::from_ref(&app_id)).await.expect("counted").len(), 0, "it has ended");
     runtime.signal(&app_id, "SIGTERM").await.expect("nothing to signal");
     runtime.signal(&id, "SIGKILL").await.expect("killed");

@@ -7,8 +7,12 @@ mod bodies;
 mod chains;
 mod engine;
 mod exits;
+mod images;
 mod logs;
 mod preflight;
+mod pulls;
+mod storage;
+mod terminal_log;
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::Ipv4Addr;
@@ -49,8 +53,6 @@ pub const DEFAULT_HOST: &str = "unix:///var/run/docker.sock";
 const LABEL_PREFIX: &str = "hactl.io/";
 /// Bound of one ordinary call; pulls, logs and events are streams and bound by their silence.
 const CALL_SECONDS_MAX: u64 = 120;
-/// A pull that says nothing for so long hangs, and would keep others waiting.
-const PULL_SILENCE_MAX: Duration = Duration::from_secs(300);
 /// Events of this long ago are told again to a new listener.
 const EVENTS_OVERLAP_SECONDS: i64 = 2;
 /// What is read of a program's output at a time.
@@ -67,6 +69,7 @@ pub struct Docker {
     node_uid: String,
     client: OnceCell<Client>,
     looks: Arc<Looks>,
+    downloads: pulls::Downloads,
 }
 
 impl Docker {
@@ -79,6 +82,7 @@ impl Docker {
             node_uid: node_uid.to_owned(),
             client: OnceCell::new(),
             looks: Arc::default(),
+            downloads: pulls::Downloads::default(),
         }
     }
 
@@ -96,6 +100,12 @@ impl Docker {
                 client.negotiate_version().await.map_err(|e| self.error(e))
             })
             .await
+    }
+
+    /// Returns the client for a call whose URL contains `name`: a container, an exec, a volume or an image.
+    async fn client_for(&self, name: &str) -> Result<&Client> {
+        check_url_path(name)?;
+        self.client().await
     }
 
     fn down(&self, cause: &dyn std::fmt::Display) -> Error {
@@ -118,7 +128,7 @@ impl Docker {
     /// What the engine says that a container uses; `None` when it does not run.
     async fn stats(&self, id: &str) -> Result<Option<Usage>> {
         let options = query::StatsOptionsBuilder::default().stream(false).one_shot(true).build();
-        let client = self.client().await?;
+        let client = self.client_for(id).await?;
         let answer = match client.stats(id, Some(options)).next().await {
             None => return Ok(None),
             Some(Err(bollard::errors::Error::DockerResponseServerError { status_code: 404 | 409, .. })) => {
@@ -173,9 +183,13 @@ async fn enable_oom_group(id: &str) {
     }
 }
 
-fn sorted(mut values: Vec<String>) -> Vec<String> {
-    values.sort_unstable();
-    values
+/// Rejects a name that could select another path of Docker's API. bollard puts names into URLs without escaping them.
+fn check_url_path(name: &str) -> Result<()> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-:@[]=,+".contains(&byte);
+    if name.split('/').all(|segment| !matches!(segment, "" | "." | "..") && segment.bytes().all(is_plain)) {
+        return Ok(());
+    }
+    Err(Error::Refused(format!("{name:?} is not a valid name for Docker")))
 }
 
 fn down(host: &str, cause: &dyn std::fmt::Display) -> Error {
@@ -214,23 +228,6 @@ fn written(
     written.boxed()
 }
 
-/// Adds the cure to a pull error that the node's Docker configuration causes.
-fn with_pull_advice(image: &str, error: Error) -> Error {
-    let (Error::Refused(message) | Error::NotFound(message)) = &error else { return error };
-    let repository = crate::registry::repository(image);
-    let registry = repository.split('/').next().unwrap_or_default();
-    let advice = if message.contains("certificate signed by unknown authority") {
-        format!("put the registry's CA certificate at /etc/docker/certs.d/{registry}/ca.crt on every node")
-    } else if message.contains("server gave HTTP response to HTTPS client") {
-        format!(
-            "serve the registry with TLS, or add {registry:?} to insecure-registries in /etc/docker/daemon.json on every node"
-        )
-    } else {
-        return error;
-    };
-    Error::Refused(format!("{message}: {advice}"))
-}
-
 fn timestamp(text: Option<&str>) -> Option<Timestamp> {
     let at: Timestamp = text?.parse().ok()?;
     // Docker writes the year 1 for "never".
@@ -240,7 +237,11 @@ fn timestamp(text: Option<&str>) -> Option<Timestamp> {
 fn observed(inspect: ContainerInspectResponse) -> Container {
     let state = inspect.state.unwrap_or_default();
     let config = inspect.config.unwrap_or_default();
-    let error = state.error.unwrap_or_default();
+    let error = crate::containment::truncated(&state.error.unwrap_or_default()).to_owned();
+    let labels = config.labels.unwrap_or_default().into_iter();
+    let labels: BTreeMap<_, _> = labels.filter(|(name, _)| name.starts_with(LABEL_PREFIX)).collect();
+    // Earlier versions created containers from the image's name, and set no such label.
+    let image = labels.get(label::IMAGE).filter(|name| !name.is_empty()).cloned().or(config.image).unwrap_or_default();
     let status = match state.status {
         Some(
             ContainerStateStatusEnum::RUNNING | ContainerStateStatusEnum::PAUSED | ContainerStateStatusEnum::RESTARTING,
@@ -252,7 +253,7 @@ fn observed(inspect: ContainerInspectResponse) -> Container {
     Container {
         id: inspect.id.unwrap_or_default(),
         name: inspect.name.unwrap_or_default().trim_start_matches('/').to_owned(),
-        labels: config.labels.unwrap_or_default().into_iter().collect(),
+        labels,
         state: status,
         exit_code: i32::try_from(state.exit_code.unwrap_or_default()).unwrap_or(255),
         oom_killed: state.oom_killed.unwrap_or_default(),
@@ -260,9 +261,9 @@ fn observed(inspect: ContainerInspectResponse) -> Container {
         created: timestamp(inspect.created.as_deref()).unwrap_or(Timestamp::UNIX_EPOCH),
         started: timestamp(state.started_at.as_deref()),
         finished: timestamp(state.finished_at.as_deref()),
-        image: config.image.unwrap_or_default(),
+        image,
         image_id: inspect.image.unwrap_or_default(),
-        stop_signal: config.stop_signal.unwrap_or_default(),
+        stop_signal: config.stop_signal.filter(|signal| images::is_signal(signal)).unwrap_or_default(),
     }
 }
 
@@ -412,12 +413,8 @@ impl Runtime for Docker {
         let mut spec = spec.clone();
         spec.labels.insert(label::CLUSTER.to_owned(), self.cluster_id.clone());
         spec.labels.insert(label::NODE.to_owned(), self.node_uid.clone());
-        // A container inherits its image's labels, and an image that was committed from a pod has ours.
-        let image = client.inspect_image(&spec.image).await.map_err(|e| self.error(e))?;
-        let inherited = image.config.and_then(|config| config.labels).unwrap_or_default();
-        for name in inherited.into_keys().filter(|name| name.starts_with(LABEL_PREFIX)) {
-            spec.labels.entry(name).or_default();
-        }
+        let image = self.inspect_image(spec.image_id.as_ref().unwrap_or(&spec.image)).await?;
+        images::pin(&mut spec, image)?;
         let open_files = match &spec.network {
             Network::Of(sandbox) => self.open_files_limit(client, sandbox).await?,
             _ => None,
@@ -429,7 +426,7 @@ impl Runtime for Docker {
     }
 
     async fn start(&self, id: &str) -> Result<()> {
-        let client = self.client().await?;
+        let client = self.client_for(id).await?;
         let started = client.start_container(id, None).await.map_err(|e| self.error(e));
         // No event tells of a start that failed.
         self.looks.forget(id);
@@ -442,32 +439,28 @@ impl Runtime for Docker {
     }
 
     async fn update(&self, id: &str, resources: Resources) -> Result<()> {
-        self.client().await?.update_container(id, bodies::update(resources)).await.map_err(|e| self.error(e))?;
+        let client = self.client_for(id).await?;
+        client.update_container(id, bodies::update(resources)).await.map_err(|e| self.error(e))?;
         enable_oom_group(id).await;
         Ok(())
     }
 
     async fn volume_path(&self, name: &str) -> Result<PathBuf> {
-        let volume = self.client().await?.inspect_volume(name).await.map_err(|e| self.error(e))?;
+        let volume = self.client_for(name).await?.inspect_volume(name).await.map_err(|e| self.error(e))?;
         let path = Some(PathBuf::from(volume.mountpoint)).filter(|path| path.is_absolute());
         path.ok_or_else(|| Error::Refused(format!("the driver {} does not say where volume {name} is", volume.driver)))
     }
 
     async fn remove_volume(&self, name: &str) -> Result<()> {
-        match self
-            .client()
-            .await?
-            .remove_volume(name, None::<query::RemoveVolumeOptions>)
-            .await
-            .map_err(|e| self.error(e))
-        {
+        let client = self.client_for(name).await?;
+        match client.remove_volume(name, None::<query::RemoveVolumeOptions>).await.map_err(|e| self.error(e)) {
             Err(Error::NotFound(_)) => Ok(()),
             other => other,
         }
     }
 
     async fn signal(&self, id: &str, signal: &str) -> Result<()> {
-        let client = self.client().await?;
+        let client = self.client_for(id).await?;
         let options = query::KillContainerOptions { signal: signal.to_owned() };
         match client.kill_container(id, Some(options)).await.map_err(|e| self.error(e)) {
             // Gone, or not running.
@@ -477,7 +470,8 @@ impl Runtime for Docker {
     }
 
     async fn remove(&self, id: &str) -> Result<()> {
-        let client = self.client().await?;
+        let client = self.client_for(id).await?;
+        storage::prepare_removal(client, id).await.map_err(|e| self.error(e))?;
         let options = query::RemoveContainerOptions { v: true, force: true, ..Default::default() };
         match client.remove_container(id, Some(options)).await.map_err(|e| self.error(e)) {
             // Gone, or being removed by another call: the next look shows.
@@ -487,7 +481,7 @@ impl Runtime for Docker {
     }
 
     async fn files(&self, id: &str, path: &str) -> Result<BoxStream<'static, Result<Bytes>>> {
-        let client = self.client().await?.clone();
+        let client = self.client_for(id).await?.clone();
         let options = query::DownloadFromContainerOptions { path: path.to_owned() };
         let host = self.host.clone();
         let stream = client.download_from_container(id, Some(options));
@@ -520,29 +514,18 @@ impl Runtime for Docker {
         Ok(found)
     }
 
-    async fn written(&self) -> Result<BTreeMap<String, u64>> {
-        let client = self.client().await?;
-        let filters = Some(self.own_filter(None));
-        let options = query::ListContainersOptions { all: true, size: true, filters, ..Default::default() };
-        let all = client.list_containers(Some(options)).await.map_err(|e| self.error(e))?;
-        let size = |bytes: Option<i64>| bytes.and_then(|bytes| u64::try_from(bytes).ok()).unwrap_or(0);
-        Ok(all.into_iter().filter_map(|one| Some((one.id?, size(one.size_rw)))).collect())
+    async fn storage(&self, id: &str) -> Result<super::ContainerStorage> {
+        storage::locate(self.client_for(id).await?, id).await.map_err(|e| self.error(e))
+    }
+
+    async fn layer_size(&self, id: &str) -> Result<Option<u64>> {
+        storage::layer_size(self.client_for(id).await?, id).await.map_err(|e| self.error(e))
     }
 
     async fn image(&self, name: &str) -> Result<Option<Image>> {
-        let client = self.client().await?;
-        match client.inspect_image(name).await.map_err(|e| self.error(e)) {
-            Ok(image) => Ok(Some(Image {
-                id: image.id.unwrap_or_default(),
-                tags: image.repo_tags.unwrap_or_default(),
-                digest: image.repo_digests.and_then(|digests| digests.into_iter().next()),
-                size: image.size.and_then(|size| u64::try_from(size).ok()).unwrap_or(0),
-                layers: image.root_fs.and_then(|root| root.layers).unwrap_or_default(),
-                volumes: sorted(image.config.as_ref().and_then(|config| config.volumes.clone()).unwrap_or_default()),
-                user: image.config.and_then(|config| config.user).unwrap_or_default(),
-            })),
+        match self.inspect_image(name).await {
             Err(Error::NotFound(_)) => Ok(None),
-            Err(error) => Err(error),
+            inspected => inspected.map(|image| Some(images::summary(image))),
         }
     }
 
@@ -561,47 +544,13 @@ impl Runtime for Docker {
         Ok(images.collect())
     }
 
-    async fn pull(&self, name: &str, credentials: Option<Credentials>, tell: Progress<'_>) -> Result<()> {
-        let client = self.client().await?;
-        // A digest or tag in the name goes through; without either Docker would pull every tag.
-        let tagged = name.contains('@') || name.rsplit('/').next().is_some_and(|last| last.contains(':'));
-        let options = query::CreateImageOptions {
-            from_image: Some(name.to_owned()),
-            tag: (!tagged).then(|| "latest".to_owned()),
-            ..Default::default()
-        };
-        let credentials = credentials.map(|c| bollard::auth::DockerCredentials {
-            username: Some(c.username),
-            password: Some(c.password),
-            serveraddress: Some(c.server),
-            ..Default::default()
-        });
-        let mut progress = Box::pin(client.create_image(Some(options), None, credentials));
-        let mut layers: BTreeMap<String, [u64; 2]> = BTreeMap::new();
-        loop {
-            match tokio::time::timeout(PULL_SILENCE_MAX, progress.next()).await {
-                Ok(Some(step)) => {
-                    let step = step.map_err(|e| with_pull_advice(name, self.error(e)))?;
-                    let layer = layers.entry(step.id.unwrap_or_default()).or_default();
-                    *layer = match step.progress_detail.filter(|_| step.status.as_deref() == Some("Downloading")) {
-                        Some(detail) => [detail.current, detail.total].map(|bytes| bytes.unwrap_or(0).unsigned_abs()),
-                        None => [layer[1]; 2],
-                    };
-                    let [done, all] = [0, 1].map(|at| layers.values().map(|layer| layer[at]).sum());
-                    tell(done, all);
-                }
-                Ok(None) => return Ok(()),
-                // With its connection the engine ends the pull.
-                Err(_) => {
-                    let seconds = PULL_SILENCE_MAX.as_secs();
-                    return Err(Error::Refused(format!("the pull made no progress for {seconds} s and was given up")));
-                }
-            }
-        }
+    async fn pull(&self, name: &str, credentials: Option<Credentials>, progress: Progress<'_>) -> Result<()> {
+        self.download(name, credentials, progress).await?;
+        self.remove_if_oversized(name).await
     }
 
     async fn remove_image(&self, name: &str) -> Result<()> {
-        let client = self.client().await?;
+        let client = self.client_for(name).await?;
         match client.remove_image(name, None::<query::RemoveImageOptions>, None).await.map_err(|e| self.error(e)) {
             // Gone, or a container uses it.
             Ok(_) | Err(Error::NotFound(_) | Error::Conflict(_)) => Ok(()),
@@ -620,7 +569,7 @@ impl Runtime for Docker {
     }
 
     async fn exec(&self, id: &str, command: &[String], timeout: Duration) -> Result<Exec> {
-        let client = self.client().await?;
+        let client = self.client_for(id).await?;
         let options = CreateExecOptions {
             attach_stdout: Some(true),
             attach_stderr: Some(true),
@@ -646,12 +595,9 @@ impl Runtime for Docker {
         match tokio::time::timeout(timeout, run).await {
             Ok(result) => result,
             Err(_) => {
-                // It would run on, and the next one beside it.
-                let pid = client.inspect_exec(&made.id).await.ok().filter(|exec| exec.running == Some(true));
-                if let Some(pid) = pid.and_then(|exec| exec.pid).and_then(|pid| i32::try_from(pid).ok()) {
-                    let container = id.to_owned();
-                    let killed = tokio::task::spawn_blocking(move || kill_tree(pid, &container)).await;
-                    tracing::debug!(id, ?killed, "a command that timed out was ended");
+                // It would run on, and the next one beside it. A busy engine may not even have started it yet.
+                if let Err(error) = self.end_exec(id, &made.id).await {
+                    tracing::warn!(id, %error, "failed to end a command that timed out");
                 }
                 let command = command.join(" ");
                 Err(Error::Refused(format!("command timed out: {command:?} timed out after {}s", timeout.as_secs())))
@@ -660,7 +606,7 @@ impl Runtime for Docker {
     }
 
     async fn create_exec(&self, id: &str, command: &[String], stdio: Stdio) -> Result<String> {
-        let client = self.client().await?;
+        let client = self.client_for(id).await?;
         let options = CreateExecOptions {
             attach_stdin: Some(stdio.stdin),
             attach_stdout: Some(stdio.stdout),
@@ -673,7 +619,7 @@ impl Runtime for Docker {
     }
 
     async fn start_exec(&self, exec: &str, stdio: Stdio) -> Result<Attached> {
-        let client = self.client().await?;
+        let client = self.client_for(exec).await?;
         let options =
             StartExecOptions { tty: stdio.tty, output_capacity: Some(OUTPUT_BUFFER_BYTES), ..Default::default() };
         match client.start_exec(exec, Some(options)).await.map_err(|e| self.error(e))? {
@@ -685,7 +631,7 @@ impl Runtime for Docker {
     }
 
     async fn wait_exec(&self, exec: &str) -> Result<i32> {
-        let client = self.client().await?;
+        let client = self.client_for(exec).await?;
         let mut pause = EXEC_LOOK_MIN;
         // The engine tells of no end, and a program may close its streams long before it.
         loop {
@@ -701,7 +647,7 @@ impl Runtime for Docker {
     }
 
     async fn end_exec(&self, id: &str, exec: &str) -> Result<()> {
-        let client = self.client().await?;
+        let client = self.client_for(id).await?;
         let mut pause = EXEC_LOOK_MIN;
         let looking = async {
             loop {
@@ -726,13 +672,13 @@ impl Runtime for Docker {
         if let Some(pid) = pid {
             let container = id.to_owned();
             let killed = tokio::task::spawn_blocking(move || kill_tree(pid, &container)).await;
-            tracing::debug!(id, ?killed, "a command whose client is gone was ended");
+            tracing::debug!(id, ?killed, "ended a command");
         }
         Ok(())
     }
 
     async fn attach(&self, id: &str, stdio: Stdio) -> Result<Attached> {
-        let client = self.client().await?;
+        let client = self.client_for(id).await?;
         let options = query::AttachContainerOptions {
             stream: true,
             stdin: stdio.stdin,
@@ -781,7 +727,7 @@ impl Runtime for Docker {
     }
 
     async fn logs(&self, id: &str, query: &LogQuery) -> Result<BoxStream<'static, Result<Bytes>>> {
-        let chunks = logs::read(self.client().await?, id, query).await;
+        let chunks = logs::read(self.client_for(id).await?, &self.host, id, query).await;
         let host = self.host.clone();
         Ok(chunks.map(move |chunk| chunk.map_err(|error| told(&host, error))).boxed())
     }

@@ -52,6 +52,16 @@ struct Inside {
     registry: Vec<String>,
     /// Commands that were not waited for yet, by id.
     execs: BTreeMap<String, Vec<String>>,
+    /// Listing the containers of the pod with this uid panics, with the lock held.
+    #[cfg(test)]
+    panicking_pod: Option<String>,
+}
+
+impl Inside {
+    /// Finds an image by name or id.
+    fn image(&self, name: &str) -> Option<Image> {
+        self.images.get(name).or_else(|| self.images.values().find(|image| image.id == name)).cloned()
+    }
 }
 
 pub struct Hollow {
@@ -83,6 +93,12 @@ impl Hollow {
     /// Lets no question be answered until told otherwise, as an engine does whose disk hangs.
     pub fn hang(&self, hangs: bool) {
         self.hangs.send_replace(hangs);
+    }
+
+    /// Makes the worker of this pod panic, until it is called with `None`.
+    #[cfg(test)]
+    pub fn panic_for(&self, pod_uid: Option<&str>) {
+        self.lock().panicking_pod = pod_uid.map(str::to_owned);
     }
 
     async fn answers(&self) {
@@ -180,6 +196,8 @@ impl Runtime for Hollow {
     async fn list(&self, pod_uid: Option<&str>) -> Result<Vec<Container>> {
         self.answers().await;
         let inside = self.lock();
+        #[cfg(test)]
+        assert!(pod_uid.is_none() || pod_uid != inside.panicking_pod.as_deref(), "an injected panic");
         let all = inside.containers.values().map(|held| &held.container);
         Ok(all.filter(|c| pod_uid.is_none_or(|uid| c.label(label::POD_UID) == uid)).cloned().collect())
     }
@@ -190,7 +208,7 @@ impl Runtime for Hollow {
         if inside.containers.values().any(|held| held.container.name == spec.name) {
             return Err(Error::Conflict(format!("the name {} is taken", spec.name)));
         }
-        let Some(image) = inside.images.get(&spec.image).cloned() else {
+        let Some(image) = inside.image(spec.image_id.as_ref().unwrap_or(&spec.image)) else {
             return Err(Error::NotFound(format!("No such image: {}", spec.image)));
         };
         match &spec.network {
@@ -303,9 +321,13 @@ impl Runtime for Hollow {
         Ok(ids.iter().filter(runs).map(|id| (id.clone(), used)).collect())
     }
 
-    async fn written(&self) -> Result<BTreeMap<String, u64>> {
-        let inside = self.lock();
-        Ok(inside.containers.keys().map(|id| (id.clone(), 1 << 20)).collect())
+    async fn storage(&self, _id: &str) -> Result<super::ContainerStorage> {
+        Ok(super::ContainerStorage::default())
+    }
+
+    async fn layer_size(&self, id: &str) -> Result<Option<u64>> {
+        let exists = self.lock().containers.contains_key(id);
+        if exists { Ok(Some(1 << 20)) } else { Err(Error::NotFound(format!("No such container: {id}"))) }
     }
 
     async fn signal(&self, id: &str, signal: &str) -> Result<()> {
@@ -322,7 +344,7 @@ impl Runtime for Hollow {
     }
 
     async fn image(&self, name: &str) -> Result<Option<Image>> {
-        Ok(self.lock().images.get(name).cloned())
+        Ok(self.lock().image(name))
     }
 
     async fn images(&self) -> Result<Vec<Image>> {

@@ -33,6 +33,8 @@ pub mod label {
     pub const POD_NAMESPACE: &str = "hactl.io/pod-namespace";
     /// Name of the app container; `SANDBOX` for the sandbox.
     pub const CONTAINER: &str = "hactl.io/container";
+    /// The image as the pod names it. The container itself is created from an image id.
+    pub const IMAGE: &str = "hactl.io/image";
     pub const SPEC_HASH: &str = "hactl.io/spec-hash";
     /// The requests and limits that it was made with, as JSON.
     pub const RESOURCES: &str = "hactl.io/resources";
@@ -233,6 +235,8 @@ pub type Progress<'a> = &'a mut (dyn FnMut(u64, u64) + Send);
 pub struct Spec {
     pub name: String,
     pub image: String,
+    /// The image to create the container from, whatever `image` names by now. `None` resolves `image`.
+    pub image_id: Option<String>,
     pub labels: BTreeMap<String, String>,
     pub hostname: String,
     pub entrypoint: Option<Vec<String>>,
@@ -251,6 +255,8 @@ pub struct Spec {
     pub host_uts: bool,
     pub resources: Resources,
     pub oom_score_adj: Option<i64>,
+    /// The most processes and threads; `None` sets no limit.
+    pub pids_limit: Option<i64>,
     pub privileged: bool,
     pub read_only_root: bool,
     pub no_new_privileges: bool,
@@ -323,6 +329,19 @@ pub struct Usage {
     pub memory_bytes: u64,
     /// Threads count too.
     pub processes: u64,
+}
+
+/// The paths on the node that belong to one container and are removed with it. Some of them may not exist.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ContainerStorage {
+    /// The writable layer, if the engine reveals it and the kubelet can see it.
+    pub layer: Option<PathBuf>,
+    /// The anonymous volumes at the image's `VOLUME` paths.
+    pub volumes: Vec<PathBuf>,
+    /// The log, and the files that the engine mounts in `/etc`.
+    pub files: Vec<PathBuf>,
+    /// The container's processes, which may keep deleted files open.
+    pub pids: Vec<i32>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -424,8 +443,11 @@ pub trait Runtime: Send + Sync + 'static {
     async fn files(&self, id: &str, path: &str) -> Result<BoxStream<'static, Result<Bytes>>>;
     /// What these running containers use, by id. One that has ended meanwhile is absent.
     async fn usage(&self, ids: &[String]) -> Result<BTreeMap<String, Usage>>;
-    /// Bytes that containers have written to their own file systems, by id, also ended ones. Takes long: every file is looked at.
-    async fn written(&self) -> Result<BTreeMap<String, u64>>;
+    /// Returns where the files are that a container can write, whether it runs or not.
+    async fn storage(&self, id: &str) -> Result<ContainerStorage>;
+    /// Returns the bytes of a container's writable layer, or `None` if its contents prevent the measurement. The engine
+    /// reads every file for it, so it is only for a layer that [`Runtime::storage`] cannot locate.
+    async fn layer_size(&self, id: &str) -> Result<Option<u64>>;
     async fn image(&self, name: &str) -> Result<Option<Image>>;
     /// All images that the engine has, with names and without; not their users.
     async fn images(&self) -> Result<Vec<Image>>;

@@ -5,6 +5,7 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::{Seen, whole_seconds};
+use crate::containment::truncated;
 use crate::runtime::State;
 use crate::{plan, roles};
 
@@ -98,9 +99,11 @@ fn containers_ready(pod: &core::Pod, facts: &Facts<'_>) -> Judgement {
 /// What others must say before the pod is ready.
 fn gates(pod: &core::Pod, assigned: &[core::PodCondition]) -> Judgement {
     let gates = pod.spec.as_ref().and_then(|spec| spec.readiness_gates.as_deref()).unwrap_or_default();
+    // Reversed, so that the first condition of a type counts.
+    let assigned = std::collections::BTreeMap::from_iter(assigned.iter().rev().map(|one| (&one.type_, one)));
     let closed = gates.iter().filter_map(|gate| {
         let name = &gate.condition_type;
-        match assigned.iter().find(|condition| condition.type_ == *name) {
+        match assigned.get(name) {
             None => Some(format!("corresponding condition of pod readiness gate {name:?} does not exist.")),
             Some(condition) if condition.status == "True" => None,
             Some(condition) => {
@@ -109,7 +112,7 @@ fn gates(pod: &core::Pod, assigned: &[core::PodCondition]) -> Judgement {
         }
     });
     let closed: Vec<String> = closed.collect();
-    if closed.is_empty() { YES } else { (false, "ReadinessGatesNotReady", closed.join(", ")) }
+    if closed.is_empty() { YES } else { (false, "ReadinessGatesNotReady", truncated(&closed.join(", ")).to_owned()) }
 }
 
 fn initialized(pod: &core::Pod, facts: &Facts<'_>) -> Judgement {

@@ -187,8 +187,7 @@ fn terminated(seen: &Seen<'_>, container: &Container) -> core::ContainerState {
 }
 
 fn message_bytes_max(pod: &core::Pod) -> usize {
-    let containers = roles::mains(pod).len() + roles::inits(pod).len() + podspec::ephemeral(pod).len();
-    MESSAGES_BYTES_MAX / containers.max(1)
+    MESSAGES_BYTES_MAX / podspec::container_count(pod).max(1)
 }
 
 fn bounded(mut text: String, bytes_max: usize) -> String {

@@ -49,6 +49,19 @@ impl Worker {
         Ok(ImageVolumes { paths: image.volumes.clone(), owner })
     }
 
+    /// Builds the container's environment off the async threads. The slot bounds the memory of concurrent builds.
+    async fn environment(
+        &self,
+        pod: &Arc<core::Pod>,
+        wanted: &core::Container,
+        facts: &env::Facts,
+    ) -> Result<env::Environment, String> {
+        let _slot = self.shared.operations.acquire(podspec::namespace(pod)).await;
+        let (shared, pod, wanted, facts) = (self.shared.clone(), pod.clone(), wanted.clone(), facts.clone());
+        let built = blocking::call(move || env::build(&pod, &wanted, &facts, &shared.source(podspec::namespace(&pod))));
+        built.await.map_err(|error| error.to_string())?
+    }
+
     pub(super) async fn configure(
         &mut self,
         pod: &Arc<core::Pod>,
@@ -57,24 +70,26 @@ impl Worker {
     ) -> Result<Spec, Refusal> {
         let config = |message: String| ("CreateContainerConfigError", message);
         let image_name = wanted.image.as_deref().unwrap_or_default();
-        let image = self.shared.runtime.image(image_name).await.map_err(|e| ("ImageInspectError", e.to_string()))?;
+        // The tag may have moved since the pod's right to the image was checked.
+        let image_id = self.image_requests.get(&wanted.name).and_then(|request| request.id.as_deref());
+        let image_id = image_id.ok_or_else(|| ("ErrImagePull", format!("image {image_name} was not pulled")))?;
+        let image = self.shared.runtime.image(image_id).await.map_err(|e| ("ImageInspectError", e.to_string()))?;
         let image = image.ok_or_else(|| ("ErrImagePull", format!("image {image_name} is gone again")))?;
         if let Some(digest) = &image.digest {
             self.digests.insert(image.id.clone(), digest.clone());
         }
         let read_only = claims::attach(&self.shared, pod).await.map_err(config)?;
         let facts = self.facts(pod);
-        let (shared, pod_in, mut wanted_in, facts_in) =
-            (self.shared.clone(), pod.clone(), wanted.clone(), facts.clone());
+        let environment = Arc::new(self.environment(pod, wanted, &facts).await.map_err(config)?);
+        let (shared, pod_in, mut wanted_in, environment_in) =
+            (self.shared.clone(), pod.clone(), wanted.clone(), environment.clone());
         for mount in wanted_in.volume_mounts.iter_mut().flatten().filter(|mount| read_only.contains(&mount.name)) {
             mount.read_only = Some(true);
         }
         let image_volumes = self.image_volumes(pod, wanted, &image).await.map_err(config)?;
         let address = self.record.address;
         let read = blocking::call(move || {
-            let source = shared.source(podspec::namespace(&pod_in));
-            let variables: BTreeMap<String, String> =
-                env::variables(&pod_in, &wanted_in, &facts_in, &source).map_err(config)?.into_iter().collect();
+            let variables: BTreeMap<String, String> = environment_in.variables.iter().cloned().collect();
             let mut own = Vec::new();
             let of_host = |name: &str| {
                 String::from_utf8_lossy(&std::fs::read(Path::new("/etc").join(name)).unwrap_or_default()).into_owned()
@@ -88,6 +103,12 @@ impl Worker {
             let mounts =
                 nested_mounts::prepare(&pod_in, &wanted_in, &home, attempt, &image_volumes, mounts).map_err(config)?;
             let seccomp = security::local_seccomp(&pod_in, &wanted_in).map(|name| {
+                crate::projected::inside(Path::new(&name)).map_err(|_| {
+                    (
+                        "CreateContainerError",
+                        format!("seccompProfile.localhostProfile {name:?} must be a descending path"),
+                    )
+                })?;
                 let path = shared.data_dir.join("kubelet/seccomp").join(name);
                 let failed = |error: std::io::Error| {
                     format!("cannot load seccomp profile {:?}: {error}", path.display().to_string())
@@ -102,12 +123,15 @@ impl Worker {
         }
         let mut first_group = None;
         if security::needs_first_group(pod, wanted) {
-            let passwd = unpack::passwd(&self.shared, pod, image_name).await.map_err(|e| config(e.to_string()))?;
+            let passwd = unpack::passwd(&self.shared, pod, &image.id).await.map_err(|e| config(e.to_string()))?;
             first_group = Some(security::first_group(&passwd, &security::user(pod, wanted, &image.user)));
         }
         let known = Known { image_user: &image.user, seccomp: seccomp.as_deref(), first_group };
         let hash = &self.shared.hash;
         let place = Place { hash, sandbox_id, target_id, attempt, step, facts: &facts, mounts, known };
-        podspec::container(pod, wanted, place, &self.shared.source(podspec::namespace(pod))).map_err(config)
+        let source = self.shared.source(podspec::namespace(pod));
+        let spec = podspec::container(pod, wanted, place, &environment, &source).map_err(config)?;
+        let pids_limit = Some(podspec::pids_limit(pod, crate::host::threads_max()));
+        Ok(Spec { image_id: Some(image.id), pids_limit, ..spec })
     }
 }

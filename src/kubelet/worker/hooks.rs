@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use super::Worker;
+use crate::containment::catch_panic;
 use crate::hook::{self, Kind};
 use crate::plan::{Hook, Why};
+use crate::podspec;
 use crate::runtime::{Container, label};
 
 /// A postStart hook has as long as its container.
@@ -21,10 +23,14 @@ impl Worker {
     pub(super) fn hook(&mut self, container: Option<&Container>, kind: Kind, limit: Duration) {
         let Some(container) = container.cloned() else { return };
         self.note(&container.id, kind, Hook::Running);
-        let address = self.record.address.map_or_else(|| self.shared.host_ip(), |address| address.to_string());
+        // Only a pod on the host's network may have the node call the node's own address.
+        let on_host = self.wanted.borrow().pod.as_deref().is_none_or(podspec::host_network);
+        let address = self.record.address.map(|address| address.to_string());
+        let address = address.or_else(|| on_host.then(|| self.shared.host_ip())).unwrap_or_default();
         let shared = self.shared.clone();
         self.hooks.spawn(async move {
-            let result = hook::run(shared.runtime.as_ref(), kind, &container, &address, limit).await;
+            let hook = hook::run(shared.runtime.as_ref(), kind, &container, &address, limit);
+            let result = catch_panic("lifecycle_hook", &container.id, hook).await.flatten();
             Ran { container, kind, result }
         });
     }

@@ -57,8 +57,8 @@ impl Worker {
         let mut spec = podspec::sandbox(&shared.hash, pod, &bridge_name, address, attempt, &source).map_err(failed)?;
         spec.volumes = claims::of_engine(pod, &source).map_err(|message| ("FailedMount", message))?;
         let runtime = &shared.runtime;
-        let _slot = shared.operations.acquire().await;
-        images::load(runtime.as_ref(), &spec.image).await.map_err(|e| failed(e.to_string()))?;
+        let _slot = shared.operations.acquire(podspec::namespace(pod)).await;
+        spec.image_id = Some(images::load(runtime.as_ref(), &spec.image).await.map_err(|e| failed(e.to_string()))?);
         let made = runtime.create(&spec).await;
         let id = made.map_err(|error| {
             self.bridge_lost(&error);
@@ -113,7 +113,7 @@ impl Worker {
         self.record.policed = true;
         let spec = self.configure(pod, wanted, begun).await?;
         let runtime = &self.shared.runtime;
-        let _slot = self.shared.operations.acquire().await;
+        let _slot = self.shared.operations.acquire(podspec::namespace(pod)).await;
         let id = match runtime.create(&spec).await {
             Ok(id) => id,
             // Made by an earlier call whose answer was lost: the next look finds it.

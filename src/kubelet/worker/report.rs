@@ -61,7 +61,7 @@ impl Worker {
                     .and_then(|at| Duration::try_from(now.duration_since(at)).ok())
                     .unwrap_or_default();
                 let ip = self.pod_ip(pod).unwrap_or_default();
-                let target = Target { spec: wanted, id, pod_ip: &ip, since_start: since };
+                let target = Target { spec: wanted, id, pod_ip: &ip, since_start: since, execs: &self.exec_probes };
                 let started = probe::start(self.shared.runtime.clone(), kind, probe, &target, self.reports.0.clone());
                 self.probes.insert(key, started);
             }
@@ -169,7 +169,10 @@ impl Worker {
     async fn last_words(&self, pod: &core::Pod, ended: &Container) -> String {
         let name = ended.label(label::CONTAINER);
         let home = volumes::home(&self.shared.data_dir, pod);
-        let text = volumes::message(&home, name, ended.attempt());
+        let (container, attempt) = (name.to_owned(), ended.attempt());
+        // A message that cannot be read is no message.
+        let text =
+            crate::blocking::call(move || volumes::message(&home, &container, attempt)).await.unwrap_or_default();
         let policy = podspec::find(pod, name).and_then(|container| container.termination_message_policy);
         let falls_back = policy.as_deref() == Some("FallbackToLogsOnError") && !crate::history::is_record(ended);
         if !text.is_empty() || !falls_back || ended.exit_code == 0 || !ended.error.is_empty() {

@@ -14,6 +14,8 @@ use crate::runtime::{Mount, Network, Port, Processes, Profile, Resources, Spec, 
 /// Docker rotates a container's log at this size and keeps this many files.
 const LOG_SIZE_MAX: &str = "10m";
 const LOG_FILES_MAX: &str = "2";
+/// Docker's default. Only `docker stop` and a shutdown of the engine use it.
+const STOP_TIMEOUT_SECONDS: i64 = 10;
 const CPU_PERIOD_MICROS: i64 = 100_000;
 /// Docker rejects a lower memory limit, which Kubernetes accepts.
 const MEMORY_BYTES_MIN: i64 = 6 << 20;
@@ -84,13 +86,19 @@ fn list(values: &[String]) -> Option<Vec<String>> {
 
 /// Returns the capabilities to add and to drop so that the result is the same as with containerd, where unknown names are ignored
 /// and `drop` wins. Docker rejects unknown names and lets `add` win.
+///
+/// `NET_RAW` is dropped unless it is added, as with CRI-O: it lets a pod forge the packets of its neighbors on the
+/// bridge.
 fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
     let known = |names: &[String]| -> Vec<String> {
         let names = names.iter().map(|name| name.to_uppercase().trim_start_matches("CAP_").to_owned());
         names.filter(|name| name == "ALL" || CAPABILITIES.split_whitespace().any(|known| known == name)).collect()
     };
-    let (mut add, drop) = (known(add), known(drop));
+    let (mut add, mut drop) = (known(add), known(drop));
     add.retain(|name| !drop.contains(name));
+    if !add.iter().chain(&drop).any(|name| name == "NET_RAW" || name == "ALL") {
+        drop.push("NET_RAW".to_owned());
+    }
     (add, drop)
 }
 
@@ -156,7 +164,7 @@ pub fn create(spec: &Spec, node: NodeProperties) -> ContainerCreateBody {
     }
     ContainerCreateBody {
         hostname: (sandbox && !spec.hostname.is_empty()).then(|| spec.hostname.clone()),
-        image: Some(spec.image.clone()),
+        image: Some(spec.image_id.as_ref().unwrap_or(&spec.image).clone()),
         labels: Some(spec.labels.clone().into_iter().collect()),
         entrypoint: spec.entrypoint.clone(),
         cmd: spec.args.clone(),
@@ -167,6 +175,7 @@ pub fn create(spec: &Spec, node: NodeProperties) -> ContainerCreateBody {
         open_stdin: Some(spec.stdin),
         stdin_once: Some(spec.stdin_once),
         stop_signal: spec.stop_signal.clone(),
+        stop_timeout: Some(STOP_TIMEOUT_SECONDS),
         healthcheck: Some(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..Default::default() }),
         exposed_ports: (!ports.is_empty()).then(|| ports.into_keys().collect()),
         host_config: Some(HostConfig {
@@ -186,6 +195,7 @@ pub fn create(spec: &Spec, node: NodeProperties) -> ContainerCreateBody {
             init: Some(false),
             shm_size: Some(SHM_BYTES),
             oom_score_adj: spec.oom_score_adj,
+            pids_limit: spec.pids_limit,
             privileged: Some(spec.privileged),
             readonly_rootfs: Some(spec.read_only_root),
             security_opt: list(&security_options(spec)),
@@ -222,6 +232,9 @@ mod tests {
         for (add, drop, added, dropped) in [
             ("net_admin CAP_CHOWN TYPO", "all", "NET_ADMIN CHOWN", "ALL"),
             ("NET_RAW KILL", "NET_RAW", "KILL", "NET_RAW"),
+            ("", "", "", "NET_RAW"),
+            ("KILL", "CHOWN", "KILL", "CHOWN NET_RAW"),
+            ("cap_net_raw", "", "NET_RAW", ""),
             ("ALL", "ALL", "", "ALL"),
             ("ALL", "KILL", "ALL", "KILL"),
         ] {

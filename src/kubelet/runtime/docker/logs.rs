@@ -22,6 +22,8 @@ const RECORD_BYTES: usize = 16 * 1024;
 const TIMESTAMP_PATTERN: &[u8; 31] = b"0000-00-00T00:00:00.000000000Z ";
 /// An unfinished line is held back up to this size, so that the other stream does not interrupt it.
 const PENDING_BYTES_MAX: usize = 1 << 20;
+/// The same limit for a line that `tail` may still drop.
+const SKIPPED_BYTES_MAX: usize = 8 << 20;
 /// An unfinished line is sent when the container has written nothing for this long.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(1);
 /// The `local` log driver of an engine with an older API (before Docker 26) may omit the newline of a split line.
@@ -40,10 +42,20 @@ struct Record {
 }
 
 /// Returns the log of a container as the kubelet's `ReadLogs` would.
-pub async fn read(client: &Client, id: &str, query: &LogQuery) -> BoxStream<'static, Result<Bytes, Error>> {
-    let repair = client.client_version().minor_version < COMPLETE_LINES_API_MINOR;
+pub async fn read(client: &Client, host: &str, id: &str, query: &LogQuery) -> BoxStream<'static, Result<Bytes, Error>> {
+    let version = client.client_version();
+    let repair = version.minor_version < COMPLETE_LINES_API_MINOR;
+    let has_terminal = match client.inspect_container(id, None).await {
+        Ok(inspect) => inspect.config.and_then(|config| config.tty) == Some(true),
+        Err(error) => return stream::iter([Err(error)]).boxed(),
+    };
+    let path = format!("/v{version}/containers/{id}/logs");
+    let request = |options: LogsOptions| match has_terminal {
+        true => super::terminal_log::read(host, &path, &options, repair),
+        false => client.logs(id, Some(options)).boxed(),
+    };
     let tail = match query.tail {
-        Some(lines) => match locate_tail(client, id, lines, repair).await {
+        Some(lines) => match locate_tail(&request, lines, repair).await {
             Ok(tail) => Some(tail),
             Err(error) => return stream::iter([Err(error)]).boxed(),
         },
@@ -62,7 +74,7 @@ pub async fn read(client: &Client, id: &str, query: &LogQuery) -> BoxStream<'sta
     let is_filtered = query.since > 0 || query.only.is_some();
     let skip = tail.filter(|_| !is_filtered).map_or(0, |tail| tail.skip);
     let assembler = Assembler { timestamps: query.timestamps, repair, skip, ..Assembler::default() };
-    let frames = client.logs(id, Some(options)).boxed();
+    let frames = request(options);
     let chunks = stream::unfold(Some((frames, assembler)), |state| async move {
         let (mut frames, mut assembler) = state?;
         let next = if assembler.has_pending() {
@@ -94,7 +106,11 @@ struct Tail {
 }
 
 /// Reads ever more records from the end of the log until they contain the start of each of the last `lines` lines.
-async fn locate_tail(client: &Client, id: &str, lines: u64, repair: bool) -> Result<Tail, Error> {
+async fn locate_tail(
+    request: &(impl Fn(LogsOptions) -> BoxStream<'static, Result<LogOutput, Error>> + Sync),
+    lines: u64,
+    repair: bool,
+) -> Result<Tail, Error> {
     if lines == 0 {
         return Ok(Tail::default());
     }
@@ -102,7 +118,7 @@ async fn locate_tail(client: &Client, id: &str, lines: u64, repair: bool) -> Res
     loop {
         let tail = requested.to_string();
         let options = LogsOptions { stdout: true, stderr: true, timestamps: true, tail, ..Default::default() };
-        let mut frames = client.logs(id, Some(options)).boxed();
+        let mut frames = request(options);
         let mut assembler = Assembler { repair, spans: Some(Vec::new()), ..Assembler::default() };
         while let Some(frame) = frames.next().await {
             assembler.push(frame?);
@@ -180,7 +196,8 @@ impl Assembler {
             line.pending.push(b'\n');
             self.finish(line);
         } else {
-            if line.pending.len() >= PENDING_BYTES_MAX && self.skip == 0 {
+            // While lines are still skipped, this one may be among them, so it is held back longer.
+            if line.pending.len() >= if self.skip == 0 { PENDING_BYTES_MAX } else { SKIPPED_BYTES_MAX } {
                 self.output.append(&mut line.pending);
             }
             self.open[stream] = Some(line);
@@ -250,6 +267,13 @@ fn records(frame: LogOutput, repair: bool) -> Vec<Record> {
         records.push(Record { stream, timestamp, payload: rest.split_to(length) });
     }
     records
+}
+
+/// Returns the length of the first record of a terminal's output, including its timestamp.
+pub fn first_terminal_record_length(bytes: &[u8], repair: bool) -> usize {
+    let length =
+        |timestamp: Timestamp| timestamp.len() + terminal_record_length(&bytes[timestamp.len()..], &timestamp, repair);
+    timestamp_of(bytes).map_or(bytes.len(), length)
 }
 
 /// Returns the length of the payload at the start of a terminal's output, in which nothing marks the end of a record.

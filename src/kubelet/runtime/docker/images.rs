@@ -1,0 +1,209 @@
+//! Reads an image's configuration within limits, and overrides the parts of it that must not reach a container.
+
+use std::time::Duration;
+
+use bollard::models::ImageInspect;
+use bytes::Bytes;
+use http_body_util::{BodyExt, Empty, LengthLimitError, Limited};
+use hyper_util::rt::TokioIo;
+use nix::sys::signal::Signal;
+use tokio::net::UnixStream;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{CALL_SECONDS_MAX, Docker};
+use crate::runtime::{Error, Image, Result, Runtime, Spec, label};
+
+/// An image's configuration, as JSON. Docker sets no limit.
+const CONFIG_BYTES_MAX: usize = 4 << 20;
+/// The names of an image's labels together. Every list of containers repeats them for each container.
+const LABEL_NAME_BYTES_MAX: usize = 64 << 10;
+/// An image's `VOLUME` paths. Docker creates and fills a volume for each.
+const VOLUMES_MAX: usize = 256;
+/// An image's `ENV` variables. Docker compares each with every variable of the container.
+const VARIABLES_MAX: usize = 1024;
+/// An image's `ENV` variables together. Docker keeps a copy for each container.
+const VARIABLE_BYTES_MAX: usize = 256 << 10;
+/// An image's `ENTRYPOINT` and `CMD`. Every list of containers repeats them for each container.
+const COMMAND_BYTES_MAX: usize = 64 << 10;
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+impl Docker {
+    /// Inspects an image by name or id.
+    ///
+    /// # Errors
+    /// `NotFound` if there is none, and `Refused` for an invalid name or a configuration above [`CONFIG_BYTES_MAX`].
+    pub(super) async fn inspect_image(&self, name: &str) -> Result<ImageInspect> {
+        self.inspect_within_limit(name).await?.ok_or_else(oversized)
+    }
+
+    /// Removes an image that was just pulled if its configuration is too large. It would burden every list of images.
+    pub(super) async fn remove_if_oversized(&self, name: &str) -> Result<()> {
+        if self.inspect_within_limit(name).await?.is_some() {
+            return Ok(());
+        }
+        self.remove_image(name).await?;
+        Err(oversized())
+    }
+
+    /// Returns `None` if the response is too large. bollard would read all of it into memory.
+    async fn inspect_within_limit(&self, name: &str) -> Result<Option<ImageInspect>> {
+        let version = self.client_for(name).await?.client_version();
+        let request = get(self.host.trim_start_matches("unix://"), format!("/v{version}/images/{name}/json"));
+        let response = tokio::time::timeout(Duration::from_secs(CALL_SECONDS_MAX), request).await;
+        let (status, body) = match response.map_err(|elapsed| self.down(&elapsed))? {
+            Err(error) if error.is::<LengthLimitError>() => return Ok(None),
+            response => response.map_err(|error| self.down(&error))?,
+        };
+        if status.is_success() {
+            return serde_json::from_slice(&body).map(Some).map_err(|error| Error::Refused(error.to_string()));
+        }
+        let error = serde_json::from_slice::<serde_json::Value>(&body).ok();
+        let message = error.as_ref().and_then(|error| error["message"].as_str()).unwrap_or(status.as_str()).to_owned();
+        Err(self.error(bollard::errors::Error::DockerResponseServerError { status_code: status.as_u16(), message }))
+    }
+}
+
+async fn get(socket: &str, path: String) -> std::result::Result<(http::StatusCode, Bytes), BoxError> {
+    let stream = TokioIo::new(UnixStream::connect(socket).await?);
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
+    // An error of the connection also fails the request.
+    let _driver = AbortOnDropHandle::new(tokio::spawn(connection));
+    let request = http::Request::get(path).header("Host", "docker").body(Empty::<Bytes>::new())?;
+    let (head, body) = sender.send_request(request).await?.into_parts();
+    Ok((head.status, Limited::new(body, CONFIG_BYTES_MAX).collect().await?.to_bytes()))
+}
+
+fn oversized() -> Error {
+    Error::Refused(format!("the image's configuration exceeds the limit of {CONFIG_BYTES_MAX} bytes"))
+}
+
+pub(super) fn summary(image: ImageInspect) -> Image {
+    let config = image.config.unwrap_or_default();
+    let mut volumes = config.volumes.unwrap_or_default();
+    volumes.sort_unstable();
+    Image {
+        id: image.id.unwrap_or_default(),
+        tags: image.repo_tags.unwrap_or_default(),
+        digest: image.repo_digests.and_then(|digests| digests.into_iter().next()),
+        size: image.size.and_then(|size| u64::try_from(size).ok()).unwrap_or(0),
+        layers: image.root_fs.and_then(|root| root.layers).unwrap_or_default(),
+        volumes,
+        user: config.user.unwrap_or_default(),
+    }
+}
+
+/// Binds `spec` to the inspected image, and overrides what the container must not inherit from it.
+///
+/// # Errors
+/// When the image has too many labels, volumes or variables, or too long a command.
+pub(super) fn pin(spec: &mut Spec, image: ImageInspect) -> Result<()> {
+    let config = image.config.unwrap_or_default();
+    let labels = config.labels.unwrap_or_default();
+    if labels.keys().map(String::len).sum::<usize>() > LABEL_NAME_BYTES_MAX {
+        let limit = LABEL_NAME_BYTES_MAX;
+        return Err(Error::Refused(format!("the names of the image's labels exceed the limit of {limit} bytes")));
+    }
+    if config.volumes.is_some_and(|volumes| volumes.len() > VOLUMES_MAX) {
+        return Err(Error::Refused(format!("the image has more than the limit of {VOLUMES_MAX} VOLUME paths")));
+    }
+    // Each word also takes a separator.
+    let bytes = |words: &Option<Vec<String>>| words.iter().flatten().map(|word| word.len() + 1).sum::<usize>();
+    if bytes(&config.entrypoint) + bytes(&config.cmd) > COMMAND_BYTES_MAX {
+        let limit = COMMAND_BYTES_MAX;
+        return Err(Error::Refused(format!("the image's ENTRYPOINT and CMD exceed the limit of {limit} bytes")));
+    }
+    if bytes(&config.env) > VARIABLE_BYTES_MAX {
+        return Err(Error::Refused(format!("the image's ENV exceeds the limit of {VARIABLE_BYTES_MAX} bytes")));
+    }
+    if config.env.is_some_and(|variables| variables.len() > VARIABLES_MAX) {
+        return Err(Error::Refused(format!("the image has more than the limit of {VARIABLES_MAX} ENV variables")));
+    }
+    spec.image_id = image.id;
+    spec.labels.insert(label::IMAGE.to_owned(), spec.image.clone());
+    // Labels steer the kubelet and other programs that watch Docker. An inherited one cannot be removed, only emptied.
+    for name in labels.into_keys() {
+        spec.labels.entry(name).or_default();
+    }
+    // Docker rejects every signal but SIGKILL for a container whose stop signal it does not know.
+    if config.stop_signal.is_some_and(|signal| !signal.is_empty() && !is_signal(&signal)) {
+        spec.stop_signal.get_or_insert_with(|| "SIGTERM".to_owned());
+    }
+    Ok(())
+}
+
+/// Returns whether `text` is a signal's number or name, with or without `SIG`.
+pub(super) fn is_signal(text: &str) -> bool {
+    let name = text.to_ascii_uppercase();
+    let name = name.strip_prefix("SIG").unwrap_or(&name);
+    let is_number = |digits: &str, max: u8| (1..=max).any(|number| number.to_string() == digits);
+    is_number(text, 64)
+        || format!("SIG{name}").parse::<Signal>().is_ok()
+        || matches!(name, "RTMIN" | "RTMAX" | "CLD" | "IOT" | "POLL")
+        || name.strip_prefix("RTMIN+").is_some_and(|offset| is_number(offset, 15))
+        || name.strip_prefix("RTMAX-").is_some_and(|offset| is_number(offset, 14))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    fn pinned(config: Value) -> Result<Spec> {
+        let mut spec = Spec { image: "app:1".to_owned(), ..Spec::default() };
+        let image = serde_json::from_value(json!({"Id": "sha256:1", "Config": config})).expect("an image");
+        pin(&mut spec, image).map(|()| spec)
+    }
+
+    #[test]
+    fn a_container_does_not_inherit_labels_or_an_invalid_signal() {
+        let labels = json!({label::PRE_STOP: "{}", label::IMAGE: "other", "traefik.enable": "true"});
+        let spec = pinned(json!({"Labels": labels, "StopSignal": "NONE"})).expect("a spec");
+        assert_eq!(json!(spec.labels), json!({label::PRE_STOP: "", label::IMAGE: "app:1", "traefik.enable": ""}));
+        assert_eq!((spec.image_id.as_deref(), spec.stop_signal.as_deref()), (Some("sha256:1"), Some("SIGTERM")));
+        for signal in ["SIGQUIT", "int", "15", "SIGRTMIN+3"] {
+            assert_eq!(pinned(json!({"StopSignal": signal})).expect("a spec").stop_signal, None, "{signal}");
+        }
+        let volumes = Value::from_iter((0..=VOLUMES_MAX).map(|number| (format!("/{number}"), json!({}))));
+        assert!(pinned(json!({"Env": vec!["A=1"; VARIABLES_MAX + 1]})).is_err());
+        assert!(pinned(json!({"Env": ["a".repeat(VARIABLE_BYTES_MAX)]})).is_err());
+        assert!(pinned(json!({"Cmd": ["a".repeat(COMMAND_BYTES_MAX)]})).is_err());
+        assert!(pinned(json!({"Volumes": volumes})).is_err());
+        assert!(pinned(json!({"Labels": {"a".repeat(LABEL_NAME_BYTES_MAX + 1): ""}})).is_err());
+    }
+
+    #[tokio::test]
+    async fn a_name_never_selects_another_path_of_the_api() {
+        // Any call that reached for this socket would fail with `Down`.
+        let docker = Docker::new("unix:///nonexistent/docker.sock", "c", "n");
+        for name in ["../containers/a/logs?stdout=1#", "../version", "a?b", "a#", "%2e%2e/a", "", "/a", "a b"] {
+            let errors = [
+                docker.image(name).await.err(),
+                docker.remove_image(name).await.err(),
+                docker.volume_path(name).await.err(),
+                docker.remove_volume(name).await.err(),
+                docker.remove(name).await.err(),
+                docker.signal(name, "SIGKILL").await.err(),
+                docker.logs(name, &Default::default()).await.err(),
+            ];
+            assert!(errors.iter().all(|error| matches!(error, Some(Error::Refused(_)))), "{name}: {errors:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_endless_configuration_is_not_read() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let socket = dir.path().join("socket");
+        let listener = tokio::net::UnixListener::bind(&socket).expect("a socket");
+        tokio::spawn(async move {
+            let (mut client, _) = listener.accept().await.expect("a client");
+            client.read_u8().await.expect("a request");
+            client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.expect("written");
+            while client.write_all(&[b' '; 1 << 16]).await.is_ok() {}
+        });
+        let error = get(socket.to_str().expect("a path"), "/".to_owned()).await.expect_err("too large");
+        assert!(error.is::<LengthLimitError>());
+    }
+}

@@ -1,0 +1,142 @@
+//! Locates the files that a container can write in Docker's directories, and removes those that Docker cannot.
+//!
+//! Docker reports no size for a layer with a path longer than `PATH_MAX`. It also needs a descriptor for each level
+//! that it removes, so a deep tree exhausts the descriptors of the daemon and leaves a container that can never be
+//! removed.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bollard::Docker as Client;
+use bollard::errors::Error;
+use bollard::models::ContainerInspectResponse;
+use bollard::query_parameters::{InspectContainerOptions, KillContainerOptions};
+
+use crate::blocking;
+use crate::runtime::orphans::is_of;
+use crate::runtime::{ContainerStorage, cgroup};
+use crate::tree::{self, Walk, WalkError};
+
+/// A deeper tree is not left to Docker for removal.
+const DOCKER_DEPTH_MAX: usize = 256;
+
+/// Returns the storage of a container.
+pub async fn locate(client: &Client, id: &str) -> Result<ContainerStorage, Error> {
+    let inspect = client.inspect_container(id, None).await?;
+    Ok(blocking::call(move || storage_of(&inspect)).await.map_err(io::Error::other)?)
+}
+
+/// Returns Docker's measurement of the writable layer in bytes, or `None` if the layer's contents make it fail.
+pub async fn layer_size(client: &Client, id: &str) -> Result<Option<u64>, Error> {
+    match client.inspect_container(id, Some(InspectContainerOptions { size: true })).await {
+        // A failure is reported as -1.
+        Ok(inspect) => Ok(u64::try_from(inspect.size_rw.unwrap_or(0)).ok()),
+        Err(Error::DockerResponseServerError { message, .. }) if message.contains("file name too long") => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Kills a container that is about to be removed, and empties its layer and its anonymous volumes if they are too deep
+/// for Docker. A container that is gone is no error.
+pub async fn prepare_removal(client: &Client, id: &str) -> Result<(), Error> {
+    let ContainerStorage { layer, volumes, pids, .. } = match locate(client, id).await {
+        Err(Error::DockerResponseServerError { status_code: 404, .. }) => return Ok(()),
+        storage => storage?,
+    };
+    if !pids.is_empty() {
+        match client.kill_container(id, Some(KillContainerOptions { signal: "SIGKILL".to_owned() })).await {
+            Ok(()) | Err(Error::DockerResponseServerError { status_code: 404 | 409, .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    let emptied = blocking::call(move || layer.iter().chain(&volumes).try_for_each(|root| empty_if_deep(root))).await;
+    // Docker may still succeed, and reports it if not.
+    if let Err(error) = emptied.map_err(io::Error::other).flatten() {
+        tracing::warn!(id, %error, "failed to remove the deeply nested directories of a container");
+    }
+    Ok(())
+}
+
+fn empty_if_deep(root: &Path) -> io::Result<()> {
+    for entry in Walk::new(root) {
+        match entry {
+            Ok(entry) if entry.depth <= DOCKER_DEPTH_MAX => {}
+            Ok(_) | Err(WalkError::Obstructed) => return tree::remove_contents(root),
+            Err(WalkError::Io(error)) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// Blocking.
+fn storage_of(inspect: &ContainerInspectResponse) -> ContainerStorage {
+    let id = inspect.id.as_deref().unwrap_or_default();
+    let pid = inspect.state.as_ref().and_then(|state| i32::try_from(state.pid?).ok()).filter(|pid| is_of(*pid, id));
+    let layer = inspect.graph_driver.as_ref().and_then(|driver| driver.data.get("UpperDir")).map(PathBuf::from);
+    // With the containerd image store, only the mount of a running container reveals its layer.
+    let layer = layer.or_else(|| upper_directory(pid?)).filter(|layer| layer.is_dir());
+    // A container shares these files with its sandbox, and they count for the sandbox.
+    let shared_files = [&inspect.hostname_path, &inspect.hosts_path, &inspect.resolv_conf_path];
+    let directory =
+        shared_files.into_iter().flatten().find_map(|file| Some(Path::new(file).parent()?.with_file_name(id)));
+    let names = ["local-logs", "hostname", "hosts", "resolv.conf"];
+    let files = directory.iter().flat_map(|directory| names.map(|name| directory.join(name)));
+    let json_log = inspect.log_path.iter().filter(|path| path.ends_with("-json.log")).map(PathBuf::from);
+    ContainerStorage {
+        layer,
+        volumes: anonymous_volumes(inspect),
+        files: files.chain(json_log).collect(),
+        pids: pid.map(|pid| cgroup::pids(id).unwrap_or_else(|| vec![pid])).unwrap_or_default(),
+    }
+}
+
+/// Returns the directories of the volumes that Docker created for the image's `VOLUME`s. A volume that the kubelet
+/// requested by name holds persistent data, and is never among them.
+fn anonymous_volumes(inspect: &ContainerInspectResponse) -> Vec<PathBuf> {
+    let Some(config) = &inspect.host_config else { return Vec::new() };
+    let is_requested = |name: &str| config.mounts.iter().flatten().any(|mount| mount.source.as_deref() == Some(name));
+    let is_generated = |name: &str| name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let mounts = inspect.mounts.iter().flatten().filter(|mount| mount.driver.as_deref() == Some("local"));
+    let anonymous =
+        mounts.filter(|mount| mount.name.as_deref().is_some_and(|name| is_generated(name) && !is_requested(name)));
+    anonymous.filter_map(|mount| mount.source.as_deref().map(PathBuf::from)).collect()
+}
+
+/// Returns the `upperdir` option of the overlay that is the root of a process. Blocking.
+fn upper_directory(pid: i32) -> Option<PathBuf> {
+    let table = io::BufReader::new(std::fs::File::open(format!("/proc/{pid}/mounts")).ok()?);
+    let root = io::BufRead::lines(table).map_while(Result::ok).find(|line| line.split(' ').nth(1) == Some("/"))?;
+    root.split(' ').nth(3)?.split(',').find_map(|option| option.strip_prefix("upperdir=")).map(PathBuf::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_volume_that_was_requested_by_name_is_not_the_containers() {
+        let (anonymous, named) = ("a".repeat(64), "b".repeat(64));
+        let volume = |name: &str, source: &str| json!({"Name": name, "Driver": "local", "Source": source});
+        let inspect = json!({
+            "Id": "app",
+            "HostnamePath": "/docker/containers/sandbox/hostname",
+            "HostConfig": {"Mounts": [{"Source": named}]},
+            "Mounts": [volume(&anonymous, "/anonymous"), volume(&named, "/named"), {"Source": "/bind"}],
+        });
+        let storage = storage_of(&serde_json::from_value(inspect).expect("a response"));
+        assert_eq!(storage.volumes, [PathBuf::from("/anonymous")]);
+        assert_eq!(storage.files[0], Path::new("/docker/containers/app/local-logs"));
+    }
+
+    #[test]
+    fn only_a_deep_tree_is_emptied() {
+        for (depth, is_kept) in [(10, true), (DOCKER_DEPTH_MAX, false)] {
+            let dir = tempfile::tempdir().expect("a directory");
+            tree::tests::nest(dir.path(), depth, b"");
+            empty_if_deep(dir.path()).expect("checked");
+            assert_eq!(dir.path().join("d").exists(), is_kept);
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Limits the mounts and files that the kubelet creates for one pod. A small pod could otherwise fill the node's mount
+//! table, disk or memory before its first container starts. Kubernetes has no such limits.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1 as core;
+
+use super::{Home, has_sub_path, is_fixed, is_linked, is_on_disk, propagation};
+use crate::projected::{Budget, Files, allocated_bytes};
+use crate::security;
+use crate::tree::Walk;
+
+const VOLUMES_MAX: usize = 1024;
+const PROJECTED_SOURCES_MAX: usize = 1024;
+const VOLUME_MOUNTS_MAX: usize = 2048;
+/// The mounts that the kubelet makes on the node. Linux allows 100,000 for all pods together.
+const NODE_MOUNTS_MAX: usize = 512;
+/// The limit for all `secret` and `projected` volumes of a pod, which are in memory.
+const MEMORY_BYTES_MAX: u64 = 32 << 20;
+/// The limit for all `configMap` and `downwardAPI` volumes of a pod.
+const DISK_BYTES_MAX: u64 = 128 << 20;
+/// The limit for one volume, whose files are built in the kubelet's memory.
+const VOLUME_BYTES_MAX: u64 = 32 << 20;
+
+/// Returns whether the kubelet builds the volume's files from the cluster's objects.
+pub fn is_projected(volume: &core::Volume) -> bool {
+    is_fixed(volume) && !is_linked(volume)
+}
+
+/// Checks the numbers of the pod's volumes and mounts.
+pub fn check_counts(pod: &core::Pod) -> Result<(), String> {
+    let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
+    let mounts: Vec<_> =
+        security::containers(pod).flat_map(|container| container.volume_mounts.iter().flatten()).collect();
+    let is_tmpfs = |volume: &&core::Volume| !is_on_disk(volume) && !is_linked(volume) && volume.host_path.is_none();
+    let is_bound = |mount: &&&core::VolumeMount| {
+        let is_recursive = mount.recursive_read_only.as_deref().is_some_and(|mode| mode != "Disabled");
+        has_sub_path(mount) || is_recursive || propagation(mount).is_some()
+    };
+    check("spec.volumes", volumes.len(), VOLUMES_MAX)?;
+    check_volume_mounts(mounts.len())?;
+    let sources = volumes.iter().filter_map(|volume| volume.projected.as_ref()?.sources.as_ref());
+    check("projected.sources", sources.map(Vec::len).sum(), PROJECTED_SOURCES_MAX)?;
+    check(
+        "memory-backed volumes and volumeMounts with subPath, recursiveReadOnly or mountPropagation",
+        volumes.iter().filter(is_tmpfs).count() + mounts.iter().filter(is_bound).count(),
+        NODE_MOUNTS_MAX,
+    )
+}
+
+/// Checks a number of `volumeMounts`. An ephemeral container adds its own after the pod was checked.
+pub fn check_volume_mounts(count: usize) -> Result<(), String> {
+    check("volumeMounts", count, VOLUME_MOUNTS_MAX)
+}
+
+fn check(field: &str, count: usize, limit: usize) -> Result<(), String> {
+    if count > limit { Err(format!("the pod has {count} {field}, more than the limit of {limit}")) } else { Ok(()) }
+}
+
+/// The bytes of a pod's projected volumes. It starts from their present files, because a volume that cannot be updated
+/// keeps them.
+#[derive(Default)]
+pub struct PodBudget {
+    by_volume: BTreeMap<String, u64>,
+    in_memory: u64,
+    on_disk: u64,
+    files: Budget,
+}
+
+impl PodBudget {
+    /// Blocking.
+    pub fn measure(pod: &core::Pod, home: &Home) -> Result<Self, String> {
+        let mut budget = Self::default();
+        for volume in
+            pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).filter(|volume| is_projected(volume))
+        {
+            let mut bytes = 0;
+            for entry in Walk::new(home.volume(&volume.name).join("..data/.")).skip(1) {
+                let entry = entry.map_err(|error| format!("failed to measure volume {:?}: {error}", volume.name))?;
+                bytes += allocated_bytes(entry.metadata.len());
+            }
+            budget.record(volume, bytes);
+        }
+        Ok(budget)
+    }
+
+    /// Builds the files of a volume within the bytes that the others leave. A volume may always keep its present size.
+    pub fn build(
+        &mut self,
+        volume: &core::Volume,
+        build: impl FnOnce(&mut Budget) -> Result<Option<Files>, String>,
+    ) -> Result<Option<Files>, String> {
+        let (used, limit, kinds) = match is_on_disk(volume) {
+            true => (self.on_disk, DISK_BYTES_MAX, "configMap and downwardAPI"),
+            false => (self.in_memory, MEMORY_BYTES_MAX, "secret and projected"),
+        };
+        let present = self.by_volume.get(&volume.name).copied().unwrap_or(0);
+        let allowed = limit.saturating_sub(used - present).min(VOLUME_BYTES_MAX).max(present);
+        let exceeded = format!(
+            "its files exceed the limit of {} MiB for one volume or {} MiB for all {kinds} volumes of a pod",
+            VOLUME_BYTES_MAX >> 20,
+            limit >> 20
+        );
+        self.files.allow(allowed, exceeded);
+        let files = build(&mut self.files)?;
+        self.record(volume, allowed - self.files.bytes_left());
+        Ok(files)
+    }
+
+    fn record(&mut self, volume: &core::Volume, bytes: u64) {
+        let total = if is_on_disk(volume) { &mut self.on_disk } else { &mut self.in_memory };
+        *total = (*total + bytes).saturating_sub(self.by_volume.insert(volume.name.clone(), bytes).unwrap_or(0));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_files_that_a_volume_keeps_count_against_the_others() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let home = Home::of(dir.path(), "u");
+        let volumes = json!([
+            {"name": "new", "secret": {}},
+            {"name": "old", "projected": {}},
+            {"name": "map", "configMap": {"name": "m"}},
+        ]);
+        let pod: core::Pod =
+            serde_json::from_value(json!({"spec": {"containers": [], "volumes": volumes}})).expect("a pod");
+        let data = home.volume("old").join("..data");
+        std::fs::create_dir_all(&data).expect("created");
+        std::fs::File::create(data.join("file")).and_then(|file| file.set_len(31 << 20)).expect("a sparse file");
+        let mut budget = PodBudget::measure(&pod, &home).expect("measured");
+        let mut allowed = Vec::new();
+        for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
+            let failed = budget.build(volume, |budget| {
+                allowed.push(budget.bytes_left() >> 20);
+                Err("the source is gone".to_owned())
+            });
+            assert!(failed.is_err());
+        }
+        assert_eq!(allowed, [1, 32, 32]);
+    }
+}

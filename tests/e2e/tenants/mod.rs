@@ -1,0 +1,48 @@
+//! A hostile tenant on a real node: each attack fails alone, and no process of the cluster restarts.
+//!
+//! The scenarios share one cluster and run side by side, each in namespaces of its own.
+
+mod files;
+mod images;
+
+use crate::pods::Kubectl;
+use crate::support::Local;
+use crate::support::tools::Tools;
+
+/// One master and one node, `node-1`.
+pub struct Cluster {
+    pub local: Local,
+}
+
+impl Cluster {
+    /// Creates `namespace` and returns an administrator's kubectl that uses it by default.
+    pub fn namespace(&self, namespace: &str) -> Kubectl {
+        let kubeconfig = self.local.dir().join(format!("{namespace}.kubeconfig"));
+        std::fs::copy(self.local.kubeconfig(), &kubeconfig).expect("copy the kubeconfig");
+        let kubectl = Kubectl(kubeconfig);
+        kubectl.run("create namespace", &[namespace]);
+        kubectl.run("config set-context --current --namespace", &[namespace]);
+        kubectl.is("serviceaccount/default", "{.metadata.name}", "default");
+        kubectl
+    }
+
+    /// Returns the process ids of the master and the node, as `local status` reports them.
+    fn process_ids(&self) -> Vec<u64> {
+        let status = self.local.status();
+        ["masters", "nodes"].iter().map(|role| status[role][0]["pid"].as_u64().expect("a running process")).collect()
+    }
+}
+
+#[test]
+fn a_hostile_tenant_harms_only_itself() {
+    let _tools = Tools::load();
+    let cluster = Cluster { local: Local::calm(1, 1) };
+    let process_ids = cluster.process_ids();
+    std::thread::scope(|scope| {
+        for scenario in [files::run, images::run] {
+            let cluster = &cluster;
+            scope.spawn(move || scenario(cluster));
+        }
+    });
+    assert_eq!(cluster.process_ids(), process_ids);
+}
