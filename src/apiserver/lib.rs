@@ -32,6 +32,7 @@ mod negotiate;
 mod openapi;
 pub mod protobuf;
 mod query;
+pub mod rate;
 mod read;
 mod reply;
 mod respond;

@@ -27,6 +27,7 @@ use crate::limits::{Gates, share, until_sent};
 use crate::negotiate::{self, Encoding};
 use crate::openapi::OpenApi;
 use crate::query::Query;
+use crate::rate::{NODE_EVENT_RATE, NODE_WRITE_RATE, RateLimiter};
 use crate::respond::Answer;
 use crate::route::{Resource, Route};
 use crate::status::{Failure, Result};
@@ -43,6 +44,9 @@ pub struct Server {
     pub openapi: OpenApi,
     pub frames: SharedFrames,
     pub gates: Gates,
+    /// By node name.
+    pub node_writes: RateLimiter<String>,
+    pub node_events: RateLimiter<String>,
     workers: Arc<WorkerPool>,
     measured: measure::Requests,
     seeds: Seeds,
@@ -78,6 +82,8 @@ impl Server {
             frames: SharedFrames::default(),
             gates: Gates::new(&config.limits),
             workers: Arc::default(),
+            node_writes: RateLimiter::new(NODE_WRITE_RATE),
+            node_events: RateLimiter::new(NODE_EVENT_RATE),
             measured: measure::Requests::default(),
             seeds: Seeds::new(config.seed),
             authorizer: Authorizer::default(),

@@ -332,12 +332,28 @@ pub fn within_quota(call: &Call, put: &Put, root: &State) -> Result<()> {
 
 /// Proposes on behalf of a user and returns the outcome once it is applied here.
 pub async fn propose(call: &Call, cx: &control::Context, expects: Vec<Expect>, ops: Vec<Op>) -> Result<Outcome> {
+    limit_node(call, &ops)?;
     let ops = ops.into_iter().map(|op| sealed(call, op)).collect::<Result<_>>()?;
     let command = Command { time_ms: cx.now_ms(), expects, ops, ..Command::default() };
     budget::puts(&command)
         .try_for_each(|put| budget::check_share(&call.replica().root(), put))
         .map_err(Failure::insufficient_storage)?;
     Ok(call.replica().propose(command).await?)
+}
+
+/// Charges the write to its user's budget if that user is a node.
+fn limit_node(call: &Call, ops: &[Op]) -> Result<()> {
+    let Some(node) = call.user.as_node().map(str::to_owned) else { return Ok(()) };
+    let bytes: usize = ops.iter().map(prost::Message::encoded_len).sum();
+    let (limiter, bytes) = match call.kind.plural {
+        "events" => (&call.server.node_events, bytes),
+        _ => (&call.server.node_writes, bytes.max(crate::rate::MIN_NODE_WRITE_BYTES)),
+    };
+    if limiter.blocked_until(&node).is_some() {
+        return Err(Failure::too_many_requests(format!("node {node} has exceeded its write rate")));
+    }
+    limiter.charge(node, bytes);
+    Ok(())
 }
 
 /// What is secret leaves this process sealed.

@@ -78,6 +78,7 @@ mod uplink;
 mod usage;
 mod verdict;
 mod volumes;
+mod withheld;
 mod worker;
 
 pub use claims::provisioned as provisioned_volumes;

@@ -11,6 +11,8 @@ use rpc::pb;
 use tokio::sync::Notify;
 
 pub const EVENTS_MAX: usize = 512;
+/// Masters store no larger object. A much larger message would end the session, and then every later one.
+const MAX_STATUS_BYTES: usize = 1536 * 1024;
 
 /// Names one thing that waits or is under way, so that a newer one takes its place.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,7 +55,13 @@ impl Outbox {
         self.changed.notify_one();
     }
 
+    /// Queues a pod's status, unless it is too large to be stored.
     pub fn status(&self, status: pb::PodStatus) {
+        if status.status_json.len() > MAX_STATUS_BYTES {
+            let (namespace, pod) = (&status.namespace, &status.name);
+            tracing::warn!(namespace, pod, limit_bytes = MAX_STATUS_BYTES, "the pod's status is too large to report");
+            return;
+        }
         self.with(|inside| inside.statuses.insert(status.uid.clone(), status));
         self.changed.notify_one();
     }
@@ -185,6 +193,14 @@ mod tests {
         assert!(outbox.take(&BTreeSet::new()).is_none());
         outbox.status(status("a", "3"));
         assert!(outbox.take(&BTreeSet::from([Subject::Status("a".to_owned())])).is_none());
+    }
+
+    #[test]
+    fn a_status_that_no_master_accepts_is_not_sent() {
+        let outbox = Outbox::default();
+        outbox.status(status("a", &"x".repeat(MAX_STATUS_BYTES + 1)));
+        outbox.status(status("b", "1"));
+        assert_eq!(outbox.take(&BTreeSet::new()).map(|(subject, _)| subject), Some(Subject::Status("b".to_owned())));
     }
 
     #[test]

@@ -17,6 +17,8 @@ use crate::{podspec, roles};
 const KNOWN_MAX: usize = 1024;
 /// Of its object's name in that of an Event, which has 253 at most.
 const NAME_BYTES_MAX: usize = 236;
+/// Longer messages are truncated, so that a few pods do not use up the node's rate of Events at the masters.
+const MAX_MESSAGE_BYTES: usize = 2048;
 const BURST: u32 = 25;
 const REFILL_SECONDS: i64 = 60;
 
@@ -73,9 +75,12 @@ impl Recorder {
 
     fn record(&self, object: serde_json::Value, namespace: &str, name: &str, kind: &str, reason: &str, message: &str) {
         let now = Timestamp::now();
+        let message = &message[..message.floor_char_boundary(MAX_MESSAGE_BYTES)];
+        // Pods of two namespaces may have the same name.
+        let budget_key = format!("{namespace}/{name}");
         let key = format!("{object}\0{kind}\0{reason}\0{message}");
         let mut inside = self.inside.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let (left, since) = inside.budgets.get(name).copied().unwrap_or((BURST, now));
+        let (left, since) = inside.budgets.get(&budget_key).copied().unwrap_or((BURST, now));
         let refill = u32::try_from(now.duration_since(since).as_secs() / REFILL_SECONDS).unwrap_or(0);
         let left = left.saturating_add(refill).min(BURST);
         if left == 0 {
@@ -84,7 +89,7 @@ impl Recorder {
         if inside.budgets.len() > KNOWN_MAX {
             inside.budgets.clear();
         }
-        inside.budgets.insert(name.to_owned(), (left - 1, if refill > 0 { now } else { since }));
+        inside.budgets.insert(budget_key, (left - 1, if refill > 0 { now } else { since }));
         if inside.known.len() >= KNOWN_MAX && !inside.known.contains_key(&key) {
             let oldest = inside.known.iter().min_by_key(|(_, known)| known.last).map(|(key, _)| key.clone());
             oldest.map(|key| inside.known.remove(&key));

@@ -325,12 +325,17 @@ async fn keep_saved(shared: Arc<Shared>, store: Store, shutdown: CancellationTok
             () = shared.unsaved.notified() => false,
         };
         let (saved, store) = (shared.to_save(), store.clone());
+        let pause = saved.pause_after_write();
         let written = blocking::call(move || store.save(&saved)).await;
         if let Ok(Err(error)) = written {
             tracing::error!(%error, "what this node follows cannot be saved; a reboot would start from older orders");
         }
         if last {
             return;
+        }
+        if let Some(pause) = pause {
+            // A shutdown ends the pause, and the next round writes the last checkpoint.
+            shutdown.run_until_cancelled(tokio::time::sleep(pause)).await;
         }
     }
 }

@@ -116,6 +116,20 @@ pub struct Saved {
     pub images: Pulled,
 }
 
+/// A checkpoint with no more objects than this, in bytes, is written as often as it changes.
+const UNTHROTTLED_BYTES: usize = 4 << 20;
+/// The disk bandwidth for the bytes beyond that.
+const WRITE_BYTES_PER_SECOND: u32 = 16 << 20;
+
+impl Saved {
+    /// Returns how long to wait before the next write, so that large ConfigMaps cannot keep the disk busy.
+    pub fn pause_after_write(&self) -> Option<std::time::Duration> {
+        let bytes: usize = self.objects.iter().map(|object| object.json.get().len()).sum();
+        let excess = bytes.checked_sub(UNTHROTTLED_BYTES)?;
+        Some(std::time::Duration::from_secs(excess as u64) / WRITE_BYTES_PER_SECOND)
+    }
+}
+
 pub struct Store {
     path: PathBuf,
     key: SealKey,

@@ -210,6 +210,7 @@ impl Session {
                 wire_needs: rpc::version::OLDEST,
                 instance: self.instance.clone(),
                 machine: machine.clone(),
+                accepts_parts: true,
             };
             let first = message(Up::Hello(hello));
             up.send(first).await.map_err(|e| e.to_string())?;
@@ -384,7 +385,11 @@ impl Session {
             under_way.round_trip_us = u32::try_from(sent.elapsed().as_micros()).unwrap_or(u32::MAX);
         }
         match down {
-            Down::Assignment(assignment) => return self.assignments.send(assignment).await.is_ok(),
+            Down::Assignment(part) => {
+                if let Some(assignment) = join_parts(&mut under_way.partial_assignment, part) {
+                    return self.assignments.send(assignment).await.is_ok();
+                }
+            }
             Down::Masters(masters) => {
                 if !masters.api_addresses.is_empty() {
                     self.shared.change(|saved, _| saved.masters = masters.api_addresses);
@@ -433,6 +438,17 @@ impl Session {
     }
 }
 
+/// Adds `part` to the parts in `received`, and returns the whole assignment after its last part.
+fn join_parts(received: &mut pb::Assignment, mut part: pb::Assignment) -> Option<pb::Assignment> {
+    received.objects.append(&mut part.objects);
+    received.removed.append(&mut part.removed);
+    if part.is_partial {
+        return None;
+    }
+    let pb::Assignment { objects, removed, .. } = std::mem::take(received);
+    Some(pb::Assignment { objects, removed, ..part })
+}
+
 fn message(message: Up) -> pb::NodeMessage {
     pb::NodeMessage { message: Some(message) }
 }
@@ -440,6 +456,8 @@ fn message(message: Up) -> pb::NodeMessage {
 /// Writes whose answer has not come, and those that rest before they are made again.
 #[derive(Default)]
 struct UnderWay {
+    /// The parts of an assignment that is not complete yet. They are discarded with the session.
+    partial_assignment: pb::Assignment,
     /// The heartbeats that asked for grants, and when by the guard's clock.
     grants: BTreeMap<u64, Duration>,
     /// The sequence number and send time of the heartbeat whose round trip is being measured.

@@ -28,6 +28,7 @@ const LIFE: Duration = Duration::from_secs(3600);
 type Downs = mpsc::Sender<Result<pb::MasterMessage, Status>>;
 
 /// What the test sees of the nodes that come.
+#[allow(clippy::large_enum_variant, reason = "a test passes few of them")]
 enum Seen {
     Session(Downs),
     Up(Up),
@@ -185,6 +186,15 @@ fn assignment(revision: u64) -> pb::Assignment {
         pod_cidr: "198.18.255.0/28".into(),
         ..Default::default()
     }
+}
+
+#[test]
+fn the_parts_of_an_assignment_are_followed_together() {
+    let mut received = pb::Assignment::default();
+    assert_eq!(super::join_parts(&mut received, pb::Assignment { is_partial: true, ..assignment(1) }), None);
+    let whole = super::join_parts(&mut received, assignment(1)).expect("the last part");
+    assert_eq!((whole.full, whole.objects.len()), (true, 2));
+    assert_eq!(super::join_parts(&mut received, assignment(2)), Some(assignment(2)));
 }
 
 fn config(dir: &Path, issuers: &Issuers, masters: Vec<String>) -> Config {

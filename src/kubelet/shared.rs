@@ -256,6 +256,11 @@ impl Shared {
         serde_json::from_str(json.get()).ok()
     }
 
+    /// Returns why the masters withhold some objects of this pod, if they do.
+    pub fn withheld_reason(&self, pod: &core::Pod) -> Option<String> {
+        self.object(crate::withheld::RESOURCE, crate::podspec::namespace(pod), crate::podspec::name(pod))
+    }
+
     pub fn record(&self, uid: &str) -> PodRecord {
         self.state().saved.pods.get(uid).cloned().unwrap_or_default()
     }

@@ -309,7 +309,8 @@ impl Pods {
         });
         let mut namespaces = BTreeSet::new();
         for object in fresh.iter().chain(&removed) {
-            if matches!(object.resource.as_str(), "configmaps" | "secrets" | "persistentvolumeclaims") {
+            let resource = object.resource.as_str();
+            if matches!(resource, "configmaps" | "secrets" | "persistentvolumeclaims" | crate::withheld::RESOURCE) {
                 namespaces.insert(object.namespace.clone());
             }
         }

@@ -124,3 +124,33 @@ async fn a_finished_pod_releases_its_address_to_a_pod_that_waits_for_one() {
     assert_eq!((finished.phase.as_deref(), finished.pod_ip.as_deref()), (Some("Succeeded"), Some("10.9.0.2")));
     node.stop().await;
 }
+
+#[tokio::test]
+async fn a_pod_whose_objects_are_withheld_waits_and_a_running_one_keeps_its_files() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (_, mut node) = hollow_node(&dir, Saved::default(), Duration::ZERO).await;
+    let mut spec = sample();
+    spec["volumes"] = json!([{"name": "v", "configMap": {"name": "m", "optional": true}}]);
+    let pod = pod("a", spec);
+    let marker = pb::AssignedObject { json: r#""too large""#.into(), ..assigned(crate::withheld::RESOURCE, 1, &pod) };
+    let withheld = |revision| {
+        let objects = vec![assigned("pods", 1, &pod), marker.clone()];
+        pb::Assignment { epoch: 1, revision, full: true, objects, ..Default::default() }
+    };
+    node.assignments.send(withheld(1)).await.expect("the node runs");
+    let names_reason =
+        |write: &W| matches!(write, W::Event(json) if String::from_utf8_lossy(json).contains("too large"));
+    node.until("the Event", |write| names_reason(write).then_some(())).await;
+
+    let map = json!({"metadata": {"name": "m", "namespace": "default", "uid": "m"}, "data": {"key": "value"}});
+    node.assign(true, &[("pods", &pod), ("configmaps", &map)]).await;
+    node.ready("a").await;
+
+    // Without the ConfigMap, a refresh would empty an optional volume.
+    node.shared.change(|_, objects| objects.retain(|key, _| key.0 != "configmaps"));
+    let mut pod: core::Pod = serde_json::from_value(pod.clone()).expect("a pod");
+    crate::withheld::require_volume_sources(&mut pod);
+    let home = crate::volumes::home(dir.path(), &pod);
+    crate::volumes::refresh(&pod, &home, &node.shared.source("default")).expect("refreshed");
+    assert_eq!(std::fs::read_to_string(home.volume("v").join("key")).expect("the file"), "value");
+}

@@ -366,7 +366,10 @@ impl Worker {
         pod: &Arc<core::Pod>,
         work: fn(&core::Pod, &Home, &dyn crate::env::Source) -> Result<(), String>,
     ) -> Result<(), String> {
-        let (shared, pod) = (self.shared.clone(), pod.clone());
+        let (shared, mut pod) = (self.shared.clone(), pod.clone());
+        if shared.withheld_reason(&pod).is_some() {
+            crate::withheld::require_volume_sources(Arc::make_mut(&mut pod));
+        }
         let done = blocking::call(move || {
             let home = volumes::home(&shared.data_dir, &pod);
             work(&pod, &home, &shared.source(podspec::namespace(&pod)))

@@ -176,7 +176,7 @@ const ALL: &[Metric] = &[
         "hactl_node_events_dropped_total",
         Counter,
         "",
-        "Events of nodes that gave way to the status of pods, on a master with many writes under way",
+        "Events of nodes that were dropped because the master was busy or the node exceeded its rate",
     ),
     row("hactl_kubelet_pods", Gauge, "", "Pods this node runs"),
     row("hactl_kubelet_containers_started_total", Counter, "", "Containers started"),

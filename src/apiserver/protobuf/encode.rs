@@ -21,7 +21,8 @@ pub type Result<T, E = serde_json::Error> = std::result::Result<T, E>;
 pub fn encode(json: &[u8]) -> Result<Vec<u8>> {
     let Document { kind, api_version } = serde_json::from_slice(json)?;
     let mut object = Vec::new();
-    fill(message(&api_version, &kind)?, json, &mut object)?;
+    let message = message(&api_version, &kind)?;
+    without_malformed_status(json, &mut object, |json, out| fill(message, json, out))?;
     let mut out = Vec::with_capacity(object.len() + 64);
     envelope(&api_version, &kind, object.len(), &mut out);
     out.extend_from_slice(&object);
@@ -58,9 +59,31 @@ impl List {
     }
 
     pub fn write_item(&self, json: &[u8], out: &mut Vec<u8>) -> Result<()> {
-        let item = Slot { tag: self.items.tag, kind: self.items.kind, shape: Shape::One, out };
-        item.deserialize(&mut serde_json::Deserializer::from_slice(json))
+        without_malformed_status(json, out, |json, out| {
+            let item = Slot { tag: self.items.tag, kind: self.items.kind, shape: Shape::One, out };
+            item.deserialize(&mut serde_json::Deserializer::from_slice(json))
+        })
     }
+}
+
+/// Calls `write` with the object, and again without the parts that a node wrote if that fails. Earlier versions stored
+/// those unchecked, and one such object would fail every list that contains it.
+fn without_malformed_status(
+    json: &[u8],
+    out: &mut Vec<u8>,
+    write: impl Fn(&[u8], &mut Vec<u8>) -> Result<()>,
+) -> Result<()> {
+    let start = out.len();
+    let Err(error) = write(json, out) else { return Ok(()) };
+    out.truncate(start);
+    let mut object: Value = serde_json::from_slice(json)?;
+    if objects::meta::resource_version(&object).is_empty() {
+        return Err(error);
+    }
+    tracing::debug!(name = objects::meta::name(&object), %error, "omitting a malformed status from a response");
+    objects::meta::remove(&mut object, &["status"]);
+    objects::meta::remove(&mut object, &["metadata", "annotations", control::admission::nodes::CERTIFICATE]);
+    write(&serde_json::to_vec(&object)?, out)
 }
 
 /// The name of a member; copied only where it is written with escapes.

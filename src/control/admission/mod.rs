@@ -9,7 +9,7 @@ mod certificates;
 mod classes;
 mod limits;
 mod namespaces;
-mod nodes;
+pub mod nodes;
 mod pods;
 mod podsecurity;
 mod priorities;

@@ -631,7 +631,7 @@ fn a_node_labels_itself_as_the_kubelet_does() {
         ("node-restriction.kubernetes.io/pci", false),
         ("example.com.node-restriction.kubernetes.io/pci", false),
     ] {
-        let (with, without) = (labelled(json!({label: "x"})), labelled(json!({})));
+        let (with, without) = (labelled(json!({label: "node-1"})), labelled(json!({})));
         let judge = |user: &User, operation, object: &Value, old: Option<&Value>| {
             admit(&world, user, operation, ("", "nodes"), object.clone(), old, 1).is_ok()
         };
@@ -667,5 +667,46 @@ fn nodes_touch_only_what_is_theirs() {
     ] {
         let result = admit(&world, &node, operation, resource, object.clone(), old.as_ref(), 1);
         assert_eq!(result.is_ok(), good, "{operation:?} {resource:?} {object}: {result:?}");
+    }
+}
+
+#[test]
+fn a_node_certificate_gets_no_further_over_the_api_than_over_a_session() {
+    let world = World::with_nodes(2);
+    let node = json!({"metadata": {"name": "node-1"}});
+    let pod = json!({"metadata": {"name": "p", "namespace": "default"}, "spec": {"nodeName": "node-1"}});
+    let event = json!({"metadata": {"name": "e", "namespace": "default"}, "source": {"host": "node-1"},
+        "involvedObject": {"kind": "Node", "name": "node-1"}});
+    for (resource, old, path, value, is_allowed) in [
+        ("nodes", &node, ["metadata", "annotations"], json!({"hactl.io/wireguard-key": "k"}), false),
+        ("nodes", &node, ["metadata", "labels"], json!({"kubernetes.io/hostname": "node-2"}), false),
+        ("nodes", &node, ["metadata", "labels"], json!({"hactl.io/pool": "a"}), false),
+        ("nodes", &node, ["spec", "providerID"], json!("i-1"), false),
+        ("nodes", &node, ["status", "addresses"], json!([{"type": "ExternalIP", "address": "192.0.2.1"}]), false),
+        ("nodes", &node, ["status", "addresses"], json!([{"type": "InternalIP", "address": "169.254.0.1"}]), false),
+        ("nodes", &node, ["status", "addresses"], json!([{"type": "InternalIP", "address": "127.0.0.1"}]), true),
+        ("pods", &pod, ["status", "podIP"], json!("127.0.0.1"), false),
+        ("pods", &pod, ["metadata", "finalizers"], json!(["a.example/stay"]), false),
+        ("pods", &pod, ["status", "phase"], json!("Running"), true),
+        ("events", &event, ["involvedObject", "name"], json!("node-2"), false),
+        ("events", &event, ["involvedObject", "kind"], json!("Deployment"), false),
+        ("events", &event, ["series", "lastObservedTime"], json!("2999-01-01T00:00:00Z"), false),
+        ("events", &event, ["source", "component"], json!("kubelet"), true),
+    ] {
+        let mut new = old.clone();
+        meta::set(&mut new, &path, value);
+        let kind = objects::Kinds::builtin().by_resource("", resource).expect("a kind");
+        let request = Request {
+            kind,
+            subresource: "",
+            operation: Operation::Update,
+            object: &mut new,
+            old: Some(old),
+            user: &User::node("node-1"),
+            now: world.now,
+            seed: 1,
+            settings: &world.settings,
+        };
+        assert_eq!(super::nodes::restrict(&request, &world.root).is_ok(), is_allowed, "{resource} {path:?}");
     }
 }

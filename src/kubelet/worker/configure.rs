@@ -57,7 +57,10 @@ impl Worker {
         facts: &env::Facts,
     ) -> Result<env::Environment, String> {
         let _slot = self.shared.operations.acquire(podspec::namespace(pod)).await;
-        let (shared, pod, wanted, facts) = (self.shared.clone(), pod.clone(), wanted.clone(), facts.clone());
+        let (shared, pod, mut wanted, facts) = (self.shared.clone(), pod.clone(), wanted.clone(), facts.clone());
+        if shared.withheld_reason(&pod).is_some() {
+            crate::withheld::require_env_sources(&mut wanted);
+        }
         let built = blocking::call(move || env::build(&pod, &wanted, &facts, &shared.source(podspec::namespace(&pod))));
         built.await.map_err(|error| error.to_string())?
     }

@@ -26,6 +26,9 @@ pub struct Begun<'a> {
 impl Worker {
     pub(super) async fn make_sandbox(&mut self, pod: &Arc<core::Pod>, attempt: u32) -> Result<(), Refusal> {
         let failed = |message: String| ("FailedCreatePodSandBox", message);
+        if let Some(reason) = self.shared.withheld_reason(pod).filter(|_| self.memory.attempts.is_empty()) {
+            return Err(("FailedMount", reason));
+        }
         self.fetch_tokens(pod).await.map_err(|message| ("FailedMount", message))?;
         self.files(pod, volumes::prepare).await.map_err(|message| ("FailedMount", message))?;
         let (bridge_name, address) = if podspec::host_network(pod) {

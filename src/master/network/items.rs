@@ -1,15 +1,13 @@
 //! One object as the proxies need it. Pure.
 
 use base64::Engine as _;
+use control::admission::nodes::WIREGUARD_KEY;
 use control::controllers::loadbalancer;
 use control::json::{at, entry, int, items, text};
 use control::network::{self, DNS_SERVICE, INGRESS_SERVICE, SYSTEM};
 use objects::meta;
 use rpc::pb;
 use serde_json::Value;
-
-/// The annotation of a Node.
-pub const WIREGUARD_KEY: &str = "hactl.io/wireguard-key";
 
 pub fn number(value: &Value, path: &str) -> u32 {
     int(value, path).and_then(|number| number.try_into().ok()).unwrap_or(0)

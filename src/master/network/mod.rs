@@ -29,6 +29,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::service::{Shared, node::NodeService};
 use compile::{Compiler, Items};
+use crate::sessions::WriteClass;
 
 /// Versions that a proxy can resume from.
 const VERSIONS_MAX: usize = 64;
@@ -184,6 +185,8 @@ impl Feed {
         wanted: &watch::Sender<Revision>,
     ) -> Option<()> {
         let Shared { replica, sessions, .. } = &*self.shared;
+        // The proxy sends its key once. It is checked at every report, because the Node may not be able to have it yet.
+        let mut wireguard_key = String::new();
         loop {
             let report = up.message().await.ok()??;
             wanted.send_modify(|wanted| *wanted = report.wanted.max(*wanted));
@@ -192,11 +195,16 @@ impl Feed {
             }
             let mut cx = sessions.context();
             let time_ms = cx.now_ms();
-            if let Some(event) = report.problem.and_then(|problem| event(&replica.root(), node, &problem, &mut cx)) {
+            if let Some(event) = report.problem.and_then(|problem| event(&replica.root(), node, &problem, &mut cx))
+                && sessions.try_charge(node, WriteClass::Event, prost::Message::encoded_len(&event))
+            {
                 // Said again while it lasts.
                 let _ = replica.propose(Command { time_ms, ..event }).await;
             }
-            if let Some(update) = with_key(&replica.root(), node, &report.wireguard_key) {
+            if !report.wireguard_key.is_empty() {
+                wireguard_key = report.wireguard_key;
+            }
+            if let Some(update) = sessions.record_wireguard_key(node, &wireguard_key) {
                 replica
                     .propose(Command { time_ms, ..update })
                     .await
@@ -218,12 +226,4 @@ fn event(root: &State, node: &str, problem: &pb::Problem, cx: &mut Context) -> O
         [&problem.reason, &problem.message].map(|text| &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]);
     let notice = Notice { component: "hactl-proxy", kind: "Warning", reason, message };
     emit::first_notice(root, &record::parse(root.get(&key)?), &notice, cx)
-}
-
-fn with_key(root: &State, node: &str, public_key: &str) -> Option<Command> {
-    let key = Key::node(node);
-    let present = root.get(&key).filter(|_| (1..TEXT_BYTES_MAX).contains(&public_key.len()))?;
-    let mut node = record::parse(present);
-    control::json::set_entry(&mut node, "metadata.annotations", items::WIREGUARD_KEY, public_key.into());
-    emit::update(&key, present, &node)
 }

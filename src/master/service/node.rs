@@ -10,7 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{Shared, caller};
-use crate::sessions::check_node;
+use crate::sessions::{MasterMessages, WriteClass, check_node};
 
 /// The metadata in which a node names the stream that it dialled for.
 const STREAM: &str = "hactl-stream";
@@ -41,7 +41,7 @@ impl NodeService {
 
 #[tonic::async_trait]
 impl NodeSession for NodeService {
-    type SessionStream = ReceiverStream<Result<pb::MasterMessage, Status>>;
+    type SessionStream = MasterMessages;
 
     async fn session(
         &self,
@@ -73,6 +73,9 @@ impl NodeSession for NodeService {
         // Nobody else keeps one whose Node was deleted from getting a certificate that holds.
         let root = self.0.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         check_node(&root, &name, &uid)?;
+        if !self.0.sessions.try_charge(&name, WriteClass::Session, 0) {
+            return Err(Status::resource_exhausted(format!("node {name} renews its certificate too often")));
+        }
         tracing::info!(node = name, late, "a node's certificate is renewed");
         let name = NodeName { cluster_id: self.0.config.cluster_id.clone(), name, uid };
         let life = self.0.config.lifetimes.node;

@@ -1,31 +1,54 @@
 //! What one node shall run, as the difference between what was sent and what a root says. Level, not edge: a wake-up only
 //! means "compare again".
 //!
-//! **Invariant:** after every message the node knows exactly the pods bound to it and the objects that
-//! those name, each at the version of the message's revision.
+//! Each namespace has its own limits (`budget`) and its own rate of updates, so a tenant delays only its own pods.
+//!
+//! **Invariant:** after every assignment the node has, for each namespace, the selected objects of one revision. That
+//! is the assignment's revision, unless the namespace has exceeded its rate.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use apiserver::rate::{Rate, RateLimiter};
 use control::seal::{self, Sealer};
 use control::storage;
+use prost::Message as _;
 use rpc::pb;
+use serde_json::json;
 use state::{Key, Pairs, Record, Revision, State};
+use tokio::time::Instant;
 
+use super::budget::{self, ReferenceCache, Selection};
 use super::node_fit;
 
-/// What the node was sent, and what its pods refer to.
-#[derive(Default)]
+/// The rate of changes that one namespace sends to one node.
+const NAMESPACE_RATE: Rate = Rate { bytes_per_second: 4 << 20, burst_bytes: 32 << 20 };
+/// Each key that a comparison looks up is charged as this many bytes.
+const LOOKUP_COST_BYTES: usize = 16;
+/// A changed ConfigMap or Secret makes the kubelet refresh all volumes of its namespace. That is charged within these
+/// bounds.
+const REFRESH_COST_BYTES: (usize, usize) = (256 << 10, 4 << 20);
+/// The resource under which a node learns that objects of a pod are withheld. See `AssignedObject` in `node.proto`.
+const OVER_BUDGET: &str = "overbudgetpods";
+
+/// The objects that one node was sent.
 pub struct Assigned {
-    sent: BTreeMap<Key, Sent>,
-    /// Per pod: the revision its references were read at, and the references.
-    references: BTreeMap<Key, (Revision, BTreeSet<Key>)>,
-    /// Of the claims among the references.
-    volumes: BTreeSet<Key>,
+    /// The entry `""` has the objects that belong to no pod's namespace.
+    namespaces: BTreeMap<String, NamespaceAssignment>,
+    rate: RateLimiter<String>,
+    deferred_until: Option<Instant>,
+    pod_count: usize,
     pod_cidr: String,
     sealer: Option<Arc<dyn Sealer>>,
     /// The labels that the kubelet reported when it opened the session.
     pub reported_labels: Pairs,
+}
+
+#[derive(Default)]
+struct NamespaceAssignment {
+    sent: BTreeMap<Key, Sent>,
+    cache: ReferenceCache,
+    selection: Selection,
 }
 
 struct Sent {
@@ -33,104 +56,244 @@ struct Sent {
     revision: Revision,
 }
 
+/// An assignment whose objects are not serialized yet. [`Assigned::next_part`] turns it into messages.
+pub struct Update {
+    /// Everything but the objects and the removals.
+    header: pb::Assignment,
+    removed: VecDeque<pb::ObjectName>,
+    objects: VecDeque<(Key, Content)>,
+    node: (String, Option<Arc<Record>>),
+}
+
+enum Content {
+    Stored(Arc<Record>),
+    /// A pod, and the reason why some of its objects are withheld.
+    OverBudget(Arc<Record>, String),
+}
+
+impl Default for Assigned {
+    fn default() -> Self {
+        Self::new(None)
+    }
+}
+
 impl Assigned {
     /// `sealer` opens the Secrets.
     pub fn new(sealer: Option<Arc<dyn Sealer>>) -> Self {
-        Self { sealer, ..Self::default() }
+        Self {
+            namespaces: BTreeMap::new(),
+            rate: RateLimiter::new(NAMESPACE_RATE),
+            deferred_until: None,
+            pod_count: 0,
+            pod_cidr: String::new(),
+            sealer,
+            reported_labels: Pairs::default(),
+        }
     }
 
     /// The complete assignment of `node` at this root.
-    pub fn full(&mut self, root: &State, node: &str, epoch: u64) -> pb::Assignment {
+    pub fn full(&mut self, root: &State, node: &str, epoch: u64) -> Update {
         *self = Self { reported_labels: std::mem::take(&mut self.reported_labels), ..Self::new(self.sealer.take()) };
-        let mut assignment = self.difference(root, node);
-        assignment.epoch = epoch;
-        assignment.full = true;
-        assignment
+        let mut update = self.difference(root, node, epoch);
+        update.header.full = true;
+        // No namespace starts a session in debt.
+        self.rate = RateLimiter::new(NAMESPACE_RATE);
+        update
     }
 
     /// What changed since the last call; `None` when nothing did.
-    pub fn changes(&mut self, root: &State, node: &str, epoch: u64) -> Option<pb::Assignment> {
+    pub fn changes(&mut self, root: &State, node: &str, epoch: u64) -> Option<Update> {
         let cidr = self.pod_cidr.clone();
-        let mut assignment = self.difference(root, node);
-        if assignment.objects.is_empty() && assignment.removed.is_empty() && assignment.pod_cidr == cidr {
-            return None;
-        }
-        assignment.epoch = epoch;
-        Some(assignment)
+        let update = self.difference(root, node, epoch);
+        (!update.objects.is_empty() || !update.removed.is_empty() || self.pod_cidr != cidr).then_some(update)
     }
 
-    /// What the node's pods refer to, present or not.
-    pub fn referred(&self) -> BTreeSet<Key> {
-        self.references.values().flat_map(|(_, keys)| keys).chain(&self.volumes).cloned().collect()
+    /// Returns the keys that the selected pods refer to, whether the objects exist or not.
+    pub fn referenced(&self) -> BTreeSet<&Key> {
+        self.namespaces.values().flat_map(|namespace| &namespace.selection.referenced).collect()
     }
 
-    fn difference(&mut self, root: &State, node: &str) -> pb::Assignment {
-        let mut wanted: BTreeSet<Key> = root.on_node(node).cloned().collect();
-        self.references.retain(|pod, _| wanted.contains(pod));
-        let mut namespaces = BTreeSet::new();
-        for pod in &wanted {
-            namespaces.insert(pod.namespace.clone());
-            let Some(record) = root.get(pod) else { continue };
-            if self.references.get(pod).is_none_or(|(revision, _)| *revision != record.revision) {
-                self.references.insert(pod.clone(), (record.revision, references(pod, record)));
-            }
-        }
-        let claims = self.references.values().flat_map(|(_, keys)| keys).filter(|key| key.resource == storage::CLAIMS);
-        self.volumes = claims.filter_map(|claim| storage::volume_of(root.get(claim)?)).collect();
-        wanted.extend(self.referred());
-        wanted.extend(storage::to_reclaim(root, node).into_iter().map(|(key, _)| key.clone()));
-        for namespace in &namespaces {
-            wanted.extend(root.list("", "services", Some(namespace)).map(|(key, _)| key.clone()));
-        }
-        if !namespaces.is_empty() {
-            // Pods of every namespace are told where the API is.
-            wanted.insert(Key::new("", "services", "default", "kubernetes"));
-        }
+    /// Returns the unfinished pods that the node does not get.
+    pub fn withheld_pods(&self) -> impl Iterator<Item = &Key> {
+        self.namespaces.values().flat_map(|namespace| &namespace.selection.withheld_pods)
+    }
 
-        let mut assignment = pb::Assignment { revision: root.revision(), ..Default::default() };
-        for key in &wanted {
-            let Some(record) = root.get(key) else { continue };
-            let sent = self.sent.get(key);
-            if sent.is_some_and(|sent| sent.revision == record.revision) {
+    /// Whether a pod, or an object of an unfinished pod, exceeds a budget.
+    pub fn withholds_anything(&self) -> bool {
+        self.withheld_pods().next().is_some()
+            || self.namespaces.values().any(|namespace| !namespace.selection.over_budget.is_empty())
+    }
+
+    /// Returns when to call [`Self::changes`] again because the last call skipped a namespace.
+    pub fn deferred_until(&self) -> Option<Instant> {
+        self.deferred_until
+    }
+
+    /// Returns the number of pods that are bound to the node.
+    pub fn pod_count(&self) -> usize {
+        self.pod_count
+    }
+
+    fn difference(&mut self, root: &State, node: &str, epoch: u64) -> Update {
+        self.pod_cidr = pod_cidr(root, node);
+        let (revision, pod_cidr) = (root.revision(), self.pod_cidr.clone());
+        let mut update = Update {
+            header: pb::Assignment { epoch, revision, pod_cidr, ..Default::default() },
+            removed: VecDeque::new(),
+            objects: VecDeque::new(),
+            node: (node.to_owned(), root.get(&Key::node(node)).cloned()),
+        };
+        let mut pods = BTreeMap::<&str, Vec<&Key>>::new();
+        root.on_node(node).for_each(|pod| pods.entry(&pod.namespace).or_default().push(pod));
+        self.pod_count = pods.values().map(Vec::len).sum();
+        for namespace in pods.keys() {
+            self.namespaces.entry((*namespace).to_owned()).or_default();
+        }
+        let mut cluster = self.namespaces.remove("").unwrap_or_default();
+        let api_service = Key::new("", "services", "default", "kubernetes");
+        self.deferred_until = None;
+        for (name, namespace) in &mut self.namespaces {
+            if let Some(until) = self.rate.blocked_until(name) {
+                self.deferred_until = Some(self.deferred_until.map_or(until, |earlier| earlier.min(until)));
                 continue;
             }
-            // Another object under the same name: the old one is gone.
-            if let Some(old) = sent.filter(|sent| sent.name.uid != record.header.uid) {
-                assignment.removed.push(old.name.clone());
+            namespace.selection = match pods.get(name.as_str()) {
+                Some(pods) => budget::select(root, name, pods, &mut namespace.cache),
+                None => Selection::default(),
+            };
+            namespace.selection.objects.remove(&api_service);
+            let bytes = namespace.compare(root, name, &mut update);
+            self.rate.charge(name.clone(), bytes + namespace.selection.lookups * LOOKUP_COST_BYTES);
+        }
+        self.namespaces.retain(|name, namespace| pods.contains_key(name.as_str()) || !namespace.sent.is_empty());
+
+        let mut selection = Selection::default();
+        for key in self.referenced() {
+            if key.resource == storage::CLAIMS {
+                selection.referenced.extend(root.get(key).and_then(|claim| storage::volume_of(claim)));
+            } else if key.namespace.is_empty() {
+                selection.referenced.insert(key.clone());
             }
-            let opened = match seal::open(record, self.sealer.as_deref()) {
-                Ok(opened) => opened,
+        }
+        selection.objects.extend(storage::to_reclaim(root, node).into_iter().map(|(key, _)| key.clone()));
+        // Pods of every namespace are told where the API is.
+        selection.objects.extend((!self.namespaces.is_empty()).then_some(api_service));
+        cluster.selection = selection;
+        cluster.compare(root, "", &mut update);
+        self.namespaces.insert(String::new(), cluster);
+        update
+    }
+
+    /// Takes the next message out of `update`. It ends with the object that brings it to `part_bytes`.
+    pub fn next_part(&mut self, update: &mut Update, part_bytes: usize) -> pb::Assignment {
+        let (mut part, mut bytes) = (update.header.clone(), 0);
+        while bytes < part_bytes {
+            if let Some(name) = update.removed.pop_front() {
+                bytes += name.encoded_len();
+                part.removed.push(name);
+                continue;
+            }
+            let Some((key, content)) = update.objects.pop_front() else { break };
+            match self.serialize(&key, &content, &update.node) {
+                Ok(object) => {
+                    bytes += object.encoded_len();
+                    part.objects.push(object);
+                }
                 // The pods that need it wait, here or at a master that can open it.
                 Err(why) => {
                     tracing::error!(%key, why, "a Secret cannot be sent to a node");
-                    continue;
+                    let sent = self.namespaces.get_mut(&key.namespace).and_then(|all| all.sent.get_mut(&key));
+                    // The next comparison tries again.
+                    sent.into_iter().for_each(|sent| sent.revision = 0);
                 }
-            };
-            let node_of_pod = if key.resource == "pods" { root.get(&Key::node(node)) } else { None };
-            assignment.objects.push(pb::AssignedObject {
-                node_fit: node_of_pod.and_then(|own| node_fit::check(record, node, own, &self.reported_labels)),
-                name: Some(name_of(key, record)),
-                revision: record.revision,
-                json: opened.json().into(),
-            });
-            self.sent.insert(key.clone(), Sent { name: name_of(key, record), revision: record.revision });
+            }
         }
+        part.is_partial = !update.removed.is_empty() || !update.objects.is_empty();
+        part
+    }
+
+    fn serialize(
+        &self,
+        key: &Key,
+        content: &Content,
+        (node_name, node): &(String, Option<Arc<Record>>),
+    ) -> Result<pb::AssignedObject, String> {
+        let (record, json) = match content {
+            Content::OverBudget(pod, reason) => (pod, json!(reason).to_string().into_bytes()),
+            // A tenant can inflate the rest of a claim at any time, and the kubelet reads only this.
+            Content::Stored(claim) if key.resource == storage::CLAIMS => {
+                let metadata = json!({"name": key.name, "namespace": key.namespace, "uid": claim.header.uid});
+                let spec = json!({"volumeName": storage::volume_of(claim).map(|volume| volume.name)});
+                (claim, json!({"metadata": metadata, "spec": spec}).to_string().into_bytes())
+            }
+            Content::Stored(record) => {
+                let opened = seal::open(record, self.sealer.as_deref())?.into_owned();
+                (record, Record { managed_fields: Default::default(), ..opened }.json())
+            }
+        };
+        let check = |node| super::contain(key, || node_fit::check(record, node_name, node, &self.reported_labels));
+        Ok(pb::AssignedObject {
+            node_fit: node.as_deref().filter(|_| key.resource == "pods").and_then(check).flatten(),
+            name: Some(name_of(key, record)),
+            revision: revision_of(key, record),
+            json: json.into(),
+        })
+    }
+}
+
+impl NamespaceAssignment {
+    /// Adds to `update` how the selected objects differ from those that were sent. Returns the cost in bytes.
+    fn compare(&mut self, root: &State, namespace: &str, update: &mut Update) -> usize {
+        let Selection { objects, referenced, over_budget, refresh_bytes, .. } = &self.selection;
+        let keys = objects.iter().chain(referenced.iter().filter(|key| key.namespace == namespace));
+        let mut wanted = BTreeMap::from_iter(keys.filter_map(|key| Some((key, (root.get(key)?, None)))));
+        let markers = Vec::from_iter(over_budget.keys().map(|pod| Key::new("", OVER_BUDGET, namespace, &pod.name)));
+        for (marker, (pod, reason)) in markers.iter().zip(over_budget) {
+            wanted.extend(root.get(pod).map(|pod| (marker, (pod, Some(reason)))));
+        }
+
+        let (mut bytes, mut configuration_changed, mut pods_changed) = (0, false, false);
         self.sent.retain(|key, sent| {
-            let stays = wanted.contains(key) && root.get(key).is_some();
+            // With another uid it is another object under the same name.
+            let stays = wanted.get(key).is_some_and(|(record, _)| record.header.uid == sent.name.uid);
             if !stays {
-                assignment.removed.push(sent.name.clone());
+                update.removed.push_back(sent.name.clone());
+                configuration_changed |= budget::is_configuration(key);
+                pods_changed |= key.resource == "pods";
             }
             stays
         });
-        self.pod_cidr = pod_cidr(root, node);
-        assignment.pod_cidr = self.pod_cidr.clone();
-        assignment
+        for (key, (record, reason)) in wanted {
+            let revision = revision_of(key, record);
+            if self.sent.get(key).is_some_and(|sent| sent.revision == revision) {
+                continue;
+            }
+            let sent = Sent { name: name_of(key, record), revision };
+            pods_changed |= self.sent.insert(key.clone(), sent).is_none() && key.resource == "pods";
+            configuration_changed |= budget::is_configuration(key);
+            bytes += record.body.len();
+            let content = match reason {
+                Some(reason) => Content::OverBudget(record.clone(), reason.clone()),
+                None => Content::Stored(record.clone()),
+            };
+            update.objects.push_back((key.clone(), content));
+        }
+        // Objects that come and go with their pods are part of ordinary starts and stops.
+        if configuration_changed && !pods_changed {
+            bytes += (*refresh_bytes).clamp(REFRESH_COST_BYTES.0, REFRESH_COST_BYTES.1);
+        }
+        bytes
     }
 }
 
 /// The CIDR that the leader allotted to the node; empty until then.
 pub fn pod_cidr(root: &State, node: &str) -> String {
     root.get(&Key::node(node)).map(|record| control::emit::field(record, "spec.podCIDR").to_owned()).unwrap_or_default()
+}
+
+/// The marker of a pod does not change with the pod.
+fn revision_of(key: &Key, record: &Record) -> Revision {
+    if key.resource == OVER_BUDGET { record.created } else { record.revision }
 }
 
 fn name_of(key: &Key, record: &Record) -> pb::ObjectName {
@@ -141,16 +304,6 @@ fn name_of(key: &Key, record: &Record) -> pb::ObjectName {
         name: key.name.clone(),
         uid: record.header.uid.clone(),
     }
-}
-
-/// The ConfigMaps, Secrets, claims and RuntimeClass that a pod names.
-fn references(pod: &Key, record: &Record) -> BTreeSet<Key> {
-    let found = objects::kinds::pod_references(&control::record::parse(record));
-    let key = |resource: &'static str| move |name: String| Key::new("", resource, &pod.namespace, name);
-    let config_maps = found.config_maps.into_iter().map(key("configmaps"));
-    let class = found.runtime_class.map(|name| Key::new("node.k8s.io", "runtimeclasses", "", name));
-    let claims = found.claims.into_iter().map(key(storage::CLAIMS));
-    config_maps.chain(claims).chain(found.secrets.into_iter().map(key("secrets"))).chain(class).collect()
 }
 
 #[cfg(test)]
@@ -185,6 +338,16 @@ mod tests {
         root
     }
 
+    fn full(assigned: &mut Assigned, root: &State, node: &str, epoch: u64) -> pb::Assignment {
+        let mut update = assigned.full(root, node, epoch);
+        assigned.next_part(&mut update, usize::MAX)
+    }
+
+    fn changed(assigned: &mut Assigned, root: &State) -> Option<pb::Assignment> {
+        let mut update = assigned.changes(root, "n1", 3)?;
+        Some(assigned.next_part(&mut update, usize::MAX))
+    }
+
     fn names(assignment: &pb::Assignment) -> (Vec<String>, Vec<String>) {
         let text = |name: &pb::ObjectName| format!("{}/{}", name.resource, name.name);
         (
@@ -205,13 +368,13 @@ mod tests {
         put(&mut root, "pods", pod("a", "a", "n1"));
         put(&mut root, "pods", pod("b", "b", "n2"));
         let mut assigned = Assigned::default();
-        let full = assigned.full(&root, "n1", 3);
+        let full = full(&mut assigned, &root, "n1", 3);
         assert_eq!(names(&full), (vec!["configmaps/settings".into(), "pods/a".into()], vec![]));
         assert_eq!(
             (full.full, full.epoch, full.revision, full.pod_cidr.as_str()),
             (true, 3, root.revision(), "10.244.1.0/24")
         );
-        assert_eq!(assigned.changes(&root, "n1", 3), None);
+        assert_eq!(changed(&mut assigned, &root), None);
 
         // A Secret that comes into being later, and a changed ConfigMap.
         put(&mut root, "secrets", json!({"metadata": {"name": "key", "namespace": "default", "uid": "s"}}));
@@ -220,14 +383,14 @@ mod tests {
             "configmaps",
             json!({"metadata": {"name": "settings", "namespace": "default", "uid": "cm"}, "data": {"a": "2"}}),
         );
-        let changes = assigned.changes(&root, "n1", 3).unwrap();
+        let changes = changed(&mut assigned, &root).unwrap();
         assert_eq!(names(&changes), (vec!["configmaps/settings".into(), "secrets/key".into()], vec![]));
         assert!(!changes.full);
 
         // The pod goes, and so does what only it referred to.
         let delete = Command { ops: vec![Op::delete(Key::new("", "pods", "default", "a"))], ..Command::default() };
         root.apply(EntryId { term: 1, index: 99 }, &delete);
-        let changes = assigned.changes(&root, "n1", 3).unwrap();
+        let changes = changed(&mut assigned, &root).unwrap();
         assert_eq!(
             names(&changes),
             (vec![], vec!["configmaps/settings".into(), "pods/a".into(), "secrets/key".into()])
@@ -261,8 +424,8 @@ mod tests {
         }
         let hello = json!({"metadata": {"labels": {"kubernetes.io/arch": "arm64"}}}).to_string();
         let mut assigned =
-            Assigned { reported_labels: node_fit::reported_labels(hello.as_bytes()), ..Assigned::default() };
-        let full = assigned.full(&root, "n3", 1);
+            Assigned { reported_labels: node_fit::reported_labels("n3", hello.as_bytes()), ..Assigned::default() };
+        let full = full(&mut assigned, &root, "n3", 1);
         let reasons = full.objects.iter().map(|object| object.node_fit.as_ref().map(|fit| fit.reason.as_str()));
         assert_eq!(Vec::from_iter(reasons), cases.map(|case| case.4));
     }
@@ -274,7 +437,7 @@ mod tests {
         let mut sealed = pod("a", "a", "n1");
         sealed["spec"]["runtimeClassName"] = "sealed".into();
         put(&mut root, "pods", sealed);
-        let full = Assigned::default().full(&root, "n1", 1);
+        let full = full(&mut Assigned::default(), &root, "n1", 1);
         assert_eq!(names(&full).0, ["pods/a", "runtimeclasses/sealed"]);
     }
 
@@ -287,7 +450,7 @@ mod tests {
         let key = Key::new("", "pods", "default", "a");
         root.apply(EntryId { term: 1, index: 98 }, &Command { ops: vec![Op::delete(key)], ..Command::default() });
         put(&mut root, "pods", pod("a", "new", "n1"));
-        let changes = assigned.changes(&root, "n1", 1).unwrap();
+        let changes = changed(&mut assigned, &root).unwrap();
         assert_eq!(changes.removed[0].uid, "old");
         assert_eq!(changes.objects[0].name.as_ref().unwrap().uid, "new");
     }

@@ -13,24 +13,30 @@
 //! opened; messages go down in the order of their revisions.
 
 mod assignment;
+mod budget;
+mod feed;
 mod links;
 mod mirrors;
 mod node_fit;
 mod ownership;
 mod pings;
+mod rates;
 mod streams;
+#[cfg(test)]
+mod tests;
 mod usage;
 mod writes;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use control::seal::Sealer;
 use control::{Context, Seeds, nodelife};
-use futures::stream::FuturesUnordered;
-use futures::{Stream, StreamExt};
+use futures::stream::{BoxStream, FuturesUnordered, PollNext};
+use futures::{FutureExt as _, Stream, StreamExt};
 use replica::Replica;
 use replica::watch::Filter;
 use rpc::pb;
@@ -38,19 +44,22 @@ use rpc::pb::master_message::Message as Down;
 use rpc::pb::node_message::Message as Up;
 use state::{Key, Revision, State};
 use tokio::sync::{mpsc, watch};
-use tokio_stream::StreamMap;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use crate::fence::Epochs;
 use crate::leader::Heard;
 use assignment::Assigned;
+use feed::AssignmentFeed;
 use ownership::Admission;
 
+pub use control::admission::nodes::CERTIFICATE;
 pub use ownership::OtherMasters;
+pub(crate) use rates::WriteClass;
 pub use streams::{Dialled, NodeStreams, Relay, Uplink, relayed};
-pub use writes::{CERTIFICATE, new_node};
+pub use writes::new_node;
 
 /// Messages waiting for a slow node; beyond it the session waits, and the next difference is larger instead.
 const DOWN_MAX: usize = 64;
@@ -67,6 +76,9 @@ const UNLIMITED_LEASE: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// Before a registration that found no leader is made again.
 const REGISTER_PAUSE: Duration = Duration::from_secs(1);
+
+/// The messages of a session for its node.
+pub type MasterMessages = BoxStream<'static, Result<pb::MasterMessage, Status>>;
 
 /// What sessions are given.
 pub struct Parts {
@@ -106,6 +118,7 @@ struct Inner {
     dismissal: Mutex<CancellationToken>,
     serial: AtomicU64,
     writing: tokio::sync::Semaphore,
+    rates: rates::WriteRates,
 }
 
 /// One node's session, as others on this master reach it.
@@ -136,6 +149,7 @@ impl Sessions {
             usages: usage::Held::default(),
             serial: AtomicU64::new(1),
             writing: tokio::sync::Semaphore::new(writes::AT_ONCE),
+            rates: rates::WriteRates::default(),
         }))
     }
 
@@ -188,12 +202,7 @@ impl Sessions {
     ///
     /// # Errors
     /// `PERMISSION_DENIED` when the certificate is not of the present Node, `UNAVAILABLE` while there is no leader.
-    pub async fn open<S>(
-        &self,
-        name: String,
-        uid: String,
-        mut up: S,
-    ) -> Result<ReceiverStream<Result<pb::MasterMessage, Status>>, Status>
+    pub async fn open<S>(&self, name: String, uid: String, mut up: S) -> Result<MasterMessages, Status>
     where
         S: Stream<Item = Result<pb::NodeMessage, Status>> + Send + Unpin + 'static,
     {
@@ -226,6 +235,9 @@ impl Sessions {
         }
         let mut root = self.replica().read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         check_node(&root, &name, &uid)?;
+        if !self.try_charge(&name, WriteClass::Session, 0) {
+            return Err(Status::resource_exhausted(format!("node {name} opens sessions too often")));
+        }
 
         let (down, stream) = mpsc::channel(DOWN_MAX);
         let admission = match &hello.machine {
@@ -237,7 +249,7 @@ impl Sessions {
             Admission::Rejected(rejection) => {
                 let message = pb::MasterMessage { message: Some(Down::Rejection(rejection)) };
                 down.try_send(Ok(message)).map_err(|error| Status::internal(error.to_string()))?;
-                return Ok(ReceiverStream::new(stream));
+                return Ok(ReceiverStream::new(stream).boxed());
             }
         };
         if !ownership::is_holder(&root, &name, machine.as_deref()) {
@@ -258,6 +270,7 @@ impl Sessions {
         if let Some(older) = self.connected().insert(name.clone(), connected.clone()) {
             older.ended.cancel();
         }
+        let (assignments, assignment_stream) = mpsc::channel(1);
         let sessions = self.clone();
         tokio::spawn(async move {
             tracing::info!(node = name, "session opened");
@@ -273,7 +286,8 @@ impl Sessions {
                 down: &connected.down,
                 ended: &connected.ended,
             };
-            let why = session.run(root, hello, up).await;
+            let run = AssertUnwindSafe(session.run(root, hello, up, assignments)).catch_unwind();
+            let why = run.await.unwrap_or_else(|_| count_panic(&name));
             let mut map = sessions.connected();
             if map.get(&name).is_some_and(|present| present.serial == connected.serial) {
                 map.remove(&name);
@@ -281,8 +295,24 @@ impl Sessions {
             drop(map);
             tracing::info!(node = name, %why, "session closed");
         });
-        Ok(ReceiverStream::new(stream))
+        let assignments = ReceiverStream::new(assignment_stream)
+            .map(|assignment| Ok(pb::MasterMessage { message: Some(Down::Assignment(assignment)) }));
+        // All other messages overtake assignments, which can be long.
+        let first = |(): &mut ()| PollNext::Left;
+        Ok(futures::stream::select_with_strategy(ReceiverStream::new(stream), assignments, first).boxed())
     }
+}
+
+/// Runs `work` for one item. After a panic it returns `None`, and the session goes on without that result.
+fn contain<T>(item: &dyn std::fmt::Display, work: impl FnOnce() -> T) -> Option<T> {
+    std::panic::catch_unwind(AssertUnwindSafe(work)).map_err(|_| count_panic(item)).ok()
+}
+
+/// Logs and counts a contained panic, and returns the text for the node.
+fn count_panic(item: &dyn std::fmt::Display) -> String {
+    tracing::error!(%item, "contained a panic in a node session");
+    metrics::counter!("hactl_panics_total", "component" => "session").increment(1);
+    "internal error; see the master's log".to_owned()
 }
 
 /// The certificate is of the Node as it is now.
@@ -325,7 +355,13 @@ struct Session<'a> {
 
 impl Session<'_> {
     /// Runs until the node or this master ends it; says why.
-    async fn run<S>(&self, root: Arc<State>, hello: pb::Hello, mut up: S) -> String
+    async fn run<S>(
+        &self,
+        root: Arc<State>,
+        hello: pb::Hello,
+        mut up: S,
+        assignments: mpsc::Sender<pb::Assignment>,
+    ) -> String
     where
         S: Stream<Item = Result<pb::NodeMessage, Status>> + Send + Unpin,
     {
@@ -333,29 +369,34 @@ impl Session<'_> {
         let mut masters = parts.masters.clone();
         let mut trust = parts.trust.clone();
         let mut assigned = Assigned::new(Some(parts.sealer.clone()));
-        assigned.reported_labels = node_fit::reported_labels(&hello.node_json);
-        let mut watched = Watched::new(self.sessions.replica(), self.name, root.revision());
-        let full = assigned.full(&root, self.name, parts.epoch);
-        watched.follow(self.sessions.replica(), assigned.referred(), root.revision());
+        assigned.reported_labels = node_fit::reported_labels(self.name, &hello.node_json);
+        let own = Filter::resource("", "nodes").named(self.name);
+        let mut node_changes = signals(self.sessions.replica(), own, root.revision());
         let node = root.get(&Key::node(self.name));
         let earlier_restart = node.and_then(|node| nodelife::restarting_instance(node)).map(str::to_owned);
-        drop(root);
         let welcome = pb::Welcome {
             epoch: parts.epoch,
             cluster_id: parts.cluster_id.clone(),
-            pod_cidr: full.pod_cidr.clone(),
+            pod_cidr: assignment::pod_cidr(&root, self.name),
             epoch_proof: parts.epochs.as_ref().map(Epochs::proof).unwrap_or_default().into(),
             wire_version: rpc::version::WIRE,
             wire_needs: rpc::version::OLDEST,
         };
         let addresses = pb::Masters { api_addresses: masters.borrow_and_update().clone() };
         let trusted = trust.borrow_and_update().clone();
-        let first = [Down::Welcome(welcome), Down::Masters(addresses), Down::Trust(trusted), Down::Assignment(full)];
-        for message in first {
+        for message in [Down::Welcome(welcome), Down::Masters(addresses), Down::Trust(trusted)] {
             if !self.send(message).await {
                 return "the node went away".into();
             }
         }
+        let feed = AssignmentFeed {
+            sessions: self.sessions.clone(),
+            node: self.name.to_owned(),
+            assigned,
+            accepts_parts: hello.accepts_parts,
+            down: assignments,
+        };
+        let mut feed = AbortOnDropHandle::new(tokio::spawn(feed.run(root)));
         parts.heard.heard(self.name, Duration::ZERO);
         let mut node_json = hello.node_json;
         let order = tokio::sync::Mutex::new(());
@@ -367,7 +408,7 @@ impl Session<'_> {
 
         let silence = tokio::time::sleep(SILENCE_MAX);
         tokio::pin!(silence);
-        let mut register_at = None;
+        let (mut register_at, mut registration_error) = (None, String::new());
         let mut was_marked_unknown = false;
         loop {
             tokio::select! {
@@ -417,7 +458,7 @@ impl Session<'_> {
                             }
                             writes.push(self.write(&order, write));
                         }
-                        Some(Up::Usage(usage)) => self.sessions.0.usages.keep(self.name, self.uid, usage),
+                        Some(Up::Usage(usage)) => self.sessions.keep_usage(self.name, self.uid, usage),
                         Some(Up::Ping(response)) => self.sessions.0.pings.complete(self.serial, response),
                         Some(Up::Hello(_)) | None => return "an unexpected message".into(),
                     }
@@ -433,17 +474,18 @@ impl Session<'_> {
                         return "the node went away".into();
                     }
                 }
-                Some(result) = writes.next() => {
+                Some((result, is_node_status)) = writes.next() => {
                     // Id 0 is this master's own: the registration.
-                    if result.id == 0 {
-                        if result.code >= 400 {
-                            tracing::warn!(node = self.name, code = result.code, message = result.message, "registration refused");
-                        }
-                        // No leader, others kept writing, or the store is full: nobody else would ask again.
-                        if matches!(result.code, 409 | 503 | 507) {
-                            register_at = Some(tokio::time::Instant::now() + REGISTER_PAUSE);
-                        }
-                    } else if !self.send(Down::WriteResult(result)).await {
+                    let code = result.code;
+                    if result.id == 0 && code >= 400 && result.message != registration_error {
+                        tracing::warn!(node = self.name, code, message = result.message, "registration refused");
+                        registration_error.clone_from(&result.message);
+                    }
+                    // No leader, a conflict, or the store is full: nobody else would ask again.
+                    if (is_node_status && code == 409) || (result.id == 0 && matches!(code, 429 | 503 | 507)) {
+                        register_at = Some(tokio::time::Instant::now() + REGISTER_PAUSE);
+                    }
+                    if result.id != 0 && !self.send(Down::WriteResult(result)).await {
                         return "the node went away".into();
                     }
                 }
@@ -452,26 +494,22 @@ impl Session<'_> {
                     let again = pb::Write { id: 0, write: Some(pb::write::Write::NodeStatus(node_json.clone())) };
                     writes.push(self.write(&order, again));
                 }
-                changed = watched.changed() => {
+                Some(()) = node_changes.next() => {
                     let root = self.sessions.root();
-                    if changed == Changed::Node {
-                        if let Err(refused) = check_node(&root, self.name, self.uid) {
-                            // Not awaited for long: the channel's end tells the node as well.
-                            let _ = self.down.try_send(Err(refused.clone()));
-                            return refused.message().to_owned();
-                        }
-                        if !ownership::is_holder(&root, self.name, self.machine) {
-                            return "the Node names another machine or address now".into();
-                        }
-                        was_marked_unknown |= is_unknown(&root, self.name);
+                    if let Err(refused) = check_node(&root, self.name, self.uid) {
+                        // Not awaited for long: the channel's end tells the node as well.
+                        let _ = self.down.try_send(Err(refused.clone()));
+                        return refused.message().to_owned();
                     }
-                    if let Some(changes) = assigned.changes(&root, self.name, parts.epoch) {
-                        watched.follow(self.sessions.replica(), assigned.referred(), root.revision());
-                        if !self.send(Down::Assignment(changes)).await {
-                            return "the node went away".into();
-                        }
+                    if !ownership::is_holder(&root, self.name, self.machine) {
+                        return "the Node names another machine or address now".into();
                     }
+                    was_marked_unknown |= is_unknown(&root, self.name);
                 }
+                ended = &mut feed => return match ended {
+                    Err(error) if error.is_panic() => count_panic(&self.name),
+                    _ => "the node takes no assignments".into(),
+                },
                 changed = trust.changed() => {
                     if changed.is_err() {
                         return "shutting down".into();
@@ -495,12 +533,11 @@ impl Session<'_> {
     }
 
     /// Reports of the Node keep their order: an older one that is tried again would overwrite the newer.
-    async fn write(&self, order: &tokio::sync::Mutex<()>, write: pb::Write) -> pb::WriteResult {
-        let _turn = match write.write {
-            Some(pb::write::Write::NodeStatus(_)) => Some(order.lock().await),
-            _ => None,
-        };
-        self.sessions.write(self.name, self.uid, write).await
+    /// Also returns whether the write was such a report.
+    async fn write(&self, order: &tokio::sync::Mutex<()>, write: pb::Write) -> (pb::WriteResult, bool) {
+        let is_node_status = matches!(write.write, Some(pb::write::Write::NodeStatus(_)));
+        let _turn = if is_node_status { Some(order.lock().await) } else { None };
+        (self.sessions.write(self.name, self.uid, write).await, is_node_status)
     }
 
     /// Returns the command that records the restart which this heartbeat announces, or that removes the record of an earlier
@@ -580,77 +617,15 @@ fn may_come_back(root: &State, name: &str) -> bool {
     root.get(&Key::node(name)).is_some() && !is_unknown(root, name)
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Changed {
-    Node,
-    Other,
-}
-
-/// Wakes a session when its pods, its Node, or an object its pods refer to changed.
-struct Watched {
-    streams: StreamMap<Option<Key>, futures::stream::BoxStream<'static, Changed>>,
-    node: Key,
-}
-
-impl Watched {
-    fn new(replica: &Replica, node: &str, after: Revision) -> Self {
-        let mut watched = Self { streams: StreamMap::new(), node: Key::node(node) };
-        let pods = Filter { resource: "pods".into(), node: Some(node.to_owned()), ..Filter::default() };
-        watched.streams.insert(None, signals(replica, pods, after, Changed::Other));
-        let own = Filter { resource: "nodes".into(), name: Some(node.to_owned()), ..Filter::default() };
-        watched.streams.insert(Some(watched.node.clone()), signals(replica, own, after, Changed::Node));
-        watched
-    }
-
-    /// Watches exactly these objects beside the pods and the Node.
-    fn follow(&mut self, replica: &Replica, keys: BTreeSet<Key>, after: Revision) {
-        let gone: Vec<_> = self
-            .streams
-            .keys()
-            .filter(|key| key.as_ref().is_some_and(|key| *key != self.node && !keys.contains(key)))
-            .cloned()
-            .collect();
-        for key in gone {
-            self.streams.remove(&key);
-        }
-        for key in keys {
-            if self.streams.contains_key(&Some(key.clone())) {
-                continue;
-            }
-            let filter = Filter {
-                group: key.group.clone(),
-                resource: key.resource.clone(),
-                namespace: Some(key.namespace.clone()),
-                name: Some(key.name.clone()),
-                ..Filter::default()
-            };
-            self.streams.insert(Some(key), signals(replica, filter, after, Changed::Other));
-        }
-    }
-
-    async fn changed(&mut self) -> Changed {
-        match self.streams.next().await {
-            Some((_, changed)) => changed,
-            // All watchers ended; the session's own channels end it.
-            None => std::future::pending().await,
-        }
-    }
-}
-
 /// One signal per batch of events. A watcher that compaction overtook signals too and goes on from the newest root: the
 /// session compares whole roots, so nothing is missed.
-fn signals(
-    replica: &Replica,
-    filter: Filter,
-    after: Revision,
-    signal: Changed,
-) -> futures::stream::BoxStream<'static, Changed> {
+fn signals(replica: &Replica, filter: Filter, after: Revision) -> BoxStream<'static, ()> {
     let (watcher, replica) = (replica.watch(filter.clone(), after), replica.clone());
-    futures::stream::unfold((watcher, replica, filter), move |(mut watcher, replica, filter)| async move {
+    futures::stream::unfold((watcher, replica, filter), |(mut watcher, replica, filter)| async move {
         if watcher.next().await.is_err() {
             watcher = replica.watch(filter.clone(), replica.root().revision());
         }
-        Some((signal, (watcher, replica, filter)))
+        Some(((), (watcher, replica, filter)))
     })
     .boxed()
 }

@@ -1,6 +1,7 @@
 //! The checks of kubelet admission that need the Node object: node affinity and `NoExecute` taints. The master runs them when it
 //! sends a pending pod, and the kubelet applies the result only to a pod that it has never admitted.
 
+use control::admission::nodes;
 use control::{emit, json, placement, record};
 use objects::{meta, names, quantity};
 use rpc::pb;
@@ -49,8 +50,8 @@ pub fn check(pod: &Record, name: &str, node: &Record, reported_labels: &Pairs) -
 }
 
 /// Returns the labels that registering this Node object will set.
-pub fn reported_labels(node_json: &[u8]) -> Pairs {
+pub fn reported_labels(name: &str, node_json: &[u8]) -> Pairs {
     // The registration reports an object that cannot be parsed.
-    let node: serde_json::Value = serde_json::from_slice(node_json).unwrap_or_default();
-    meta::labels(&node).into_iter().filter(|(key, _)| names::is_kubelet_label(key)).collect()
+    let node = super::writes::object(node_json).unwrap_or_default();
+    meta::labels(&node).into_iter().filter(|(key, value)| nodes::may_set_label(name, key, Some(value))).collect()
 }

@@ -37,6 +37,8 @@ const RECONNECT_LOOK: Duration = Duration::from_millis(100);
 const FRAMES_MAX: usize = 16;
 /// Streams of one master that nodes have not dialled back for yet.
 const WAITING_MAX: usize = 1024;
+/// One node's share of them, so that a node that never dials back does not block the streams of the others.
+const MAX_WAITING_PER_NODE: usize = 256;
 
 /// What a node sends for one stream.
 pub type Uplink = BoxStream<'static, Result<pb::StreamFrame, Status>>;
@@ -89,7 +91,8 @@ impl Sessions {
         let _forgotten = Forget { waiting: &self.0.waiting, id: &id };
         {
             let mut waiting = self.0.waiting.0.lock().unwrap_or_else(PoisonError::into_inner);
-            if waiting.len() >= WAITING_MAX {
+            let of_node = waiting.values().filter(|(node, _)| *node == open.node).count();
+            if waiting.len() >= WAITING_MAX || of_node >= MAX_WAITING_PER_NODE {
                 return Some(Err(Status::resource_exhausted("too many streams are being opened")));
             }
             waiting.insert(id.clone(), (open.node.clone(), taken));
@@ -297,21 +300,8 @@ mod tests {
     use state::{Command, EntryId, Op, State};
     use tokio_util::sync::CancellationToken;
 
-    use super::super::{Connected, Parts};
+    use super::super::Connected;
     use super::*;
-
-    #[derive(Debug)]
-    struct Plain;
-
-    impl control::seal::Sealer for Plain {
-        fn seal(&self, _: &str, _: &[u8]) -> Result<Option<(String, Vec<u8>)>, String> {
-            Ok(None)
-        }
-
-        fn open(&self, _: &str, _: &str, blob: &[u8]) -> Result<Vec<u8>, String> {
-            Ok(blob.to_vec())
-        }
-    }
 
     /// Other masters without a session of the node; how often they were asked.
     #[derive(Default)]
@@ -336,20 +326,7 @@ mod tests {
             let id = EntryId { term: 1, index: root.revision() + 1 };
             root.apply(id, &Command { ops: vec![Op::put(put)], ..Command::default() });
         }
-        Sessions::new(Parts {
-            replica: replica::memory::start_with(root),
-            heard: crate::leader::Heard::default(),
-            cluster_id: "c".into(),
-            epoch: 1,
-            masters: tokio::sync::watch::channel(Vec::new()).1,
-            trust: tokio::sync::watch::channel(pb::Trust::default()).1,
-            now: Arc::new(|| jiff::Timestamp::UNIX_EPOCH),
-            seeds: Arc::new(control::Seeds::new(1)),
-            sealer: Arc::new(Plain),
-            epochs: None,
-            other_masters: None,
-            shutdown: CancellationToken::new(),
-        })
+        super::super::tests::sessions(root).0
     }
 
     #[tokio::test(start_paused = true)]

@@ -21,6 +21,24 @@ const BYTES_MAX: usize = 1 << 20;
 /// A proxy tells every 3 s.
 const TRAFFIC_AGE_MAX: Duration = Duration::from_secs(10);
 
+/// The limits of a plausible report. A container or a flow that exceeds one is ignored.
+const MAX_CPU_NANOS: u64 = 4096 * 1_000_000_000;
+const MAX_MEMORY_BYTES: u64 = 64 << 40;
+const MAX_REQUESTS_PER_SECOND: u64 = 10_000_000;
+const MAX_TRAFFIC_BYTES_PER_SECOND: u64 = 100 << 30;
+const MAX_LATENCY_US: u64 = 3600 * 1_000_000;
+
+fn is_plausible_usage(used: Option<pb::Used>) -> bool {
+    used.is_none_or(|used| used.cpu_nanos <= MAX_CPU_NANOS && used.memory_bytes <= MAX_MEMORY_BYTES)
+}
+
+fn is_plausible_flow(flow: &pb::Flow, window_ms: u32) -> bool {
+    let within = |count: u64, per_second: u64| count <= (per_second / 1000).saturating_mul(window_ms.max(1).into());
+    within(flow.requests.max(flow.connections), MAX_REQUESTS_PER_SECOND)
+        && within(flow.received_bytes.max(flow.sent_bytes), MAX_TRAFFIC_BYTES_PER_SECOND)
+        && flow.latency_us <= MAX_LATENCY_US.saturating_mul(flow.requests.max(1))
+}
+
 /// By node, with when it came.
 #[derive(Default)]
 pub(super) struct Held(Mutex<BTreeMap<String, (Instant, pb::HeldUsage)>>);
@@ -69,7 +87,28 @@ impl Sessions {
         if asked.traffic { &self.0.traffic } else { &self.0.usages }.tell(asked)
     }
 
-    pub fn keep_traffic(&self, node: &str, uid: &str, traffic: pb::Traffic) {
+    /// Keeps the plausible figures of the node and of the pods that are bound to it. They steer autoscalers.
+    pub(super) fn keep_usage(&self, node: &str, uid: &str, mut usage: pb::NodeUsage) {
+        let root = self.root();
+        usage.node = usage.node.filter(|used| is_plausible_usage(Some(*used)));
+        usage.pods.retain(|pod| {
+            super::writes::own_pod(&root, node, &pod.namespace, &pod.name, &pod.uid).is_ok()
+                && pod.containers.iter().all(|container| is_plausible_usage(container.used))
+        });
+        // A short message of empty entries decodes to hundreds of megabytes, which the size limit would no longer see.
+        usage.pods.shrink_to_fit();
+        self.0.usages.keep(node, uid, usage);
+    }
+
+    /// Keeps the plausible flows to Services that exist. Traffic is counted where it enters, so any node reports any
+    /// Service.
+    pub fn keep_traffic(&self, node: &str, uid: &str, mut traffic: pb::Traffic) {
+        let (root, window_ms) = (self.root(), traffic.window_ms);
+        traffic.flows.retain(|flow| {
+            is_plausible_flow(flow, window_ms)
+                && root.get(&state::Key::new("", "services", &flow.namespace, &flow.service)).is_some()
+        });
+        traffic.flows.shrink_to_fit();
         self.0.traffic.put(pb::HeldUsage {
             node: node.into(),
             uid: uid.into(),

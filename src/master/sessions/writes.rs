@@ -1,23 +1,39 @@
 //! What a node asks to be written: its own status, the status of its pods, their end, and Events about them.
 //!
 //! **Invariant:** a node writes nothing but its own Node's labels and status, and about pods that are bound to it under
-//! the uid it names; a pod's phase only advances.
+//! the uid it names; a pod's phase only advances. Every object passes the API's decoding, validation and node
+//! restriction.
 
-use control::record;
-use objects::{At, Kind, Kinds, meta, names};
+use std::time::Duration;
+
+use control::admission::nodes::{self, CERTIFICATE};
+use control::admission::{self, Operation};
+use control::authz::User;
+use control::{Context, emit, record};
+use objects::{Kind, Kinds, Part, meta, names};
+use prost::Message as _;
 use rpc::pb;
 use rpc::pb::write::Write as Ask;
 use serde_json::{Value, json};
 use state::{Command, Expect, Key, Op, Record, Refusal, State};
 
-use super::Sessions;
+use super::{Sessions, WriteClass};
 
 /// How often a write that lost to another one is made again.
 const TRIES: usize = 8;
 /// Writes of all nodes that one master has under way; others wait in their sessions.
 pub const AT_ONCE: usize = 256;
-/// What a kubelet says of its certificate and of what it trusts: JSON, see `kubelet::certificate`.
-pub const CERTIFICATE: &str = "hactl.io/certificate";
+/// The status of a `hostNetwork` pod can overtake the Node status with the same new address. It waits this often for
+/// it.
+const NODE_ADDRESS_CHECKS: usize = 20;
+const NODE_ADDRESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The limit for the conditions in one status, and for the bytes of an error that is returned to the node.
+const MAX_CONDITIONS: usize = 256;
+const MAX_ERROR_BYTES: usize = 1024;
+/// A longer message of an Event is truncated. Kubelets of earlier builds send messages of any length.
+const MAX_EVENT_MESSAGE_BYTES: usize = 2048;
+/// The length of a WireGuard key in base64.
+const WIREGUARD_KEY_BYTES: usize = 44;
 
 /// What a kubelet says of its pods; other conditions are others' to write, and it may know old ones.
 const POD_CONDITIONS: &[&str] =
@@ -44,39 +60,63 @@ impl Sessions {
     /// Carries a write out; what the node is answered.
     pub(super) async fn write(&self, node: &str, uid: &str, write: pb::Write) -> pb::WriteResult {
         let id = write.id;
-        let answer = |code, message| pb::WriteResult { id, code, message };
+        let answer = |code, mut message: String| {
+            message.truncate(message.floor_char_boundary(MAX_ERROR_BYTES));
+            pb::WriteResult { id, code, message }
+        };
         let Some(ask) = write.write else {
             return answer(400, "write: empty".into());
         };
-        let _place = match ask {
-            Ask::Event(_) if self.0.writing.available_permits() < AT_ONCE / 2 => {
-                metrics::counter!("hactl_node_events_dropped_total").increment(1);
-                return answer(200, String::new());
+        let class = WriteClass::of(&ask);
+        let is_busy = class == WriteClass::Event && self.0.writing.available_permits() < AT_ONCE / 2;
+        if is_busy || !self.try_charge(node, class, ask.encoded_len()) {
+            if class != WriteClass::Event {
+                return answer(429, format!("node {node} has exceeded its write rate"));
             }
-            Ask::NodeStatus(_) => None,
-            _ => self.0.writing.acquire().await.ok(),
-        };
+            metrics::counter!("hactl_node_events_dropped_total").increment(1);
+            return answer(200, String::new());
+        }
+        if let Ask::PodStatus(status) = &ask
+            && let Some(ip) = unknown_host_address(&self.root(), node, status)
+        {
+            for _ in 0..NODE_ADDRESS_CHECKS {
+                if nodes::may_assign_pod_ip(&self.root(), node, true, &ip) {
+                    break;
+                }
+                tokio::time::sleep(NODE_ADDRESS_CHECK_INTERVAL).await;
+            }
+        }
+        let _place = if class == WriteClass::Node { None } else { self.0.writing.acquire().await.ok() };
         for _ in 0..TRIES {
-            let decision = match &ask {
-                Ask::NodeStatus(json) => node_status(&self.root(), node, uid, json),
-                Ask::PodStatus(status) => pod_status(&self.root(), node, status),
-                Ask::PodGone(gone) => pod_gone(&self.root(), node, gone),
-                Ask::VolumeGone(uid) => Ok(control::storage::reclaimed(&self.root(), node, uid)),
-                Ask::Event(json) => self.event(node, json),
-                Ask::Mirror(asked) => super::mirrors::mirror(&self.root(), (node, uid), asked, &mut self.context()),
-            };
+            let mut rejected_address = None;
+            let decision = super::contain(&node, || {
+                let (root, cx) = (self.root(), &mut self.context());
+                match &ask {
+                    Ask::NodeStatus(json) => node_status(&root, (node, uid), json, cx, &mut rejected_address),
+                    Ask::PodStatus(status) => pod_status(&root, node, status, cx),
+                    Ask::PodGone(gone) => pod_gone(&root, node, gone),
+                    Ask::VolumeGone(uid) => Ok(control::storage::reclaimed(&root, node, uid)),
+                    Ask::Event(json) => event(&root, node, json, cx),
+                    Ask::Mirror(asked) => super::mirrors::mirror(&root, (node, uid), asked, cx),
+                }
+            });
+            // A kubelet would repeat the write for ever after a code of 500 or above.
+            let decision = decision.unwrap_or_else(|| Err(Refused(422, "internal error; see the master's log".into())));
+            let done = || rejected_address.clone().map_or(answer(200, String::new()), |why| answer(409, why));
             let mut command = match decision {
                 Ok(Some(command)) => command,
-                Ok(None) => return answer(200, String::new()),
+                Ok(None) => return done(),
                 Err(Refused(code, message)) => return answer(code, message),
             };
+            // A short status can rewrite a large pod.
+            self.charge_excess(node, class, ask.encoded_len(), command.encoded_len());
             command.time_ms = self.now().as_millisecond();
             // Events are the first that a full store does without.
             let system = !matches!(ask, Ask::Event(_) | Ask::Mirror(_));
             command.system = system;
             match self.replica().propose(command).await {
                 Ok(outcome) => match outcome.refusal {
-                    None => return answer(200, String::new()),
+                    None => return done(),
                     // Someone else wrote first: decide again from what is there now.
                     Some(Refusal::Conflict(_) | Refusal::NotFound(_) | Refusal::AlreadyExists(_)) => {}
                     // What a node reports it reports until there is room.
@@ -91,47 +131,118 @@ impl Sessions {
         answer(409, "the object keeps changing".into())
     }
 
-    fn event(&self, node: &str, json: &[u8]) -> Decision {
-        let mut event = object(json)?;
-        let kind = kind("events")?;
-        let namespace = meta::text(&event, &["involvedObject", "namespace"]).to_owned();
-        meta::set(
-            &mut event,
-            &["metadata", "namespace"],
-            if namespace.is_empty() { "default".into() } else { namespace.into() },
-        );
-        meta::set(&mut event, &["source"], json!({"component": "kubelet", "host": node}));
-        let key = record::key(kind, meta::namespace(&event), meta::name(&event));
-        let root = self.root();
-        let about = |field| meta::text(&event, &["involvedObject", field]);
-        // What is said of a static pod is found under its mirror.
-        if let Ok((_, pod)) = own_pod(&root, node, about("namespace"), about("name"), about("uid")) {
-            meta::set(&mut event, &["involvedObject", "uid"], pod.header.uid.as_str().into());
+    /// Returns the command that records the WireGuard key of `node`. There is none if the key is malformed, is recorded
+    /// already or belongs to another machine, or if the node has exceeded its write rate.
+    pub(crate) fn record_wireguard_key(&self, node: &str, public_key: &str) -> Option<Command> {
+        let (root, key) = (self.root(), Key::node(node));
+        let present = root.get(&key).filter(|_| public_key.len() == WIREGUARD_KEY_BYTES)?;
+        let mut object = record::parse(present);
+        if meta::annotation(&object, nodes::WIREGUARD_KEY) == public_key
+            || !self.try_charge(node, WriteClass::Node, present.body.len())
+        {
+            return None;
         }
-        let present = root.get(&key);
-        let (uid, created) = match present {
-            Some(present) => {
-                let old = record::parse(present);
-                if meta::text(&old, &["source", "host"]) != node {
-                    return Err(Refused(403, format!("{key} is not an event of node {node}")));
-                }
-                (meta::uid(&old).to_owned(), meta::text(&old, &["metadata", "creationTimestamp"]).to_owned())
-            }
-            None => (self.uid(), meta::format_time(self.now())),
-        };
-        meta::set(&mut event, &["metadata", "uid"], uid.into());
-        meta::set(&mut event, &["metadata", "creationTimestamp"], created.into());
-        kind.decode(&mut event).map_err(invalid)?;
-        kind.default(&mut event);
-        if let Some(error) = kind.validate(&event, None).into_iter().next() {
-            return Err(invalid(error));
+        if let Some(holder) = nodes::other_holder_of_key(&root, &object, public_key) {
+            tracing::warn!(node, holder, "ignoring a WireGuard key that a node at another address has");
+            return None;
         }
-        let expect = match present {
-            Some(present) => Expect::revision(key, present.revision),
-            None => Expect::absent(key),
-        };
-        put(kind, &event, expect)
+        meta::set(&mut object, &["metadata", "annotations", nodes::WIREGUARD_KEY], public_key.into());
+        emit::update(&key, present, &object)
     }
+}
+
+/// Creates or replaces an Event of the node's kubelet. Of its metadata only the name is used.
+fn event(root: &State, node: &str, json: &[u8], cx: &mut Context) -> Decision {
+    let mut event = object(json)?;
+    let kind = kind("events")?;
+    let about = |field| meta::text(&event, &["involvedObject", field]);
+    let namespace = Some(about("namespace")).filter(|namespace| !namespace.is_empty()).unwrap_or("default");
+    let key = record::key(kind, namespace, meta::name(&event));
+    // What is said of a static pod is found under its mirror.
+    if let Ok((_, pod)) = own_pod(root, node, about("namespace"), about("name"), about("uid")) {
+        meta::set(&mut event, &["involvedObject", "uid"], pod.header.uid.as_str().into());
+    }
+    let present = root.get(&key);
+    let old = present.map(|present| record::parse(present));
+    let (uid, created) = match &old {
+        Some(old) => (meta::uid(old).to_owned(), meta::text(old, &["metadata", "creationTimestamp"]).to_owned()),
+        None => (cx.uid(), cx.time()),
+    };
+    event["metadata"] = json!({"name": key.name, "namespace": key.namespace, "uid": uid, "creationTimestamp": created});
+    event["source"] = json!({"component": "kubelet", "host": node});
+    if let Some(Value::String(message)) = event.get_mut("message") {
+        message.truncate(message.floor_char_boundary(MAX_EVENT_MESSAGE_BYTES));
+    }
+    for field in ["firstTimestamp", "lastTimestamp"] {
+        // A node with a wrong clock still reports.
+        if nodes::is_too_far_ahead(&event, &[field], cx.now) {
+            event[field] = cx.time().into();
+        }
+    }
+    kind.decode(&mut event).map_err(invalid)?;
+    kind.default(&mut event);
+    if let Some(error) = kind.validate(&event, None).into_iter().next() {
+        return Err(invalid(error));
+    }
+    restrict(root, node, kind, &mut event, old.as_ref(), cx)?;
+    let expect = match present {
+        Some(present) => Expect::revision(key, present.revision),
+        None => Expect::absent(key),
+    };
+    put(kind, &event, expect)
+}
+
+/// Applies the node restriction of the API.
+fn restrict(
+    root: &State,
+    node: &str,
+    kind: &Kind,
+    object: &mut Value,
+    old: Option<&Value>,
+    cx: &Context,
+) -> Result<(), Refused> {
+    let request = admission::Request {
+        kind,
+        subresource: if kind.status { "status" } else { "" },
+        operation: if old.is_some() { Operation::Update } else { Operation::Create },
+        object,
+        old,
+        user: &User::node(node),
+        now: cx.now,
+        seed: 0,
+        settings: &cx.settings,
+    };
+    nodes::restrict(&request, root).map_err(|denied| Refused(403, denied.to_string()))
+}
+
+/// Validates a status update as the API does. Errors that the stored object has as well do not count.
+fn validate_status(kind: &Kind, new: &Value, old: &Value) -> Result<(), Refused> {
+    let errors = kind.validate_update(new, old, Part::Status);
+    if errors.is_empty() {
+        return Ok(());
+    }
+    let stored = kind.validate(old, None);
+    errors.into_iter().find(|error| !stored.contains(error)).map_or(Ok(()), |error| Err(invalid(error)))
+}
+
+/// Decodes the `status` of `reported`, and returns it with the stored conditions that stay.
+fn decode_status(kind: &Kind, stored: &Value, reported: &Value) -> Result<Value, Refused> {
+    if meta::list(reported, &["status", "conditions"]).len() > MAX_CONDITIONS {
+        return Err(Refused(422, format!("status.conditions: must have at most {MAX_CONDITIONS} items")));
+    }
+    let decode = |status: Value| {
+        let mut object = json!({});
+        object["status"] = status;
+        kind.decode(&mut object).map(|_| meta::remove(&mut object, &["status"]).unwrap_or_else(|| json!({})))
+    };
+    let mut status = decode(reported["status"].clone()).map_err(invalid)?;
+    let mut conditions = meta::list(&status, &["conditions"]).to_vec();
+    // Earlier versions stored conditions of any shape.
+    let kept = kept_conditions(stored, &conditions).filter(|old| decode(json!({"conditions": [old]})).is_ok());
+    let kept = Vec::from_iter(kept.cloned());
+    conditions.extend(kept);
+    meta::set(&mut status, &["conditions"], conditions.into());
+    Ok(status)
 }
 
 /// The Node of a machine that joined: created with the uid of its certificate, before it ever connects.
@@ -157,8 +268,15 @@ pub fn new_node(name: &str, uid: &str, taint: Option<&str>, now: jiff::Timestamp
     put(kind, &node, Expect::absent(key))?.ok_or_else(|| Refused(500, "nothing to create".into()))
 }
 
-/// The Node's labels, certificate and status as its kubelet reports them; everything else stays.
-fn node_status(root: &State, name: &str, uid: &str, json: &[u8]) -> Decision {
+/// The Node's labels, certificate and status as its kubelet reports them; everything else stays. An InternalIP that the
+/// node may not have is left out, so that its conditions are still stored, and `rejected_address` gets the reason.
+fn node_status(
+    root: &State,
+    (name, uid): (&str, &str),
+    json: &[u8],
+    cx: &Context,
+    rejected_address: &mut Option<String>,
+) -> Decision {
     let reported = object(json)?;
     let kind = kind("nodes")?;
     let key = Key::node(name);
@@ -169,58 +287,98 @@ fn node_status(root: &State, name: &str, uid: &str, json: &[u8]) -> Decision {
             format!("node {name} has another uid: this machine's certificate is of a deleted node"),
         ));
     }
-    let mut node = record::parse(present);
-    let mut errors = Vec::new();
-    names::check_labels(&At::root(&reported).fields(&["metadata", "labels"]), &mut errors);
-    if let Some(error) = errors.pop() {
-        return Err(invalid(error));
+    let old = record::parse(present);
+    let mut node = old.clone();
+    let mut metadata = json!({"metadata": reported["metadata"]});
+    kind.decode(&mut metadata).map_err(invalid)?;
+    for (label, value) in meta::labels(&metadata) {
+        if nodes::may_set_label(name, &label, Some(&value)) {
+            meta::set(&mut node, &["metadata", "labels", &label], value.into());
+        }
     }
-    for label in meta::labels(&reported).keys().filter(|label| names::is_kubelet_label(label)) {
-        meta::copy(&mut node, &reported, &["metadata", "labels", label]);
-    }
-    meta::copy(&mut node, &reported, &["metadata", "annotations", CERTIFICATE]);
-    let conditions = merge_conditions(&node, &reported);
-    let mut status = meta::at(&reported, &["status"]).cloned().unwrap_or_else(|| json!({}));
-    meta::set(&mut status, &["conditions"], conditions);
+    meta::copy(&mut node, &metadata, &["metadata", "annotations", CERTIFICATE]);
+    let mut status = decode_status(kind, &old, &reported)?;
     // Only the cloud knows these.
-    let public = meta::list(&node, &["status", "addresses"]).iter().filter(|address| address["type"] == "ExternalIP");
-    if let Some(Value::Array(addresses)) = status.get_mut("addresses") {
-        addresses.retain(|address| address["type"] != "ExternalIP");
-        addresses.extend(public.cloned());
+    let is_external = |address: &&Value| address["type"] == "ExternalIP" && address["address"].is_string();
+    let external = meta::list(&old, &["status", "addresses"]).iter().filter(is_external);
+    let own = meta::list(&status, &["addresses"]).iter().filter(|address| address["type"] != "ExternalIP");
+    let addresses = Vec::from_iter(own.chain(external).cloned());
+    if !addresses.is_empty() || status.get("addresses").is_some() {
+        status["addresses"] = addresses.into();
     }
     // These are counted by the node's owner, who writes them into its capacity.
-    let capacity = meta::strings(&node, &["status", "capacity"]);
+    let capacity = meta::strings(&old, &["status", "capacity"]);
     for (resource, amount) in capacity.iter().filter(|(resource, _)| names::is_extended_resource(resource)) {
         for list in ["capacity", "allocatable"] {
             meta::set(&mut status, &[list, resource], amount.as_str().into());
         }
     }
-    meta::set(&mut node, &["status"], status);
+    node["status"] = status;
+    kind.default(&mut node);
+    meta::copy(&mut node, &old, &["spec"]);
+    if let Err(why) = nodes::check_internal_ips(root, &old, &node) {
+        *rejected_address = Some(why);
+        if let Some(Value::Array(addresses)) = node.pointer_mut("/status/addresses") {
+            addresses.retain(|address| address["type"] != "InternalIP");
+        }
+    }
+    // The proxy announces the key again, and gets it once the other nodes of its machine have the new address too.
+    if nodes::moves_shared_key(root, &old, &node) {
+        meta::remove(&mut node, &["metadata", "annotations", nodes::WIREGUARD_KEY]);
+    }
+    validate_status(kind, &node, &old)?;
+    restrict(root, name, kind, &mut node, Some(&old), cx)?;
     unless_equal(kind, key, present, &node)
 }
 
+/// Returns the new address that the status gives a `hostNetwork` pod, if its Node does not have that address.
+fn unknown_host_address(root: &State, node: &str, status: &pb::PodStatus) -> Option<String> {
+    let (_, pod) = own_pod(root, node, &status.namespace, &status.name, &status.uid).ok()?;
+    if emit::field(pod, "spec.hostNetwork") != "true" {
+        return None;
+    }
+    let reported = object(&status.status_json).ok()?;
+    let ip = meta::text(&reported, &["podIP"]);
+    let is_new = !ip.is_empty() && ip != emit::field(pod, "status.podIP");
+    (is_new && !nodes::may_assign_pod_ip(root, node, true, ip)).then(|| ip.to_owned())
+}
+
 /// A pod's status as its kubelet reports it. Conditions that are not the kubelet's stay.
-fn pod_status(root: &State, node: &str, status: &pb::PodStatus) -> Decision {
+fn pod_status(root: &State, node: &str, update: &pb::PodStatus, cx: &Context) -> Decision {
     let kind = kind("pods")?;
-    let (key, present) = own_pod(root, node, &status.namespace, &status.name, &status.uid)?;
-    let mut reported = json!({"status": object(&status.status_json)?});
+    let (key, present) = own_pod(root, node, &update.namespace, &update.name, &update.uid)?;
+    let mut reported = json!({});
+    reported["status"] = object(&update.status_json)?;
     if let Some(Value::Array(conditions)) = reported.pointer_mut("/status/conditions") {
         conditions.retain(is_kubelets);
     }
     let mut pod = record::parse(present);
     let phase = meta::text(&pod, &["status", "phase"]);
     if matches!(phase, "Succeeded" | "Failed") && meta::text(&reported, &["status", "phase"]) != phase {
-        return Err(Refused(409, format!("pod {}/{} has ended as {phase}", status.namespace, status.name)));
+        return Err(Refused(409, format!("pod {}/{} has ended as {phase}", update.namespace, update.name)));
     }
-    let conditions = merge_conditions(&pod, &reported);
-    let mut status = meta::at(&reported, &["status"]).cloned().unwrap_or_else(|| json!({}));
-    meta::set(&mut status, &["conditions"], conditions);
+    let mut status = decode_status(kind, &pod, &reported)?;
     for field in ["nominatedNodeName", "qosClass"] {
-        if let Some(value) = meta::at(&pod, &["status", field]) {
+        if let Some(value) = meta::at(&pod, &["status", field]).filter(|value| value.is_string()) {
             meta::set(&mut status, &[field], value.clone());
         }
     }
-    meta::set(&mut pod, &["status"], status);
+    // The Node's address was rejected. The rest of the status is still true.
+    if unknown_host_address(root, node, update).is_some() {
+        meta::remove(&mut status, &["podIP"]);
+        meta::remove(&mut status, &["podIPs"]);
+    }
+    // Only the status changes, so the checks get no more of a pod, however large it is, than they need.
+    let excerpt = |status: Value| {
+        let spec = json!({"nodeName": node, "hostNetwork": emit::field(present, "spec.hostNetwork") == "true"});
+        let mut excerpt = json!({"metadata": {"name": key.name, "namespace": key.namespace}, "spec": spec});
+        excerpt["status"] = status;
+        excerpt
+    };
+    let (old, mut new) = (excerpt(pod["status"].take()), excerpt(status));
+    validate_status(kind, &new, &old)?;
+    restrict(root, node, kind, &mut new, Some(&old), cx)?;
+    pod["status"] = new["status"].take();
     unless_equal(kind, key, present, &pod)
 }
 
@@ -246,7 +404,7 @@ fn pod_gone(root: &State, node: &str, gone: &pb::PodGone) -> Decision {
 }
 
 /// The pod, if it is bound to the node under this uid.
-fn own_pod<'a>(
+pub fn own_pod<'a>(
     root: &'a State,
     node: &str,
     namespace: &str,
@@ -255,7 +413,7 @@ fn own_pod<'a>(
 ) -> Result<(Key, &'a Record), Refused> {
     let key = Key::new("", "pods", namespace, name);
     let present = root.get(&key).ok_or_else(|| Refused(404, format!("{key} not found")))?;
-    if control::emit::uid_on_node(present) != uid {
+    if emit::uid_on_node(present) != uid {
         return Err(Refused(404, format!("{key} is another pod now: it has uid {}", present.header.uid)));
     }
     if present.header.node != node {
@@ -264,19 +422,16 @@ fn own_pod<'a>(
     Ok((key, present))
 }
 
-/// The reported conditions, and those of `present` that were not reported.
-fn merge_conditions(present: &Value, reported: &Value) -> Value {
-    let mut conditions = meta::list(reported, &["status", "conditions"]).to_vec();
-    for old in meta::list(present, &["status", "conditions"]) {
+/// Returns the conditions of `stored` that stay although they are not among the `reported` ones.
+fn kept_conditions<'a>(stored: &'a Value, reported: &'a [Value]) -> impl Iterator<Item = &'a Value> {
+    let kept = meta::list(stored, &["status", "conditions"]).iter().filter(|old| {
         let kind = meta::text(old, &["type"]);
         // A restarted kubelet does not know which problems it had raised.
         let is_own_problem = rpc::node_problems::ProblemType::ALL.iter().any(|own| own.condition() == kind);
         let is_dropped = is_own_problem || PASSING_CONDITIONS.contains(&kind);
-        if !is_dropped && !conditions.iter().any(|new| meta::text(new, &["type"]) == kind) {
-            conditions.push(old.clone());
-        }
-    }
-    Value::Array(conditions)
+        !is_dropped && !reported.iter().any(|new| meta::text(new, &["type"]) == kind)
+    });
+    kept.take(MAX_CONDITIONS)
 }
 
 fn unless_equal(kind: &Kind, key: Key, present: &Record, object: &Value) -> Decision {
@@ -302,6 +457,9 @@ pub fn kind(plural: &str) -> Result<&'static Kind, Refused> {
 }
 
 pub fn object(json: &[u8]) -> Result<Value, Refused> {
+    if json.len() > record::OBJECT_BYTES_MAX {
+        return Err(Refused(413, format!("Request entity too large: limit is {}", record::OBJECT_BYTES_MAX)));
+    }
     let value: Value = serde_json::from_slice(json).map_err(|error| Refused(400, format!("not JSON: {error}")))?;
     if value.is_object() { Ok(value) } else { Err(Refused(400, "not a JSON object".into())) }
 }
@@ -358,6 +516,18 @@ mod tests {
             uid: uid.into(),
             status_json: status.to_string().into_bytes().into(),
         }
+    }
+
+    fn context() -> Context {
+        Context::new(jiff::Timestamp::UNIX_EPOCH, 1, Default::default())
+    }
+
+    fn pod_status(root: &State, node: &str, status: &pb::PodStatus) -> Decision {
+        super::pod_status(root, node, status, &context())
+    }
+
+    fn node_status(root: &State, name: &str, uid: &str, json: &[u8]) -> Decision {
+        super::node_status(root, (name, uid), json, &context(), &mut None)
     }
 
     fn code(decision: Decision) -> u32 {

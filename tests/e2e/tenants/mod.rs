@@ -4,6 +4,7 @@
 
 mod files;
 mod images;
+mod sessions;
 
 use crate::pods::Kubectl;
 use crate::support::Local;
@@ -39,7 +40,7 @@ fn a_hostile_tenant_harms_only_itself() {
     let cluster = Cluster { local: Local::calm(1, 1) };
     let process_ids = cluster.process_ids();
     std::thread::scope(|scope| {
-        for scenario in [files::run, images::run] {
+        for scenario in [files::run, images::run, sessions::run] {
             let cluster = &cluster;
             scope.spawn(move || scenario(cluster));
         }
