@@ -67,6 +67,7 @@ mod extreme_tests;
 pub mod grants;
 #[cfg(test)]
 mod harness;
+pub mod ingress_claims;
 pub mod invariants;
 #[cfg(test)]
 #[path = "../../tests/support/budget.rs"]

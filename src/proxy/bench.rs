@@ -17,7 +17,7 @@ use crate::mesh::Mode;
 use crate::problems::Problems;
 use crate::run::{Shared, blocking};
 use crate::sync::Sync;
-use crate::tables::{OwnPorts, Place, gateway};
+use crate::tables::{Given, OwnPorts, Place, Rules, gateway};
 use crate::view::View;
 use crate::{dns, sockets};
 
@@ -58,6 +58,22 @@ pub(crate) fn place() -> Place {
         services,
         mode: Mode::Auto,
     }
+}
+
+/// Returns the `nft` script for a feed, on a node that runs one pod without labels in `namespace`. Nothing is applied.
+///
+/// # Errors
+/// When the feed cannot be decoded, or computing a rule panics.
+pub fn rules_for(feed: pb::FeedUpdate, namespace: &str) -> Result<String> {
+    let (address, (labels, host_ports)) = (IpAddr::from([10, 244, 0, 2]), Default::default());
+    let pod = Arc::new(rpc::link::Pod { namespace: namespace.into(), labels, address, host_ports });
+    let given = Given { view: View::default().updated(feed)?, pods: [(String::new(), pod)].into(), ..Given::default() };
+    let mut rules = Rules::new(place(), OwnPorts::default());
+    rules.follow(&given);
+    if let Some((key, _)) = rules.complaints.iter().find(|(_, (reason, _))| *reason == "InternalError") {
+        return Err(format!("computing the rules of {key} panicked").into());
+    }
+    Ok(rules.transaction())
 }
 
 fn http(port: u32) -> Vec<pb::Port> {

@@ -26,6 +26,7 @@ mod kernel;
 mod mesh;
 mod ports;
 mod problems;
+mod quarantine;
 mod run;
 mod sockets;
 mod stale_flows;

@@ -13,6 +13,8 @@ const AGAIN_AFTER: Duration = Duration::from_secs(600);
 const PROBLEMS_MAX: usize = 256;
 /// About one object. The node's own are told however many others there are.
 const EACH_MAX: usize = 32;
+/// About the objects of one namespace, so that it cannot suppress the Events of others.
+const MAX_PER_NAMESPACE: usize = 64;
 
 #[derive(Clone)]
 pub struct Problems {
@@ -26,13 +28,15 @@ impl Problems {
         (Self { said: Arc::default(), up }, problems)
     }
 
-    /// `about`: the key of a Service or an Ingress; "" for the node.
+    /// `about`: the key of a Service, an Ingress or a policy; "" for the node.
     pub fn say(&self, about: &str, reason: &str, message: impl ToString) {
         let (message, mut said) = (message.to_string(), self.said.lock().unwrap_or_else(PoisonError::into_inner));
         said.retain(|_, at| at.elapsed() < AGAIN_AFTER);
         let (begin, key) = (format!("{about} {reason} "), format!("{about} {reason} {message}"));
         let alike = said.keys().filter(|known| known.starts_with(&begin)).count();
-        if alike < EACH_MAX && (about.is_empty() || said.len() < PROBLEMS_MAX) && !said.contains_key(&key) {
+        let neighbours = said.keys().filter(|known| known.split('/').nth(1) == about.split('/').nth(1)).count();
+        let has_room = about.is_empty() || (said.len() < PROBLEMS_MAX && neighbours < MAX_PER_NAMESPACE);
+        if alike < EACH_MAX && has_room && !said.contains_key(&key) {
             said.insert(key, Instant::now());
             tracing::warn!(about, reason, "{message}");
             // It stands in the log.

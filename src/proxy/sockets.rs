@@ -116,31 +116,31 @@ impl Connection for Watched {
 
 /// So many things at once, and for one client no more than are still free: none takes all.
 #[derive(Clone)]
-pub struct Seats(Arc<Mutex<(usize, BTreeMap<IpAddr, usize>)>>);
+pub struct Seats<K = IpAddr>(Arc<Mutex<(usize, BTreeMap<K, usize>)>>);
 
-pub struct Seat(Seats, IpAddr);
+pub struct Seat<K: Clone + Ord = IpAddr>(Seats<K>, K);
 
-impl Seats {
+impl<K: Clone + Ord> Seats<K> {
     pub fn new(count: usize) -> Self {
         Self(Arc::new(Mutex::new((count, BTreeMap::new()))))
     }
 
-    pub fn take(&self, client: IpAddr) -> Option<Seat> {
+    pub fn take(&self, client: K) -> Option<Seat<K>> {
         let (free, taken) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         (taken.get(&client).unwrap_or(&0) < free).then(|| {
             *free -= 1;
-            *taken.entry(client).or_default() += 1;
+            *taken.entry(client.clone()).or_default() += 1;
             Seat(self.clone(), client)
         })
     }
 }
 
-impl Drop for Seat {
+impl<K: Clone + Ord> Drop for Seat<K> {
     fn drop(&mut self) {
         let (free, taken) = &mut *self.0.0.lock().unwrap_or_else(PoisonError::into_inner);
         *free += 1;
         if let Some(count @ 2..) = taken.remove(&self.1) {
-            taken.insert(self.1, count - 1);
+            taken.insert(self.1.clone(), count - 1);
         }
     }
 }

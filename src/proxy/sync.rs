@@ -35,6 +35,10 @@ const MIN_CLEANUP_PAUSE: Duration = Duration::from_millis(250);
 /// until the rules have been unchanged for this long, but at most for [`MAX_CLEANUP_DELAY`].
 const CLEANUP_QUIET_PERIOD: Duration = Duration::from_secs(5);
 const MAX_CLEANUP_DELAY: Duration = Duration::from_secs(60);
+/// The rules of a namespace that `nft` has rejected are tried again after this time.
+const QUARANTINE_PERIOD: Duration = Duration::from_secs(60);
+/// How many Services, and how many policies, of such a namespace get an Event.
+const MAX_NOTIFIED_OBJECTS: usize = 4;
 
 pub struct Sync {
     shared: Arc<Shared>,
@@ -54,6 +58,9 @@ pub struct Sync {
     changed_at: Instant,
     /// The pods, and the value of `Link::published_sandboxes`, whose changes `cleanup` has recorded.
     recorded: (Pods, u64),
+    /// See [`Rules::quarantined`].
+    quarantined: BTreeSet<String>,
+    quarantine_ends: Instant,
 }
 
 impl Sync {
@@ -75,6 +82,8 @@ impl Sync {
             pending_since: now,
             changed_at: now,
             recorded,
+            quarantined: BTreeSet::new(),
+            quarantine_ends: now,
         }
     }
 
@@ -101,6 +110,10 @@ impl Sync {
                     metrics::counter!("hactl_proxy_repairs_total").increment(1);
                     (self.rules, repair_from) = (None, Instant::now() + RETRY);
                 }
+                () = tokio::time::sleep_until(self.quarantine_ends), if !self.quarantined.is_empty() => {
+                    (self.rules, self.quarantined) = (None, BTreeSet::new());
+                }
+                () = std::future::ready(()), if self.rules.as_ref().is_some_and(Rules::has_deferred) => {}
                 _ = views.changed() => {}
                 _ = pods.changed() => {}
                 _ = claims.changed() => {}
@@ -112,7 +125,38 @@ impl Sync {
         }
     }
 
+    /// Applies one transaction. If a whole table is rejected, it is applied without the namespaces that are at fault.
+    ///
+    /// # Errors
+    /// When `nft` fails for another reason, or rejects an incremental transaction. The next call replaces the table.
     pub async fn step(&mut self) -> Result<(), Error> {
+        let is_whole = self.rules.is_none();
+        let error = match self.apply().await {
+            Err(error) if is_whole => error,
+            other => return other,
+        };
+        let (view, pods) = (self.shared.view.borrow().clone(), self.shared.link.pods.borrow().clone());
+        let given = Given { view, pods, taken: Taken::default() };
+        let rejected = crate::quarantine::rejected_namespaces(&self.nft, &self.place, self.own, &given).await;
+        if rejected.is_subset(&self.quarantined) {
+            return Err(error);
+        }
+        tracing::error!(%error, namespaces = ?rejected, "nft rejects the rules of some namespaces");
+        for namespace in &rejected {
+            let prefix = format!("{namespace}/");
+            let policies = given.view.policies(&prefix).map(|(name, _)| format!("policy/{name}"));
+            let services = given.view.services(&prefix).map(|(name, _)| format!("service/{name}"));
+            for about in policies.take(MAX_NOTIFIED_OBJECTS).chain(services.take(MAX_NOTIFIED_OBJECTS)) {
+                let message = "nft rejects a rule of this namespace; its Services are not served and its policies \
+                               allow nothing";
+                self.shared.problems.say(&about, "InternalError", message);
+            }
+        }
+        (self.quarantined, self.quarantine_ends) = (rejected, Instant::now() + QUARANTINE_PERIOD);
+        self.apply().await
+    }
+
+    async fn apply(&mut self) -> Result<(), Error> {
         let started = Instant::now();
         let (view, pods) = (self.shared.view.borrow().clone(), self.shared.link.pods.borrow().clone());
         let enforced = Enforced { revision: view.position.revision, pods: pods.clone() };
@@ -127,6 +171,7 @@ impl Sync {
             Some(rules) => rules,
             None => {
                 let mut rules = Rules::new(self.place.clone(), self.own);
+                rules.quarantined.clone_from(&self.quarantined);
                 self.cleanup.complete = true;
                 let probe = self.nft.run(&dns_fallback::zone_probe(&table)).await;
                 rules.conntrack_zones = probe.inspect_err(|error| tracing::info!(%error, "no conntrack zones")).is_ok();
@@ -140,8 +185,8 @@ impl Sync {
         .await;
         self.cleanup.add_frontends(frontends);
         self.nft.run(&transaction).await?;
-        for why in std::mem::take(&mut self.rules.insert(rules).complaints) {
-            self.shared.problems.say("policy/", "PolicyTooLarge", why);
+        for (about, (reason, why)) in std::mem::take(&mut self.rules.insert(rules).complaints) {
+            self.shared.problems.say(&about, reason, why);
         }
         // Later, the connections of the address's new owner would be deleted too.
         if self.cleanup.has_reused_address(&enforced.pods) {

@@ -2,7 +2,7 @@
 //!
 //! A Service is called `NAMESPACE/NAME` throughout this crate.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -146,6 +146,19 @@ impl View {
         targets
     }
 
+    /// Indexes the slices of a Service, for callers that need the targets of all its ports.
+    pub fn port_index<'a>(&'a self, service: &str) -> PortIndex<'a> {
+        let mut index = PortIndex::default();
+        for (_, slice) in self.slices(&format!("{service}/")) {
+            for port in &slice.ports {
+                if let Ok(number @ 1..) = u16::try_from(port.port) {
+                    index.0.entry((port.name.as_str(), port.protocol)).or_default().push((number, slice));
+                }
+            }
+        }
+        index
+    }
+
     /// The API ports of all masters.
     pub fn masters(&self) -> Vec<SocketAddr> {
         let https = pb::Port { name: "https".into(), ..Default::default() };
@@ -226,6 +239,22 @@ impl View {
             DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. } => key.clone(),
         });
         Changes(keys.collect())
+    }
+}
+
+/// The slices of one Service by the name and protocol of a port, each with the number of that port.
+#[derive(Default)]
+pub struct PortIndex<'a>(BTreeMap<(&'a str, i32), Vec<(u16, &'a pb::Slice)>>);
+
+impl<'a> PortIndex<'a> {
+    /// Returns at most `limit` targets of a port that are ready or draining.
+    pub fn targets(&self, port: &'a pb::Port, limit: usize) -> Vec<(SocketAddr, &'a pb::Endpoint)> {
+        let slices = self.0.get(&(port.name.as_str(), port.protocol)).into_iter().flatten();
+        let targets = slices.flat_map(|&(number, slice)| {
+            let serving = slice.endpoints.iter().filter(|one| one.ready || one.draining);
+            serving.filter_map(move |one| Some((SocketAddr::new(one.address.parse().ok()?, number), one)))
+        });
+        targets.take(limit).collect()
     }
 }
 

@@ -35,6 +35,7 @@ pub mod link;
 pub mod node_problems;
 pub mod peer;
 pub mod pki;
+pub mod service_cost;
 pub mod streams;
 pub mod tls;
 pub mod token;

@@ -7,6 +7,7 @@
 
 mod certificates;
 mod classes;
+mod ingresses;
 mod limits;
 mod namespaces;
 pub mod nodes;
@@ -144,6 +145,12 @@ static ROWS: &[Row] = &[
         resources: &[("networking.k8s.io", "ingresses")],
         operations: &[Create],
         rule: Rule::Mutate(classes::of_ingress),
+    },
+    Row {
+        name: "ingress claims",
+        resources: &[("networking.k8s.io", "ingresses")],
+        operations: &[Create, Update],
+        rule: Rule::Mutate(ingresses::record_claims),
     },
     Row {
         name: "service addresses",

@@ -1,5 +1,7 @@
 //! One object as the proxies need it. Pure.
 
+use std::net::IpAddr;
+
 use base64::Engine as _;
 use control::admission::nodes::WIREGUARD_KEY;
 use control::controllers::loadbalancer;
@@ -95,17 +97,33 @@ pub fn service(service: &Value, settings: &network::Settings) -> pb::Service {
     }
 }
 
+/// Returns false for the addresses that would lead a proxy to its own node or to the cloud's metadata service.
+fn is_routable(address: IpAddr) -> bool {
+    let address = address.to_canonical();
+    let is_link_local = match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    };
+    !(is_link_local || address.is_loopback() || address.is_unspecified() || address.is_multicast())
+}
+
 /// Conditions that are not stated count as Kubernetes says: ready and serving, not terminating.
 pub fn slice(slice: &Value) -> pb::Slice {
+    // The masters of a cluster on one machine listen on loopback.
+    let is_api = meta::namespace(slice) == "default"
+        && entry(slice, "metadata.labels", "kubernetes.io/service-name") == Some("kubernetes");
     let endpoints = items(slice, "endpoints").iter().filter_map(|endpoint| {
         let conditions = &endpoint["conditions"];
+        let address = endpoint["addresses"][0].as_str()?.parse().ok().filter(|ip| is_api || is_routable(*ip))?;
+        // The API does not validate this name, and it becomes the label of a metric.
+        let pod = Some(text(endpoint, "targetRef.name")).filter(|name| objects::names::subdomain(name).is_empty());
         Some(pb::Endpoint {
-            address: endpoint["addresses"][0].as_str()?.parse::<std::net::IpAddr>().ok()?.to_string(),
+            address: address.to_string(),
             ready: conditions["ready"] != false,
             draining: conditions["serving"] != false && conditions["terminating"] == true,
             node: text(endpoint, "nodeName").into(),
             hostname: text(endpoint, "hostname").into(),
-            pod: text(endpoint, "targetRef.name").into(),
+            pod: pod.unwrap_or_default().into(),
         })
     });
     pb::Slice { ports: items(slice, "ports").iter().map(port).collect(), endpoints: endpoints.collect() }
@@ -133,6 +151,7 @@ pub fn ingress(ingress: &Value) -> pb::Ingress {
         paths: paths.collect(),
         default: backend(at(ingress, "spec.defaultBackend")),
         tls: items(ingress, "spec.tls").iter().map(tls).collect(),
+        default_only_for_hosts: false,
     }
 }
 

@@ -10,10 +10,15 @@
 //!
 //! **Invariant:** no proxy is sent an older state than it holds.
 
+mod budget;
 mod checks;
 mod compile;
 mod groups;
+mod hosts;
 mod items;
+mod policies;
+#[cfg(test)]
+mod tests;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Once};
@@ -28,9 +33,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::service::{Shared, node::NodeService};
-use compile::{Compiler, Items};
 use crate::sessions::WriteClass;
+use compile::{Compiler, Items, Warning};
 
+/// The Events of the compiler that wait to be written.
+const MAX_QUEUED_WARNINGS: usize = 1024;
 /// Versions that a proxy can resume from.
 const VERSIONS_MAX: usize = 64;
 /// Of what a proxy has written into an object.
@@ -106,6 +113,8 @@ impl Feed {
     async fn compile(self: Arc<Self>) {
         let (mut applied, settings) = (self.shared.replica.applied(), Arc::new(self.shared.config.settings.clone()));
         let mut kept: Option<Compiler> = None;
+        let (warnings, queued) = mpsc::channel(MAX_QUEUED_WARNINGS);
+        tokio::spawn(self.shutdown.clone().run_until_cancelled_owned(self.clone().write_events(queued)));
         loop {
             let (root, settings) = (self.shared.replica.root(), settings.clone());
             let quiet = |since| root.events_after(since).is_ok_and(|mut all| !all.any(|one| compile::depends_on(one)));
@@ -120,11 +129,33 @@ impl Feed {
                     kept = work.await.inspect_err(|error| tracing::error!(%error, "the network feed begins anew")).ok();
                 }
             }
-            if let Some(compiler) = &kept {
+            if let Some(compiler) = &mut kept {
                 self.publish(compiler);
+                for warning in std::mem::take(&mut compiler.warnings).into_values().flatten() {
+                    if let Err(error) = warnings.try_send(warning) {
+                        tracing::warn!(warning = ?error.into_inner(), "too many Events of the network feed are queued");
+                    }
+                }
             }
             if applied.changed().await.is_err() {
                 return;
+            }
+        }
+    }
+
+    /// Writes the compiler's warnings. Equal warnings of several masters become one Event.
+    async fn write_events(self: Arc<Self>, mut warnings: mpsc::Receiver<Warning>) {
+        while let Some(Warning { key, reason, message }) = warnings.recv().await {
+            let (root, mut cx) = (self.shared.replica.root(), self.shared.sessions.context());
+            let event = tokio::task::spawn_blocking(move || {
+                let notice = Notice { component: "hactl-proxy", kind: "Warning", reason, message: &message };
+                let event = emit::first_notice(&root, &record::parse(root.get(&key)?), &notice, &mut cx)?;
+                Some(Command { time_ms: cx.now_ms(), ..event })
+            });
+            if let Ok(Some(event)) = event.await
+                && let Err(error) = self.shared.replica.propose(event).await
+            {
+                tracing::warn!(%error, reason, "failed to write an Event of the network feed");
             }
         }
     }
@@ -215,10 +246,21 @@ impl Feed {
     }
 }
 
+/// Runs the compilation of one object. Returns `None` if it panics.
+fn contain<T>(key: &Key, work: impl FnOnce() -> T) -> Option<T> {
+    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
+    if result.is_err() {
+        tracing::error!(%key, "compiling an object for the network feed panicked");
+        metrics::counter!("hactl_panics_total", "component" => "network").increment(1);
+    }
+    result.ok()
+}
+
 /// What all nodes say alike is one Event.
 fn event(root: &State, node: &str, problem: &pb::Problem, cx: &mut Context) -> Option<Command> {
     let key = match Vec::from_iter(problem.about.split('/'))[..] {
         ["service", namespace, name] => Key::new("", "services", namespace, name),
+        ["policy", namespace, name] => Key::new(control::network::GROUP, "networkpolicies", namespace, name),
         ["ingress", namespace, name] => Key::new(control::network::GROUP, "ingresses", namespace, name),
         _ => Key::node(node),
     };

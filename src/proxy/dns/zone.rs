@@ -13,6 +13,8 @@ use crate::view::{Handle, View, parsed};
 const DOMAIN: &str = "cluster.local.";
 /// Of what is there, and of what is not.
 pub const TTL_S: u32 = 5;
+/// More SRV records do not fit into a message of 64 KiB.
+const MAX_SRV_RECORDS: usize = 2048;
 
 #[derive(Debug, PartialEq)]
 pub enum Found {
@@ -91,9 +93,7 @@ fn of_service(view: &View, name: &str, below: &[&str], kind: RecordType) -> Opti
             let target = Name::from_ascii(&service.external_name).ok()?.append_domain(&Name::root()).ok()?;
             Some(vec![RData::CNAME(CNAME(target))])
         }
-        [] if kind == RecordType::SRV => {
-            Some(service.ports.iter().flat_map(|port| servers(view, name, service, port)).collect())
-        }
+        [] if kind == RecordType::SRV => Some(servers(view, name, service, &service.ports)),
         [] if service.cluster_ips.is_empty() => addresses(&|_| true),
         [] => Some(parsed::<IpAddr>(&service.cluster_ips).map(RData::from).collect()),
         [wanted] => {
@@ -105,18 +105,21 @@ fn of_service(view: &View, name: &str, below: &[&str], kind: RecordType) -> Opti
                 .ports
                 .iter()
                 .find(|one| one.name == port && crate::tables::protocol_word(one.protocol()) == protocol)?;
-            some(servers(view, name, service, port))
+            some(servers(view, name, service, std::slice::from_ref(port)))
         }
         _ => None,
     }
 }
 
-fn servers(view: &View, name: &str, service: &pb::Service, port: &pb::Port) -> Vec<RData> {
+fn servers(view: &View, name: &str, service: &pb::Service, ports: &[pb::Port]) -> Vec<RData> {
     let server = |port, endpoint| Some(RData::SRV(SRV::new(0, 100, port, name_of(name, endpoint)?)));
+    let ports = ports.iter().take(MAX_SRV_RECORDS);
     if !service.cluster_ips.is_empty() {
-        return Vec::from_iter(port.port.try_into().ok().and_then(|port| server(port, None)));
+        return ports.filter_map(|port| server(port.port.try_into().ok()?, None)).collect();
     }
-    let ready = view.targets(name, port).into_iter().filter(|(_, endpoint)| endpoint.ready);
+    let index = view.port_index(name);
+    let targets = ports.flat_map(|port| index.targets(port, MAX_SRV_RECORDS)).take(MAX_SRV_RECORDS);
+    let ready = targets.filter(|(_, endpoint)| endpoint.ready);
     ready.filter_map(|(target, endpoint)| server(target.port(), Some(endpoint))).collect()
 }
 

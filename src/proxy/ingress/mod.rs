@@ -34,6 +34,10 @@ use routes::Routes;
 
 /// Of each of the two ports, and WebSockets.
 const CONNECTIONS_MAX: usize = 20_000;
+/// Requests that wait for a pod's response. One client, and one namespace, gets no more than are still free.
+const MAX_PENDING_REQUESTS: usize = 20_000;
+/// The request line and headers of HTTP/1.1, and so the buffer of a connection. nginx allows 32 KiB.
+const MAX_HEAD_BYTES: usize = 64 << 10;
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 /// A connection without a new request for so long ends, once those under way have.
 const IDLE_MAX: Duration = Duration::from_secs(75);
@@ -49,6 +53,8 @@ struct Proxy {
     routes: watch::Sender<Routes>,
     pods: Pods,
     websockets: sockets::Seats,
+    client_requests: sockets::Seats,
+    namespace_requests: sockets::Seats<String>,
 }
 
 /// One connection.
@@ -60,8 +66,14 @@ struct Client {
 }
 
 pub async fn run(shared: Arc<Shared>, gateway: IpAddr, http: TcpListener, https: TcpListener) {
-    let websockets = sockets::Seats::new(CONNECTIONS_MAX);
-    let proxy = Arc::new(Proxy { shared, routes: Default::default(), pods: Pods::new(gateway), websockets });
+    let proxy = Arc::new(Proxy {
+        shared,
+        routes: Default::default(),
+        pods: Pods::new(gateway),
+        websockets: sockets::Seats::new(CONNECTIONS_MAX),
+        client_requests: sockets::Seats::new(MAX_PENDING_REQUESTS),
+        namespace_requests: sockets::Seats::new(MAX_PENDING_REQUESTS),
+    });
     let mut views = proxy.shared.view.subscribe();
     let mut view = views.borrow().clone();
     proxy.route(view.clone()).await;
@@ -85,10 +97,15 @@ pub async fn run(shared: Arc<Shared>, gateway: IpAddr, http: TcpListener, https:
 
 impl Proxy {
     async fn route(&self, view: View) {
-        let routes = blocking(move || Routes::of(&view)).await;
-        for (ingress, why) in &routes.complaints {
-            self.shared.problems.say(ingress, "NotServed", why);
-        }
+        let (previous, problems) = (self.routes.borrow().key_pairs.clone(), self.shared.problems.clone());
+        let routes = blocking(move || {
+            let routes = Routes::of(&view, &previous);
+            for (ingress, why) in &routes.complaints {
+                problems.say(ingress, "NotServed", why);
+            }
+            routes
+        })
+        .await;
         self.routes.send_replace(routes);
     }
 
@@ -129,7 +146,7 @@ impl Proxy {
             }
         });
         let mut builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
-        builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_MAX);
+        builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_MAX).max_buf_size(MAX_HEAD_BYTES);
         builder.http2().timer(TokioTimer::new()).keep_alive_interval(IDLE_MAX);
         let mut connection = std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
         let stops = async {
@@ -161,6 +178,10 @@ impl Proxy {
         }
         let backend = self.routes.borrow().backend(&host, head.uri.path()).cloned();
         let backend = backend.ok_or((StatusCode::NOT_FOUND, "no Ingress has this host and path"))?;
+        let overloaded = (StatusCode::SERVICE_UNAVAILABLE, "too many requests are waiting");
+        let namespace = crate::tables::namespace_of(&backend.service).to_owned();
+        let _client_permit = self.client_requests.take(client.address).ok_or(overloaded)?;
+        let _namespace_permit = self.namespace_requests.take(namespace).ok_or(overloaded)?;
         let view = self.shared.view.borrow().clone();
         let Some(port) = backend.port(&view) else {
             let why = format!("the backend {} is no Service with endpoints and that TCP port", backend.service);

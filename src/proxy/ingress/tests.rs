@@ -28,7 +28,7 @@ fn hosts_and_paths_match_as_kubernetes_documents() {
     ];
     view.set("ingress/n/older", ingress(1, &paths));
     view.set("ingress/a/thief", ingress(2, &[("a.b", "/", false, "thief")]));
-    let routes = Routes::of(&view);
+    let routes = Routes::of(&view, &Default::default());
     for (host, path, expected) in [
         ("a.b", "/foo", "n/exact"),
         ("a.b", "/foo/", "n/prefix"),
@@ -42,6 +42,24 @@ fn hosts_and_paths_match_as_kubernetes_documents() {
         assert_eq!(routes.backend(host, path).map_or("", |backend| &backend.service), expected, "{host}{path}");
     }
     assert_eq!(routes.complaints, [("ingress/a/thief".into(), "a.b/ is an older Ingress's".into())]);
+}
+
+#[test]
+fn an_unrouted_path_of_a_host_never_reaches_another_tenant() {
+    let mut view = View::default();
+    view.set("ingress/shop/web", ingress(2, &[("shop.b", "/cart", false, "web"), ("*.c", "/cart", false, "web")]));
+    view.set("ingress/thief/all", ingress(1, &[("*.b", "/", false, "wildcard"), ("", "/", false, "any")]));
+    view.set("ingress/kube-system/acme", ingress(3, &[("", "/.well-known", false, "solver")]));
+    let routes = Routes::of(&view, &Default::default());
+    for (host, path, expected) in [
+        ("shop.b", "/login", ""),
+        ("shop.c", "/login", ""),
+        ("shop.b", "/.well-known/x", "kube-system/solver"),
+        ("other.b", "/login", "thief/wildcard"),
+        ("other", "/login", "thief/any"),
+    ] {
+        assert_eq!(routes.backend(host, path).map_or("", |backend| &backend.service), expected, "{host}{path}");
+    }
 }
 
 /// Says what it was asked, with a trailer; echoes what follows an upgrade.
@@ -95,6 +113,12 @@ async fn requests_of_every_protocol_pass_dead_pods_by_and_one_under_way_outlasts
     for (path, status) in [("/other", 404), ("/gone", 503), ("/web/%2e%2E/other", 400)] {
         assert_eq!(send(false, path, forged, "").await.status(), status, "{path}");
     }
+    let mut greedy = TcpStream::connect(address).await.expect("connected");
+    let head = format!("GET /web HTTP/1.1\r\nx: {}", "a".repeat(MAX_HEAD_BYTES));
+    greedy.write_all(&head.as_bytes()[..MAX_HEAD_BYTES]).await.expect("sent");
+    let mut status = [0; 12];
+    greedy.read_exact(&mut status).await.expect("answered");
+    assert_eq!(&status, b"HTTP/1.1 431");
     let grpc = send(true, "/web", ("content-type", "application/grpc"), "call").await.collect().await.expect("whole");
     assert_eq!(grpc.trailers().expect("trailers")["grpc-status"], "0");
     assert!(grpc.to_bytes().starts_with(b"HTTP/2.0"));

@@ -30,8 +30,9 @@ fn script_file(script: &str) -> std::io::Result<File> {
     Ok(file)
 }
 
-fn spawn(script: File) -> Result<Child, Error> {
+fn spawn(script: File, options: &[&str]) -> Result<Child, Error> {
     let mut command = Command::new("nft");
+    command.args(options);
     command.args(["-f", "-"]).stdin(script).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     command.spawn().map_err(Error::of("nft cannot be started; install the package nftables"))
 }
@@ -43,11 +44,24 @@ impl Nft {
 
     /// What it printed.
     pub async fn run(&self, script: &str) -> Result<String, Error> {
+        self.execute(script, &[]).await
+    }
+
+    /// Has the kernel validate the script without applying it.
+    ///
+    /// # Errors
+    /// When it would be rejected.
+    pub async fn check(&self, script: &str) -> Result<(), Error> {
+        self.execute(script, &["--check"]).await.map(drop)
+    }
+
+    async fn execute(&self, script: &str, options: &[&str]) -> Result<String, Error> {
         if script.is_empty() {
             return Ok(String::new());
         }
         let script = script.to_owned();
-        let child = spawn(crate::run::blocking(move || script_file(&script)).await.map_err(Error::of("nft"))?)?;
+        let script = crate::run::blocking(move || script_file(&script)).await.map_err(Error::of("nft"))?;
+        let child = spawn(script, options)?;
         {
             let mut processes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             processes.push_front(child.id().unwrap_or(0));

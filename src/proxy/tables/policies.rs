@@ -4,7 +4,7 @@
 //! Rules speak of the connection, not the packet: its client is `ct original saddr`, its server, whichever Service led there,
 //! `ct reply saddr`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
@@ -13,7 +13,7 @@ use rpc::pb::{self, Protocol};
 
 use super::dns_fallback::FALLBACK_MARK;
 use super::table::Fragment;
-use super::{Given, OwnPorts, Place, gateway, protocol_word};
+use super::{Complaints, Given, OwnPorts, Place, gateway, protocol_word};
 use crate::view::parsed;
 
 fn group_set(id: u64) -> String {
@@ -22,11 +22,52 @@ fn group_set(id: u64) -> String {
 
 /// For one pod and way. Each is a step for every packet, and time of `nft` that all Services wait for.
 const RULES_MAX: usize = 1000;
+/// The size of all distinct chains of one namespace's pods on this node.
+const MAX_NAMESPACE_BYTES: usize = 2 << 20;
+/// Each rule costs this many bytes beside its text.
+const RULE_OVERHEAD_BYTES: usize = 128;
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Direction {
+    Ingress,
+    Egress,
+}
+
+/// The part of a rule that matches a peer or a port.
+struct Match {
+    text: String,
+    /// The group whose set it looks up.
+    group: Option<u64>,
+}
+
+/// One direction of a policy. Each pair of a port and a peer of one rule becomes a rule of the kernel.
+struct Allowed {
+    /// The rules for what the dataplane serves.
+    own: BTreeSet<String>,
+    /// The ports and the peers of each rule that has both.
+    rules: Vec<(Vec<Match>, Vec<Match>)>,
+}
+
+/// The chains of one namespace.
 struct Writer<'a> {
     place: &'a Place,
     out: Fragment,
     groups: BTreeSet<u64>,
+    remaining_bytes: usize,
+}
+
+/// The pods of this node that the same policies isolate in one direction, by the indexes of these policies.
+type Isolated = BTreeMap<(Direction, Vec<usize>), Vec<IpAddr>>;
+
+impl Direction {
+    fn name(self) -> &'static str {
+        if self == Self::Ingress { "ingress" } else { "egress" }
+    }
+
+    fn rules(self, policy: &pb::Policy) -> Option<&[pb::PolicyRule]> {
+        let rules = if self == Self::Ingress { &policy.ingress } else { &policy.egress };
+        rules.as_ref().map(|rules| rules.rules.as_slice())
+    }
 }
 
 /// Ranges of numbers, both ends included, as a literal set: in one none may overlap.
@@ -63,83 +104,151 @@ fn remainder(place: &Place, block: &pb::Block) -> Vec<(u128, u128)> {
     left
 }
 
-/// With the groups that it names. `complaints` gets what was left out.
+/// Returns the policies of a namespace by name, and the pods of this node that they isolate.
+fn isolated<'a>(place: &Place, given: &'a Given, namespace: &str) -> (Vec<(&'a str, &'a pb::Policy)>, Isolated) {
+    let pods =
+        Vec::from_iter(given.pods.values().filter(|pod| pod.namespace == namespace && place.speaks(pod.address)));
+    let policies = Vec::from_iter(given.view.policies(&format!("{namespace}/")).take_while(|_| !pods.is_empty()));
+    // A policy whose selector cannot be read isolates every pod.
+    let selectors = policies.iter().map(|(_, policy)| LabelSelector::parse(&policy.selector).unwrap_or_default());
+    let (selectors, mut isolated) = (Vec::from_iter(selectors), Isolated::new());
+    for pod in pods {
+        let selecting = Vec::from_iter((0..policies.len()).filter(|index| selectors[*index].matches(&pod.labels)));
+        for direction in [Direction::Ingress, Direction::Egress] {
+            let indexes = selecting.iter().copied().filter(|index| direction.rules(policies[*index].1).is_some());
+            let indexes = Vec::from_iter(indexes);
+            if !indexes.is_empty() {
+                isolated.entry((direction, indexes)).or_default().push(pod.address);
+            }
+        }
+    }
+    (policies, isolated)
+}
+
+fn add_chain(out: &mut Fragment, direction: Direction, pods: &[IpAddr], allowed: &str) {
+    let chain = out.shared_chain("allowed", &format!("{allowed}drop"));
+    for pod in pods {
+        out.entry(&format!("{}-policies", direction.name()), pod, format!("jump {chain}"));
+    }
+}
+
+/// Returns chains that isolate the same pods as [`fragment`] does, and allow nothing.
+pub fn deny_all(place: &Place, given: &Given, namespace: &str) -> Fragment {
+    let mut out = Fragment::default();
+    for ((direction, _), pods) in isolated(place, given, namespace).1 {
+        add_chain(&mut out, direction, &pods, "");
+    }
+    out
+}
+
+/// Returns the chains of one namespace's pods, and the groups that they name. Rules beyond a limit allow nothing, and
+/// `complaints` gets the policy at which it was reached.
 pub fn fragment(
     place: &Place,
     own: OwnPorts,
-    Given { view, pods, .. }: &Given,
-    complaints: &mut BTreeSet<String>,
+    given: &Given,
+    namespace: &str,
+    complaints: &mut Complaints,
 ) -> (Fragment, BTreeSet<u64>) {
-    let mut writer = Writer { place, out: Fragment::default(), groups: BTreeSet::new() };
-    let mut api = view.masters();
+    let (policies, isolated) = isolated(place, given, namespace);
+    let mut api = given.view.masters();
     api.push(SocketAddr::new(gateway(place.services), 443));
-    for pod in pods.values().filter(|pod| place.speaks(pod.address)) {
-        let (mut ingress, mut egress) = (None::<Vec<_>>, None::<Vec<_>>);
-        for (_, policy) in view.policies(&format!("{}/", pod.namespace)) {
-            if LabelSelector::parse(&policy.selector).is_ok_and(|selector| !selector.matches(&pod.labels)) {
-                continue;
-            }
-            for (all, way) in [(&mut ingress, &policy.ingress), (&mut egress, &policy.egress)] {
-                if let Some(way) = way {
-                    all.get_or_insert_default().extend(&way.rules);
-                }
+    let (out, groups, mut compiled) = (Fragment::default(), BTreeSet::new(), BTreeMap::new());
+    let mut writer = Writer { place, out, groups, remaining_bytes: MAX_NAMESPACE_BYTES };
+    for ((direction, indexes), pods) in isolated {
+        for index in &indexes {
+            let rules = direction.rules(policies[*index].1).unwrap_or_default();
+            compiled.entry((direction, *index)).or_insert_with(|| Allowed::new(place, own, &api, rules, direction));
+        }
+        let all = Vec::from_iter(indexes.iter().map(|index| &compiled[&(direction, *index)]));
+        let own_rules = BTreeSet::from_iter(all.iter().flat_map(|allowed| &allowed.own));
+        let (mut lines, mut count) = (String::from_iter(own_rules.iter().map(|rule| rule.as_str())), own_rules.len());
+        for (index, allowed) in indexes.iter().zip(all) {
+            if let Err(limit) = writer.allow(allowed, &mut lines, &mut count) {
+                let message = format!("spec.{} allows only a part of its traffic, because {limit}", direction.name());
+                complaints.insert(format!("policy/{}", policies[*index].0), ("PolicyTooLarge", message));
+                break;
             }
         }
-        for (way, direction, rules) in [("ingress", "original", ingress), ("egress", "reply", egress)] {
-            let Some(rules) = rules else { continue };
-            let to_own = BTreeSet::from_iter(
-                rules.iter().filter(|_| way == "egress").flat_map(|rule| allow_own(place, own, &api, rule)),
-            );
-            let mut lines = to_own.into_iter().chain(rules.iter().flat_map(|rule| writer.allow(rule, direction)));
-            let allowed = String::from_iter(lines.by_ref().take(RULES_MAX));
-            complaints.extend(lines.next().map(|_| {
-                format!(
-                    "the {way} policies of a pod in {} make more than {RULES_MAX} rules; the last allow nothing",
-                    pod.namespace
-                )
-            }));
-            let chain = writer.out.shared_chain("allowed", &format!("{allowed}drop"));
-            writer.out.entry(&format!("{way}-policies"), pod.address, format!("jump {chain}"));
-        }
+        add_chain(&mut writer.out, direction, &pods, &lines);
     }
     (writer.out, writer.groups)
 }
 
-impl Writer<'_> {
-    fn group(&mut self, id: u64, more: &str) -> String {
-        self.groups.insert(id);
-        self.out.set(&group_set(id), &format!("type {}{more}", self.place.words().1));
-        group_set(id)
-    }
-
-    /// `direction`: the one whose source the peer is.
-    fn allow(&mut self, rule: &pb::PolicyRule, direction: &str) -> Vec<String> {
-        let (place, (ip, _)) = (self.place, self.place.words());
-        let peer = format!("ct {direction} {ip} saddr");
-        let mut peers =
-            Vec::from_iter(rule.groups.iter().take(RULES_MAX + 1).map(|id| format!("{peer} @{}", self.group(*id, ""))));
-        peers.extend(rule.anyone.then(String::new));
-        peers.extend((rule.ingress && direction == "original").then(|| format!("{peer} @gateways")));
-        let blocks = rule.blocks.iter().flat_map(|block| remainder(place, block)).collect();
-        let blocks = literal(blocks, |number| std::net::Ipv6Addr::from_bits(number).to_canonical().to_string());
-        peers.extend(blocks.map(|blocks| format!("{peer} {blocks}")));
-
-        let mut ports = Vec::from_iter(rule.ports.is_empty().then(String::new));
-        for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
-            let all = || rule.ports.iter().filter(move |port| port.protocol() == protocol);
-            let numbers = all().filter(|port| port.group.is_none()).map(|port| (port.first.into(), port.last.into()));
-            let numbers =
-                literal(numbers.collect(), |number| number.to_string()).map(|all| format!("ct reply proto-src {all}"));
-            let named = all().filter_map(|port| port.group).take(RULES_MAX + 1);
-            let named = named
-                .map(|id| format!("ct reply {ip} saddr . ct reply proto-src @{}", self.group(id, " . inet_service")));
-            ports.extend(named.chain(numbers).map(|port| format!("meta l4proto {} {port}", protocol_word(protocol))));
+impl Allowed {
+    fn new(place: &Place, own: OwnPorts, api: &[SocketAddr], rules: &[pb::PolicyRule], direction: Direction) -> Self {
+        let egress = rules.iter().filter(|_| direction == Direction::Egress);
+        let matches = rules.iter().map(|rule| (port_matches(place, rule), peer_matches(place, rule, direction)));
+        Self {
+            own: egress.flat_map(|rule| allow_own(place, own, api, rule)).collect(),
+            rules: matches
+                .filter(|(ports, peers)| !ports.is_empty() && !peers.is_empty())
+                .take(RULES_MAX + 1)
+                .collect(),
         }
-        ports
-            .iter()
-            .flat_map(|port| peers.iter().map(move |peer| format!("{port} {peer} return\n")))
-            .take(RULES_MAX + 1)
-            .collect()
+    }
+}
+
+impl From<String> for Match {
+    fn from(text: String) -> Self {
+        Self { text, group: None }
+    }
+}
+
+fn peer_matches(place: &Place, rule: &pb::PolicyRule, direction: Direction) -> Vec<Match> {
+    let side = if direction == Direction::Ingress { "original" } else { "reply" };
+    let peer = format!("ct {side} {} saddr", place.words().0);
+    let in_group = |id: u64| Match { text: format!("{peer} @{}", group_set(id)), group: Some(id) };
+    let mut peers = Vec::from_iter(rule.groups.iter().copied().take(RULES_MAX + 1).map(in_group));
+    peers.extend(rule.anyone.then(|| Match::from(String::new())));
+    peers.extend((rule.ingress && direction == Direction::Ingress).then(|| Match::from(format!("{peer} @gateways"))));
+    let blocks = rule.blocks.iter().flat_map(|block| remainder(place, block)).collect();
+    let blocks = literal(blocks, |number| std::net::Ipv6Addr::from_bits(number).to_canonical().to_string());
+    peers.extend(blocks.map(|blocks| Match::from(format!("{peer} {blocks}"))));
+    peers
+}
+
+fn port_matches(place: &Place, rule: &pb::PolicyRule) -> Vec<Match> {
+    let mut ports = Vec::from_iter(rule.ports.is_empty().then(|| Match::from(String::new())));
+    for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
+        let (ip, word) = (place.words().0, protocol_word(protocol));
+        let all = || rule.ports.iter().filter(move |port| port.protocol() == protocol);
+        ports.extend(all().filter_map(|port| port.group).take(RULES_MAX + 1).map(|id| Match {
+            text: format!("meta l4proto {word} ct reply {ip} saddr . ct reply proto-src @{}", group_set(id)),
+            group: Some(id),
+        }));
+        let numbers = all().filter(|port| port.group.is_none()).map(|port| (port.first.into(), port.last.into()));
+        let numbers = literal(numbers.collect(), |number| number.to_string());
+        ports.extend(numbers.map(|all| Match::from(format!("meta l4proto {word} ct reply proto-src {all}"))));
+    }
+    ports
+}
+
+impl Writer<'_> {
+    /// Appends the rules of one policy to a chain that has `count` of them.
+    ///
+    /// # Errors
+    /// The limit at which it stopped, as the end of a sentence.
+    fn allow(&mut self, allowed: &Allowed, lines: &mut String, count: &mut usize) -> Result<(), String> {
+        for (ports, peers) in &allowed.rules {
+            for (port, peer) in ports.iter().flat_map(|port| peers.iter().map(move |peer| (port, peer))) {
+                if *count >= RULES_MAX {
+                    return Err(format!("the policies of a pod make more than {RULES_MAX} rules"));
+                }
+                let bytes = port.text.len() + peer.text.len() + RULE_OVERHEAD_BYTES;
+                self.remaining_bytes = self.remaining_bytes.checked_sub(bytes).ok_or_else(|| {
+                    format!("the rules of its namespace exceed {MAX_NAMESPACE_BYTES} bytes on a node")
+                })?;
+                for (group, more) in [(port.group, " . inet_service"), (peer.group, "")] {
+                    if let Some(id) = group.filter(|id| self.groups.insert(*id)) {
+                        self.out.set(&group_set(id), &format!("type {}{more}", self.place.words().1));
+                    }
+                }
+                *lines += &format!("{} {} return\n", port.text, peer.text);
+                *count += 1;
+            }
+        }
+        Ok(())
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use rpc::pb::{self, Builtin, Protocol};
+use rpc::service_cost::ServiceCost;
 
 use super::base::{MASQUERADE, SERVICE};
 use super::table::Fragment;
@@ -95,9 +96,14 @@ pub fn frontends(place: &Place, own: OwnPorts, Given { view, taken, .. }: &Given
     let is_free = |ip: &IpAddr| {
         !(place.pods.contains(ip) || place.services.contains(ip) || ip.is_loopback() || taken.addresses.contains(ip))
     };
+    let (index, max_endpoints) = (view.port_index(name), ServiceCost::of(service).max_endpoints());
+    // Only a master of an older version sends such a Service.
+    if max_endpoints == 0 {
+        return all;
+    }
     for port in &service.ports {
         let (Ok(number), protocol) = (u16::try_from(port.port), port.protocol()) else { continue };
-        let mut targets = view.targets(name, port);
+        let mut targets = index.targets(port, max_endpoints);
         targets.retain(|(target, _)| place.speaks(target.ip()));
         let backends = |among: &dyn Fn(&str) -> bool| match own_port(own, service, port) {
             Some(own) => BTreeSet::from([SocketAddr::new(gateway(place.subnet), own)]),
@@ -152,6 +158,8 @@ pub fn frontends(place: &Place, own: OwnPorts, Given { view, taken, .. }: &Given
 pub fn fragment(place: &Place, name: &str, view: &View, frontends: &[Frontend]) -> Fragment {
     let (mut out, (ip, _)) = (Fragment::default(), place.words());
     let Some(service) = view.service(name) else { return out };
+    let ranges = place.ranges(&service.source_ranges);
+    let floating = BTreeSet::<IpAddr>::from_iter(parsed(&service.floating_ips));
     for frontend in frontends {
         let mut verdict = match frontend.backends.is_empty() {
             // A balancer in front finds out by the health check; until then its client's next try may reach another node.
@@ -164,14 +172,12 @@ pub fn fragment(place: &Place, name: &str, view: &View, frontends: &[Frontend]) 
             verdict = format!("goto {}", out.shared_chain("affinity", &format!("{rules}{verdict}")));
         }
         if frontend.restricted {
-            let allowed = place.ranges(&service.source_ranges).map(|ranges| format!("{ip} saddr {ranges} {verdict}"));
+            let allowed = ranges.as_ref().map(|ranges| format!("{ip} saddr {ranges} {verdict}"));
             verdict =
                 format!("goto {}", out.shared_chain("sources", &format!("{}\ndrop", allowed.unwrap_or_default())));
         }
         out.entry(frontend.map(), frontend.key(), verdict);
-        if let Some(address) =
-            frontend.address.filter(|address| parsed(&service.floating_ips).any(|one: IpAddr| one == *address))
-        {
+        if let Some(address) = frontend.address.filter(|address| floating.contains(address)) {
             out.element("floating", address);
         }
     }

@@ -96,6 +96,11 @@ impl Table {
         })
     }
 
+    /// Returns whether the next transaction replaces the whole table.
+    pub fn is_replaced(&self) -> bool {
+        self.before.is_none()
+    }
+
     /// The next transaction replaces the kernel's table whole.
     pub fn distrust(&mut self) {
         self.before = None;

@@ -65,6 +65,7 @@ fn traffic_finds_its_way_between_machines_and_only_where_it_may() {
     ingress::serves_with_the_newest_certificate(scene);
     host_ports::udp_senders_reach_each_new_pod(scene);
     host_ports::the_ingress_yields_its_ports_and_returns(scene);
+    policies::forged_sources_are_dropped(scene);
     policies::keep_out(scene);
     policies::keep_in(scene);
     ingress::a_rollout_loses_no_request_and_all_are_counted(scene);

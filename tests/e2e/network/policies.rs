@@ -16,6 +16,24 @@ fn set(lab: &Lab, namespace: &str, spec: &str) {
     lab.kubectl.apply(&format!("{head}\nspec: {{{spec}}}"));
 }
 
+/// A pod with raw sockets cannot pose as its node or as a pod of another node, even on the same bridge.
+pub fn forged_sources_are_dropped(Scene { a, b, shell, .. }: &Scene) {
+    use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrIn, bind, setsockopt, socket, sockopt};
+    let receiver = a.within(|| std::net::UdpSocket::bind("0.0.0.0:93")).expect("bound");
+    receiver.set_read_timeout(Some(crate::support::PATIENCE)).expect("set");
+    let gateway = format!("{}.1", a.1.rsplit_once('.').expect("an address").0);
+    for source in [&b.1, &gateway, &shell.1] {
+        let sender = shell.within(|| socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None));
+        let sender = sender.expect("a socket");
+        setsockopt(&sender, sockopt::IpTransparent, &true).expect("set");
+        let address = SockaddrIn::from(std::net::SocketAddrV4::new(source.parse().expect("an address"), 0));
+        bind(std::os::fd::AsRawFd::as_raw_fd(&sender), &address).expect("bound");
+        std::net::UdpSocket::from(sender).send_to(b"?", (a.1.as_str(), 93)).expect("sent");
+    }
+    let (_, first) = receiver.recv_from(&mut [0]).expect("the honest packet arrives");
+    assert_eq!(first.ip().to_string(), shell.1);
+}
+
 pub fn keep_out(Scene { lab, a, b, c, shell, router }: &Scene) {
     let allow =
         |rules: &str| set(lab, "default", &format!("podSelector: {{matchLabels: {{app: trio}}}}, ingress: [{rules}]"));

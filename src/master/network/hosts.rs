@@ -1,0 +1,163 @@
+//! Gives each host of the Ingresses to the namespace that claimed it first, and removes it from the others. Pure.
+//!
+//! `control::ingress_claims` defines the claims. Proxies receive only what is left, and need not know of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use control::ingress_claims::{self, CERTIFICATE_PREFIX, Claims, DEFAULT_BACKEND, SHARE_ANNOTATION, UNRECORDED};
+use objects::meta;
+use rpc::pb;
+use serde_json::Value;
+use state::{Key, Revision};
+
+/// An Ingress with everything that it asks for.
+#[derive(PartialEq)]
+pub struct Claimant {
+    item: pb::Ingress,
+    created: Revision,
+    claims: Claims,
+    shared_with: BTreeSet<String>,
+}
+
+/// The outcome for one Ingress.
+pub struct Resolution {
+    pub key: Key,
+    pub item: pb::Ingress,
+    /// The message of an Event about the routes that it has lost.
+    pub conflict: Option<String>,
+}
+
+/// The Ingresses of hactl's class.
+#[derive(Default)]
+pub struct Hosts {
+    claimants: BTreeMap<Key, Claimant>,
+    /// The names that each Ingress has lost. No set is empty.
+    lost: BTreeMap<Key, BTreeSet<String>>,
+    changed: BTreeSet<Key>,
+}
+
+fn wildcard(host: &str) -> Option<String> {
+    host.split_once('.').map(|(_, domain)| format!("*.{domain}"))
+}
+
+/// Returns the name and the broader ones, whose traffic a claim of it would divert.
+fn covering_names(name: &str) -> Vec<String> {
+    let mut names = vec![name.to_owned()];
+    if name.starts_with('/') {
+        names.extend(name.match_indices('/').map(|(at, _)| name[..at.max(1)].to_owned()));
+    } else if name != DEFAULT_BACKEND {
+        names.extend(wildcard(name));
+    }
+    names
+}
+
+impl Claimant {
+    /// `item` is the compiled `ingress`, and `created` the revision of its creation.
+    pub fn new(ingress: &Value, item: pb::Ingress, created: Revision) -> Self {
+        let namespaces = meta::annotation(ingress, SHARE_ANNOTATION).split_terminator(',');
+        let shared_with = namespaces.map(|namespace| namespace.trim().to_owned()).collect();
+        Self { item, created, claims: ingress_claims::claims(ingress), shared_with }
+    }
+
+    fn without(&self, lost: &BTreeSet<String>) -> pb::Ingress {
+        let mut item = self.item.clone();
+        item.paths.retain(|path| !lost.contains(&ingress_claims::route_name(&path.host, &path.path)));
+        item.default_only_for_hosts = lost.contains(DEFAULT_BACKEND);
+        // The Secrets of the wildcard and default certificates that were lost, by host.
+        let mut shadowed = BTreeMap::new();
+        item.tls.retain_mut(|tls| {
+            let mut is_kept = |host: &str| {
+                let name = ingress_claims::certificate_name(host);
+                if lost.contains(&name) && name.starts_with(CERTIFICATE_PREFIX) {
+                    shadowed.entry(host.to_owned()).or_insert_with(|| tls.secret.clone());
+                }
+                !lost.contains(&name)
+            };
+            if tls.hosts.is_empty() {
+                return is_kept("");
+            }
+            tls.hosts.retain(|host| is_kept(host));
+            !tls.hosts.is_empty()
+        });
+        // They still serve the hosts of this Ingress.
+        let hosts = BTreeSet::from_iter(item.paths.iter().map(|path| &path.host).filter(|host| !host.is_empty()));
+        for host in hosts {
+            let secret = wildcard(host).and_then(|name| shadowed.get(&name)).or(shadowed.get(""));
+            item.tls.extend(secret.map(|secret| pb::IngressTls { hosts: vec![host.clone()], secret: secret.clone() }));
+        }
+        item
+    }
+}
+
+impl Hosts {
+    /// Replaces or removes an Ingress. [`Self::resolve`] returns its item.
+    pub fn set(&mut self, key: &Key, claimant: Option<Claimant>) {
+        if self.claimants.get(key) == claimant.as_ref() {
+            return;
+        }
+        match claimant {
+            Some(claimant) => self.claimants.insert(key.clone(), claimant),
+            None => self.claimants.remove(key),
+        };
+        self.changed.insert(key.clone());
+    }
+
+    /// Returns the Ingresses that changed, or have lost or regained a name. After a change it reads all claims once.
+    pub fn resolve(&mut self) -> Vec<Resolution> {
+        let mut changed = std::mem::take(&mut self.changed);
+        if changed.is_empty() {
+            return Vec::new();
+        }
+        let lost = self.find_lost();
+        let differs = |key: &&Key| lost.get(*key) != self.lost.get(*key);
+        changed.extend(lost.keys().chain(self.lost.keys()).filter(differs).cloned());
+        self.lost = lost;
+        let nothing = BTreeSet::new();
+        let resolution = |key: Key| {
+            let lost = self.lost.get(&key).unwrap_or(&nothing);
+            let item = self.claimants.get(&key)?.without(lost);
+            let has_hosts = item.paths.iter().any(|path| !path.host.is_empty());
+            let is_noticeable =
+                |name: &&String| !(name.starts_with(CERTIFICATE_PREFIX) || (*name == DEFAULT_BACKEND && has_hosts));
+            let conflict = lost.iter().find(is_noticeable).map(|name| {
+                format!(
+                    "{name:.253} is not served, because another namespace claimed it first; that namespace can share \
+                     it with the annotation {SHARE_ANNOTATION}"
+                )
+            });
+            Some(Resolution { key, item, conflict })
+        };
+        changed.into_iter().filter_map(resolution).collect()
+    }
+
+    fn find_lost(&self) -> BTreeMap<Key, BTreeSet<String>> {
+        let mut claims = Vec::new();
+        let mut shares = BTreeMap::<(&str, &str), Vec<&BTreeSet<String>>>::new();
+        for (key, claimant) in &self.claimants {
+            for (name, revision) in &claimant.claims {
+                claims.push(((*revision, claimant.created), key, name.as_str()));
+                if !claimant.shared_with.is_empty() {
+                    shares.entry((key.namespace.as_str(), name.as_str())).or_default().push(&claimant.shared_with);
+                }
+            }
+        }
+        claims.sort_by_key(|(order, ..)| *order);
+        let (mut owners, mut lost) = (BTreeMap::<&str, &str>::new(), BTreeMap::<Key, BTreeSet<String>>::new());
+        for ((revision, _), key, name) in claims {
+            let namespace = key.namespace.as_str();
+            let permits = |covering: &String| {
+                owners.get_key_value(covering.as_str()).is_none_or(|(owned, owner)| {
+                    let mut lists = shares.get(&(*owner, *owned)).into_iter().flatten();
+                    *owner == namespace || lists.any(|list| list.contains(namespace) || list.contains("*"))
+                })
+            };
+            let is_owner = owners.get(name) == Some(&namespace);
+            if revision == UNRECORDED || is_owner || covering_names(name).iter().all(permits) {
+                owners.entry(name).or_insert(namespace);
+            } else {
+                lost.entry(key.clone()).or_default().insert(name.to_owned());
+            }
+        }
+        lost
+    }
+}

@@ -1,0 +1,265 @@
+//! Tenants against each other: budgets, the ownership of hosts, and extreme objects.
+
+use control::admission::{self, Operation};
+use control::ingress_claims::{CLAIMS_ANNOTATION, SHARE_ANNOTATION};
+use control::network::{GROUP, INGRESS_CONTROLLER};
+use prost::Message as _;
+use rpc::pb::feed_item::Item;
+use serde_json::{Value, json};
+use state::{EntryId, Op};
+
+use super::*;
+
+/// A state with a compiler that follows it.
+struct Cluster {
+    root: State,
+    compiler: Compiler,
+}
+
+fn named(name: &str, mut object: Value) -> Value {
+    let (namespace, short) = name.split_once('/').unwrap_or(("", name));
+    object["metadata"]["namespace"] = namespace.into();
+    object["metadata"]["name"] = short.into();
+    object
+}
+
+fn rules(routes: &[(&str, &str)]) -> Value {
+    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+    let rule = |(host, path)| json!({"host": host, "http": {"paths": [{"path": path, "backend": backend}]}});
+    json!({"spec": {"ingressClassName": "hactl", "rules": Value::from_iter(routes.iter().copied().map(rule))}})
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let root = State::default();
+        let mut cluster = Self { compiler: Compiler::new(&root, Arc::default()), root };
+        for namespace in ["a", "b", "c", "default"] {
+            cluster.store("", "namespaces", named(namespace, json!({})));
+        }
+        cluster.store(GROUP, "ingressclasses", named("hactl", json!({"spec": {"controller": INGRESS_CONTROLLER}})));
+        cluster
+    }
+
+    fn apply(&mut self, op: Op) {
+        let entry = EntryId { term: 1, index: self.root.applied().index + 1 };
+        let applied = self.root.apply(entry, &Command { ops: vec![op], ..Command::default() });
+        assert_eq!(applied.outcome.refusal, None);
+        self.compiler.follow(&self.root);
+    }
+
+    /// Writes an object without admission, as a master of an older version did for an Ingress.
+    fn store(&mut self, group: &str, resource: &str, mut object: Value) {
+        object["metadata"]["uid"] =
+            format!("{resource}/{}/{}", objects::meta::namespace(&object), objects::meta::name(&object)).into();
+        let kind = emit::kind(group, resource).expect("a kind");
+        self.apply(Op::put(record::put(kind, &object).expect("complete")));
+    }
+
+    /// Creates or replaces an Ingress as the API does.
+    fn admit(&mut self, name: &str, ingress: Value) {
+        let (kind, mut object) = (emit::kind(GROUP, "ingresses").expect("a kind"), named(name, ingress));
+        let key = record::key(kind, objects::meta::namespace(&object), objects::meta::name(&object));
+        let old = self.root.get(&key).map(|old| record::parse(old));
+        let mut request = admission::Request {
+            kind,
+            subresource: "",
+            operation: if old.is_some() { Operation::Update } else { Operation::Create },
+            object: &mut object,
+            old: old.as_ref(),
+            user: &Default::default(),
+            now: Default::default(),
+            seed: 0,
+            settings: &Default::default(),
+        };
+        admission::mutate(&mut request, &self.root).expect("admitted");
+        self.store(GROUP, "ingresses", object);
+    }
+
+    fn item(&self, key: &str) -> Option<Item> {
+        pb::FeedItem::decode(self.compiler.items.by_key.get(key)?.clone()).expect("an item").item
+    }
+
+    fn ingress(&self, name: &str) -> pb::Ingress {
+        let Some(Item::Ingress(ingress)) = self.item(&format!("ingress/{name}")) else { panic!("{name} is missing") };
+        ingress
+    }
+
+    fn routes(&self, name: &str) -> Vec<String> {
+        self.ingress(name).paths.iter().map(|path| format!("{}{}", path.host, path.path)).collect()
+    }
+
+    /// Returns the number of ingress rules of a policy.
+    fn allowed(&self, name: &str) -> usize {
+        let Some(Item::Policy(policy)) = self.item(&format!("policy/{name}")) else { panic!("{name} is missing") };
+        policy.ingress.expect("it isolates").rules.len()
+    }
+
+    /// Takes the warnings, and checks that a master that starts now would compile the same items.
+    fn warnings(&mut self) -> Vec<String> {
+        assert_eq!(self.compiler.items.digest, Compiler::new(&self.root, Arc::default()).items.digest);
+        let all = std::mem::take(&mut self.compiler.warnings).into_values().flatten();
+        let mut all = Vec::from_iter(all.map(|one| format!("{}/{} {}", one.key.namespace, one.key.name, one.reason)));
+        all.dedup();
+        all
+    }
+}
+
+#[test]
+fn a_host_stays_with_the_namespace_that_claimed_it_first() {
+    for route in [("shop.example", "/"), ("shop.example", "/login"), ("x.wild.example", "/"), ("", "/app/login")] {
+        let mut cluster = Cluster::new();
+        cluster.admit("a/old", rules(&[("own.example", "/")]));
+        cluster.admit("b/shop", rules(&[("shop.example", "/"), ("*.wild.example", "/"), ("", "/app")]));
+        let mut takeover = rules(&[("own.example", "/"), ("", "/other"), route]);
+        takeover["metadata"]["annotations"] = json!({CLAIMS_ANNOTATION: r#"{"*":0}"#, SHARE_ANNOTATION: "*"});
+        takeover["spec"]["tls"] = json!([{"hosts": ["shop.example"], "secretName": "s"}]);
+        cluster.admit("a/old", takeover);
+        assert_eq!(cluster.routes("a/old"), ["own.example/", "/other"], "{route:?}");
+        assert_eq!((cluster.ingress("a/old").tls.len(), cluster.routes("b/shop").len()), (0, 3));
+        assert_eq!(cluster.warnings(), ["a/old HostAlreadyClaimed"]);
+    }
+}
+
+#[test]
+fn a_host_passes_on_only_when_its_namespace_shares_or_releases_it() {
+    let (mut cluster, shop) = (Cluster::new(), rules(&[("shop.example", "/")]));
+    let mut other_class = shop.clone();
+    other_class["spec"]["ingressClassName"] = "nginx".into();
+    cluster.admit("c/shop", other_class);
+    for name in ["b/first", "a/shop", "c/shop", "b/second"] {
+        cluster.admit(name, shop.clone());
+    }
+    let served = |cluster: &Cluster| ["a/shop", "c/shop"].map(|name| cluster.routes(name).len());
+    cluster.apply(Op::delete(Key::new(GROUP, "ingresses", "b", "first")));
+    assert_eq!((served(&cluster), cluster.routes("b/second").len()), ([0, 0], 1));
+    let mut shared = shop;
+    shared["metadata"]["annotations"] = json!({SHARE_ANNOTATION: "x, c"});
+    cluster.admit("b/second", shared);
+    assert_eq!(served(&cluster), [0, 1]);
+    cluster.apply(Op::delete(Key::new(GROUP, "ingresses", "b", "second")));
+    assert_eq!(served(&cluster), [1, 0]);
+    cluster.warnings();
+}
+
+#[test]
+fn an_upgrade_unroutes_nothing_and_an_annotation_forged_before_it_gains_nothing() {
+    let mut cluster = Cluster::new();
+    let mut forged = rules(&[("own.example", "/")]);
+    forged["metadata"]["annotations"] = json!({CLAIMS_ANNOTATION: r#"{"shop.example":0}"#});
+    cluster.store(GROUP, "ingresses", named("c/old", forged));
+    for (name, path) in [("a/shop", "/"), ("b/shop", "/blog")] {
+        cluster.store(GROUP, "ingresses", named(name, rules(&[("shop.example", path)])));
+    }
+    cluster.admit("b/shop", rules(&[("shop.example", "/blog")]));
+    cluster.admit("c/old", rules(&[("shop.example", "/")]));
+    assert_eq!(["a/shop", "b/shop", "c/old"].map(|name| cluster.routes(name).len()), [1, 1, 0]);
+}
+
+#[test]
+fn a_later_wildcard_certificate_and_default_backend_serve_only_their_own_hosts() {
+    let mut cluster = Cluster::new();
+    for namespace in ["a", "b"] {
+        let mut ingress = rules(&[(&format!("{namespace}.example"), "/")]);
+        ingress["spec"]["tls"] = json!([{"hosts": ["*.example"], "secretName": "s"}]);
+        ingress["spec"]["defaultBackend"] = json!({"service": {"name": "web"}});
+        cluster.admit(&format!("{namespace}/site"), ingress);
+    }
+    for (name, host, is_limited) in [("a/site", "*.example", false), ("b/site", "b.example", true)] {
+        let ingress = cluster.ingress(name);
+        assert_eq!(ingress.tls, [pb::IngressTls { hosts: vec![host.into()], secret: "s".into() }]);
+        assert_eq!(ingress.default_only_for_hosts, is_limited);
+    }
+    assert!(cluster.warnings().is_empty());
+}
+
+#[test]
+fn a_policy_over_budget_allows_nothing_and_affects_no_other() {
+    let mut cluster = Cluster::new();
+    let env = Value::from_iter((0..10_000).map(|index| json!({"name": format!("V{index}"), "value": "x"})));
+    let container = json!({"env": env, "ports": [{"name": "p7", "containerPort": 80}]});
+    let pod = json!({"spec": {"containers": [container]}, "status": {"podIP": "10.0.0.1"}});
+    cluster.store("", "pods", named("a/wide", pod));
+    let policy = |name: &str, rule| named(name, json!({"spec": {"policyTypes": ["Ingress"], "ingress": [rule]}}));
+    let ports =
+        |count| json!({"ports": Value::from_iter((0..count).map(|index| json!({"port": format!("p{index}")})))});
+    let peers = |first: u32| {
+        let peer = |index| json!({"namespaceSelector": {"matchLabels": {"team": format!("t{index}")}}});
+        json!({"from": Value::from_iter((first..first + 200).map(peer))})
+    };
+    for (name, rule, allowed) in [
+        ("a/huge", ports(10_000), 0),
+        ("a/large", ports(1000), 1),
+        ("a/first", peers(0), 1),
+        ("a/same", peers(0), 1),
+        ("a/more", peers(200), 0),
+        ("b/more", peers(200), 1),
+    ] {
+        cluster.store(GROUP, "networkpolicies", policy(name, rule));
+        assert_eq!(cluster.allowed(name), allowed, "{name}");
+    }
+    assert_eq!(cluster.warnings(), ["a/huge PolicyTooLarge", "a/more PolicyTooLarge"]);
+    assert!(matches!(cluster.item("pod/a/wide"), Some(Item::Pod(peer)) if peer.groups.len() == 1));
+    for name in ["first", "same"] {
+        cluster.apply(Op::delete(Key::new(GROUP, "networkpolicies", "a", name)));
+    }
+    assert_eq!(cluster.allowed("a/more"), 1);
+}
+
+#[test]
+fn the_newest_services_of_a_namespace_over_budget_are_left_out() {
+    let mut cluster = Cluster::new();
+    let ports = Value::from_iter((1..=60).map(|port| json!({"port": port})));
+    let affinity = json!({"clientIP": {"timeoutSeconds": 1}});
+    let spec = json!({"clusterIPs": ["10.96.0.5"], "ports": ports, "sessionAffinityConfig": affinity});
+    let endpoints = Value::from_iter((1..=100).map(|last| json!({"addresses": [format!("10.0.0.{last}")]})));
+    let names = ["a/s5", "a/s4", "a/s3", "a/s2", "a/s1", "b/s1"];
+    for name in names {
+        cluster.store("", "services", named(name, json!({"spec": spec})));
+        let metadata = json!({"labels": {"kubernetes.io/service-name": &name[2..]}});
+        let slice = named(name, json!({"metadata": metadata, "endpoints": endpoints}));
+        cluster.store("discovery.k8s.io", "endpointslices", slice);
+    }
+    let served = |cluster: &Cluster| names.map(|name| cluster.item(&format!("service/{name}")).is_some());
+    assert_eq!(served(&cluster), [true, true, true, true, false, true]);
+    assert_eq!(cluster.warnings(), ["a/s1 NetworkLimitExceeded"]);
+    cluster.apply(Op::delete(Key::new("discovery.k8s.io", "endpointslices", "a", "s5")));
+    assert_eq!(served(&cluster), [true; 6]);
+}
+
+#[test]
+fn endpoints_lead_neither_to_the_node_itself_nor_into_a_metric() {
+    let addresses = ["127.0.0.1", "::ffff:127.0.0.1", "::1", "169.254.169.254", "0.0.0.0", "10.0.0.1"];
+    let endpoints = addresses.map(|address| json!({"addresses": [address], "targetRef": {"name": "a\"} 1\n"}}));
+    let slice = items::slice(&named("a/s", json!({"endpoints": endpoints})));
+    assert_eq!(slice.endpoints, [pb::Endpoint { address: "10.0.0.1".into(), ready: true, ..Default::default() }]);
+}
+
+#[test]
+fn a_panic_fails_one_object() {
+    assert_eq!(contain(&Key::default(), || -> u8 { panic!("a fault") }), None);
+}
+
+#[test]
+fn extreme_objects_compile_to_bounded_items_and_rules() {
+    let resources = ["nodes", "pods", "services", "endpointslices", "networkpolicies", "ingresses", "secrets"];
+    for seed in objects::extreme::seeds(0..4) {
+        let mut cluster = Cluster::new();
+        for extreme in objects::extreme::scene_of(seed, &resources) {
+            let mut object = extreme.object.clone();
+            if extreme.kind.plural == "ingresses" {
+                object["spec"]["ingressClassName"] = "hactl".into();
+            }
+            let (before, entry) = (cluster.compiler.items.clone(), cluster.root.applied().index + 1);
+            let ops = vec![Op::put(record::put(extreme.kind, &object).expect("complete"))];
+            // Another object may hold the same address.
+            cluster.root.apply(EntryId { term: 1, index: entry }, &Command { ops, ..Command::default() });
+            cluster.compiler.follow(&cluster.root);
+            let bytes: usize = cluster.compiler.items.since(&before).iter().map(|entry| entry.item.len()).sum();
+            assert!(bytes <= 4 << 20, "{bytes} bytes for {extreme}");
+        }
+        assert!(!cluster.warnings().iter().any(|warning| warning.ends_with("InternalError")), "seed {seed}");
+        let entries = cluster.compiler.items.since(&Items::default());
+        let script = proxy::bench::rules_for(pb::FeedUpdate { entries, full: true, position: None }, "default");
+        assert!(script.expect("no rule panics").len() <= 32 << 20, "seed {seed}");
+    }
+}
