@@ -3,7 +3,7 @@
 //! The choice starts at a place the seed gives, so that two masters rarely choose the same; `apply` lets one of them win
 //! and the other request is admitted again. The lowest part of each range is taken last, as it is where people choose.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
@@ -26,16 +26,53 @@ pub(super) fn allocate(request: &mut Request<'_>, root: &State) -> Result<(), De
 }
 
 /// Whoever names an external address gets all that the cluster sends there (CVE-2020-8554), so the operator says which may be named.
-pub(super) fn external_ips(request: &Request<'_>, _: &State) -> Result<(), Denied> {
-    let before = request.old.map(|old| meta::list(old, &["spec", "externalIPs"])).unwrap_or_default();
-    for (i, address) in meta::list(request.object, &["spec", "externalIPs"]).iter().enumerate() {
-        if !before.contains(address) && !request.settings.network.external_ips.contains(address.as_str().unwrap_or(""))
-        {
-            let why = "is not among the addresses that the masters' setting external-ips allows";
-            return Err(invalid(&format!("spec.externalIPs[{i}]"), address.clone(), why));
-        }
+/// Among those, a port of an address belongs to one namespace, and the addresses that hactl assigns to none.
+pub(super) fn external_ips(request: &Request<'_>, root: &State) -> Result<(), Denied> {
+    let (service, network) = (&*request.object, &request.settings.network);
+    let (addresses, ports) = (external_addresses(service), port_numbers(service));
+    let (old_addresses, old_ports) =
+        request.old.map(|old| (external_addresses(old), port_numbers(old))).unwrap_or_default();
+    if addresses.is_empty() || (addresses.is_subset(&old_addresses) && ports.is_subset(&old_ports)) {
+        return Ok(());
     }
-    Ok(())
+    let reject_first = |is_rejected: &dyn Fn(&str) -> bool, why: &str| {
+        let mut all = meta::list(service, &["spec", "externalIPs"]).iter().enumerate();
+        let found = all.find(|(_, value)| is_rejected(value.as_str().unwrap_or("")));
+        found.map_or(Ok(()), |(i, value)| Err(invalid(&format!("spec.externalIPs[{i}]"), value.clone(), why)))
+    };
+    // These come first, so that an address which is not allowed causes no search of all Services.
+    reject_first(
+        &|address| !old_addresses.contains(address) && !network.external_ips.contains(address),
+        "is not among the addresses that the masters' setting external-ips allows",
+    )?;
+    let is_virtual = |address: &str| network.virtual_ip.is_some_and(|ip| ip.to_string() == address);
+    reject_first(
+        &|address| !old_addresses.contains(address) && (is_virtual(address) || network.pool.contains(address)),
+        "is reserved by the masters' setting load-balancer-pool or virtual-ip",
+    )?;
+    let new_ports = &ports - &old_ports;
+    let mut taken = BTreeSet::new();
+    let others = root.list("", "services", None).filter(|(key, _)| key.namespace != meta::namespace(service));
+    for (_, other) in others {
+        if !std::str::from_utf8(&other.body).is_ok_and(|body| body.contains("\"externalIPs\":")) {
+            continue;
+        }
+        let other = record::parse(other);
+        let theirs = port_numbers(&other);
+        let (shares_any, shares_new) = (!theirs.is_disjoint(&ports), !theirs.is_disjoint(&new_ports));
+        let collides = |address: &&str| if old_addresses.contains(address) { shares_new } else { shares_any };
+        taken.extend(external_addresses(&other).into_iter().filter(collides).map(str::to_owned));
+    }
+    reject_first(&|address| taken.contains(address), "is used with the same port by a Service of another namespace")
+}
+
+fn external_addresses(service: &Value) -> BTreeSet<&str> {
+    meta::list(service, &["spec", "externalIPs"]).iter().filter_map(Value::as_str).collect()
+}
+
+fn port_numbers(service: &Value) -> BTreeSet<(&str, i64)> {
+    let ports = meta::list(service, &["spec", "ports"]).iter();
+    ports.filter_map(|port| Some((protocol(port), meta::int(port, &["port"])?))).collect()
 }
 
 fn kind_of(service: &Value) -> &str {
@@ -96,9 +133,10 @@ fn keep_node_ports(service: &mut Value, old: &Value) {
     if !wants_node_ports(old) || !wants_node_ports(service) {
         return;
     }
+    let old_ports = meta::list(old, &["spec", "ports"]).iter();
+    let by_name = BTreeMap::from_iter(old_ports.map(|port| (meta::text(port, &["name"]), port)));
     for port in ports_mut(service).iter_mut().filter(|port| node_port(port).is_none()) {
-        let name = meta::text(port, &["name"]);
-        let same = meta::list(old, &["spec", "ports"]).iter().find(|before| meta::text(before, &["name"]) == name);
+        let same = by_name.get(meta::text(port, &["name"])).copied();
         if let Some(number) = same.and_then(node_port).filter(|number| !now.contains(number)) {
             meta::set(port, &["nodePort"], number.into());
         }

@@ -497,6 +497,31 @@ fn service_addresses() {
 }
 
 #[test]
+fn a_port_of_an_external_address_belongs_to_one_namespace() {
+    let mut world = World::new();
+    world.settings.network.external_ips = "192.0.2.0/24".parse().expect("a range");
+    world.settings.network.pool = "192.0.2.10-20".parse().expect("a range");
+    let external =
+        |address: &str, port: u16| service("a", json!({"externalIPs": [address], "ports": [{"port": port}]}));
+    let mut first = external("192.0.2.1", 80);
+    first["metadata"]["namespace"] = "kube-public".into();
+    world.create("", "services", first);
+    for (address, port, expected) in
+        [("192.0.2.1", 80, "another namespace"), ("192.0.2.10", 80, "reserved"), ("198.51.100.1", 80, "external-ips")]
+    {
+        let error = create(&world, ("", "services"), external(address, port)).expect_err(expected).to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+    let old = create(&world, ("", "services"), external("192.0.2.1", 81)).expect("another port is free");
+    let update =
+        |new: &Value, old| admit(&world, &admin(), Operation::Update, ("", "services"), new.clone(), Some(old), 7);
+    let mut moved = old.clone();
+    moved["spec"]["ports"][0]["port"] = 80.into();
+    assert!(update(&moved, &old).is_err());
+    assert!(update(&moved, &moved).is_ok(), "a stored conflict does not block other changes");
+}
+
+#[test]
 fn node_ports_come_and_go_with_the_type() {
     let mut world = World::new();
     let spec = json!({"type": "NodePort", "ports": [{"name": "t", "port": 53}, {"name": "u", "port": 53, "protocol": "UDP"}, {"name": "x", "port": 80}]});
