@@ -534,7 +534,7 @@ fn network_settings(settings: &Settings) -> Result<control::network::Settings> {
     })
 }
 
-fn cloud_settings(settings: &Settings) -> Result<Option<control::cloud::Settings>> {
+pub(super) fn cloud_settings(settings: &Settings) -> Result<Option<control::cloud::Settings>> {
     let text = |name| settings.text(&format!("cloud-{name}")).unwrap_or_default().to_owned();
     let [provider, cluster, region, project, endpoint] =
         ["provider", "cluster", "region", "project", "endpoint"].map(text);

@@ -18,7 +18,7 @@ const SERVER: &str = "http://169.254.169.254";
 const ASK_EVERY: Duration = Duration::from_secs(2);
 /// The notice that AWS gives.
 const IMMINENT_S: i64 = 120;
-/// A pod that could read the user data would have the token of its pool. Port 53 stays open: Google's resolver is there.
+/// Keeps pods from the user data and the instance identity. Port 53 stays open: Google's resolver is there.
 const KEEP_PODS_OUT: &str = "add table ip hactl-metadata; add chain ip hactl-metadata pods { type filter hook forward priority -10; }; \
     flush table ip hactl-metadata; add rule ip hactl-metadata pods ip daddr { 169.254.169.254, 168.63.129.16 } tcp dport != 53 reject";
 
@@ -58,7 +58,13 @@ impl Metadata {
         Ok(["aws", "azure", "gcp"].contains(&provider).then(|| Self { provider: provider.into(), server, client }))
     }
 
-    async fn get(&self, path: &str) -> Result<String> {
+    /// Returns a client of the metadata server at the base URL `server`.
+    #[cfg(test)]
+    pub(crate) fn at(provider: &str, server: String, client: reqwest::Client) -> Self {
+        Self { provider: provider.into(), server, client }
+    }
+
+    pub(crate) async fn get(&self, path: &str) -> Result<String> {
         let (header, value) = match self.provider.as_str() {
             "aws" => {
                 let session = self
@@ -78,12 +84,17 @@ impl Metadata {
     /// # Errors
     /// When the server does not say.
     pub async fn name(&self) -> Result<String> {
+        Ok(node_name(&self.instance_name().await?))
+    }
+
+    /// Returns this machine's name as the provider spells it.
+    pub(crate) async fn instance_name(&self) -> Result<String> {
         let path = match self.provider.as_str() {
             "aws" => "latest/meta-data/instance-id",
             "azure" => "metadata/instance/compute/name?api-version=2021-02-01&format=text",
             _ => "computeMetadata/v1/instance/name",
         };
-        Ok(node_name(&self.get(path).await?))
+        self.get(path).await
     }
 
     async fn has_notice(&self) -> Result<bool> {

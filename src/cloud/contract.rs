@@ -16,6 +16,8 @@ pub struct Contract<'a> {
     /// Of a cluster that has nothing yet.
     pub cluster: &'a str,
     pub machine_type: &'a str,
+    /// Whether machines are made as for a cluster that joins them by instance identity.
+    pub instance_identity: bool,
     /// For one step.
     pub limit: Duration,
     /// Is told each part that has held.
@@ -61,6 +63,7 @@ impl Contract<'_> {
             machine_type: self.machine_type.into(),
             disk_gib: 30,
             user_data: "#!/bin/sh\n".into(),
+            instance_identity: self.instance_identity,
             ..Machine::default()
         };
         let network = Resource::Network(Network {

@@ -46,6 +46,8 @@ pub trait Host: Send + Sync {
     fn token(&self, owner: &str) -> rpc::token::Token;
     /// Makes these of them hold, and no other.
     async fn admit(&self, awaited: BTreeMap<String, Awaited>);
+    /// Deletes the records of instances that once joined and have since ended. `listed` names those that exist.
+    async fn prune_joined_instances(&self, listed: BTreeSet<String>);
 }
 
 /// No two of one are under way.
@@ -323,6 +325,9 @@ impl Controller {
             }
             Answer::List(asked_ms, doubted, listed) => {
                 self.seen.problem = listed.map(|listed| self.seen.take_list(&root, asked_ms, doubted, listed)).err();
+                if self.seen.problem.is_none() {
+                    self.host.prune_joined_instances(self.seen.instances.keys().cloned().collect()).await;
+                }
                 self.seen.problem.clone()
             }
             Answer::Shape(name, shape) => self.seen.shapes.entry(name).insert_entry(shape).get().clone().err(),

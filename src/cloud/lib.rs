@@ -23,6 +23,7 @@ pub mod environment;
 pub mod external;
 #[cfg(feature = "gcp")]
 mod gcp;
+pub mod identity;
 #[cfg(test)]
 mod tests;
 
@@ -64,8 +65,7 @@ pub trait Provider: Send + Sync {
 /// Names the setting that is wrong.
 pub fn from_config(settings: &Settings, calls: Arc<Calls>) -> Result<Arc<dyn Provider>> {
     check(settings)?;
-    // For the libraries that fetch credentials. That there is one already is as good.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    install_crypto_provider();
     Ok(match settings.provider.as_str() {
         #[cfg(feature = "aws")]
         "aws" => Arc::new(aws::Aws::new(settings, calls)),
@@ -76,6 +76,12 @@ pub fn from_config(settings: &Settings, calls: Arc<Calls>) -> Result<Arc<dyn Pro
         "external" => Arc::new(external::Client::new(settings, calls)?),
         other => return Err(Cause::Invalid.because(format!("cloud-provider: this build has no {other}"))),
     })
+}
+
+/// Sets the process's default for the libraries that fetch credentials.
+fn install_crypto_provider() {
+    // It fails only if there is a default already.
+    let _ = rustls::crypto::ring::default_provider().install_default();
 }
 
 fn check(Settings { provider, cluster, region, project, .. }: &Settings) -> Result<()> {

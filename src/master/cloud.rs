@@ -3,7 +3,7 @@
 //! Unlike the other leader loops it outlasts a lapse of the lease, in which it calls nobody: what it has asked the cloud may take
 //! minutes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::records;
 use crate::service::cluster::ClusterService;
-use crate::service::{Shared, status};
+use crate::service::{Shared, join_checks, status};
 
 /// A heartbeat and its way through another master take a second each.
 const MISSED: Duration = Duration::from_millis(2500);
@@ -66,7 +66,7 @@ impl Host {
                 .filter(|one| !one.names.is_empty())
                 .map(|one| (one.id.clone(), one)),
         );
-        for (owner, Awaited { master, names }) in awaited {
+        for (owner, Awaited { master, instance_identity, names }) in awaited {
             let (token, expires) = (cloud::Host::token(self, &owner), now.as_second() + TOKEN_LIFE_S);
             if stale.remove(&token.id).is_none_or(|has| has.names != names || expires - has.expires > TOKEN_LIFE_S / 2)
             {
@@ -80,6 +80,8 @@ impl Host {
                     description,
                     pin: token.pin,
                     names,
+                    instance_identity,
+                    ..Default::default()
                 };
                 records::propose(
                     replica,
@@ -164,6 +166,13 @@ impl cloud::Host for Host {
     async fn admit(&self, awaited: BTreeMap<String, Awaited>) {
         if let Err(status) = self.set_tokens(awaited).await {
             tracing::warn!(why = status.message(), "new machines wait for their tokens");
+        }
+    }
+
+    async fn prune_joined_instances(&self, listed: BTreeSet<String>) {
+        if let Err(status) = join_checks::prune_joined_instances(&self.shared.replica, &listed, self.shared.now()).await
+        {
+            tracing::warn!(why = status.message(), "failed to delete the records of ended instances");
         }
     }
 }

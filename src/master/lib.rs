@@ -74,7 +74,7 @@ pub use reachability::connect as probe_tcp;
 pub use run::run;
 pub use setup::{
     ClosedPeerPorts, Create, Created, Join, JoinMaster, Joined, check_peer_ports, closed_peer_ports, create, join,
-    noted_masters, probe, write_kubeconfig,
+    join_instance, noted_masters, probe, write_kubeconfig,
 };
 pub use store::StoreBounds;
 pub use trust::{Offline, renew_offline};

@@ -19,7 +19,7 @@ const RECOVERY: &str = "recovery";
 const TRIES: usize = 16;
 
 /// A join token as it is stored.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     #[serde(default)]
     pub id: String,
@@ -36,6 +36,15 @@ pub struct Token {
     /// Of the cloud controller's: the only machines that it admits.
     #[serde(default, skip_serializing_if = "std::collections::BTreeSet::is_empty")]
     pub names: std::collections::BTreeSet<String>,
+    /// It is valid only together with a proof of the machine's instance identity.
+    #[serde(default)]
+    pub instance_identity: bool,
+    /// The number of nodes that may join with it; 0: any number.
+    #[serde(default)]
+    pub nodes_max: u32,
+    /// The uids of the nodes that have joined with it; kept only if there is a limit.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeSet::is_empty")]
+    pub node_uids: std::collections::BTreeSet<String>,
 }
 
 /// One member id that was ever given out.
@@ -363,12 +372,12 @@ mod tests {
         let token = Token {
             id: "0a".into(),
             hash: "ff".into(),
-            names: Default::default(),
             master: true,
             node: false,
             expires: 7,
             description: "for \"b\"".into(),
             pin: "ee".into(),
+            ..Token::default()
         };
         let put = put(token_key("0a"), &token, false, jiff::Timestamp::UNIX_EPOCH);
         let record = Record {

@@ -165,6 +165,7 @@ pub(crate) async fn run_with(
         trust: trust.clone(),
         keys,
         rotations: Rotations::default(),
+        instance_verifier: config.settings.cloud.as_ref().and_then(cloud::identity::Verifier::for_provider),
         authorizer: Authorizer::default(),
         now: now.clone(),
         consensus,

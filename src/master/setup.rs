@@ -142,7 +142,21 @@ pub struct Joined {
 /// # Errors
 /// With the cause and the cure; nothing is written then. [`Error::Lost`] when it may have happened all the same.
 pub async fn join(options: &Join) -> Result<Joined, Error> {
+    join_instance(options, None).await
+}
+
+/// As [`join`]. With `cloud`, the request carries a proof of this machine's instance identity in that cloud.
+///
+/// # Errors
+/// Those of [`join`], or [`Error::Invalid`] when the metadata server gives no proof.
+pub async fn join_instance(options: &Join, cloud: Option<&control::cloud::Settings>) -> Result<Joined, Error> {
     let token = Token::parse(&options.token).map_err(|cause| Error::Invalid(cause.to_string()))?;
+    let instance_identity = match cloud {
+        Some(settings) => cloud::identity::prove(settings, &cloud::identity::challenge(&token.pin, &options.nonce))
+            .await
+            .map_err(|problem| Error::Invalid(format!("cannot get this machine's instance identity: {problem}")))?,
+        None => String::new(),
+    };
     let (peer_key, peer_csr) = signing_request()?;
     let (api_key, api_csr) = signing_request()?;
     let (node_key, node_csr) = signing_request()?;
@@ -164,6 +178,7 @@ pub async fn join(options: &Join) -> Result<Joined, Error> {
         replaces: options.replaces.clone().unwrap_or_default(),
         epoch: options.epoch,
         tunnel_probe_address: String::new(),
+        instance_identity,
     };
     let call = |mut client: JoinClient| {
         let request = request.clone();

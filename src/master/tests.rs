@@ -142,7 +142,7 @@ async fn a_master_starts_answers_and_admits_another() {
     assert_eq!((status.leader, status.members.len()), (1, 1), "{status:?}");
 
     let mut client = one.cluster().await;
-    let ask = pb::CreateTokenRequest { master: true, node: false, ttl_seconds: 60, description: String::new() };
+    let ask = pb::CreateTokenRequest { master: true, node: false, ttl_seconds: 60, ..Default::default() };
     let token = tokio::time::timeout(LIMIT, async {
         loop {
             match client.create_token(ask.clone()).await {
@@ -298,7 +298,7 @@ async fn a_node_that_asks_again_is_the_same_and_another_machine_is_not() {
     let one = first().await;
     one.leads().await;
     let mut client = one.cluster().await;
-    let ask = pb::CreateTokenRequest { master: false, node: true, ttl_seconds: 60, description: String::new() };
+    let ask = pb::CreateTokenRequest { master: false, node: true, ttl_seconds: 60, ..Default::default() };
     let token = tokio::time::timeout(LIMIT, async {
         loop {
             match client.create_token(ask.clone()).await {

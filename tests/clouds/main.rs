@@ -167,6 +167,8 @@ fn life(provider: &str, region: &str, id_prefix: &str) {
     assert!(cloud.hactl(&format!("cloud plan {flags} --region {region}")).unwrap().contains("3 masters"));
     assert_eq!(cloud.behind("show")["things"], json!([]));
     assert!(cloud.hactl(&format!("cloud up {flags} --region {region}")).unwrap().contains("masters: 3 of 3"));
+    let proven = cloud.behind("show")["proven"].take();
+    assert_eq!(proven.as_array().unwrap().len(), 3, "all machines but the first master prove their identity: {proven}");
     let node = cloud.until("there is a node", "nodes", |all| all.len() == 1).remove(0);
     assert!(
         text(&node, "spec.providerID").starts_with(id_prefix)

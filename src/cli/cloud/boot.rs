@@ -26,6 +26,9 @@ pub struct Boot {
     /// The join token, or the founder's secret
     #[arg(long, env = "HACTL_TOKEN", hide_env_values = true)]
     token: String,
+    /// Prove to the masters which of the cloud's instances this is
+    #[arg(long, action = clap::ArgAction::Set, default_value_t = false)]
+    instance_identity: bool,
     #[command(flatten)]
     flags: Flags,
 }
@@ -75,8 +78,9 @@ impl Boot {
     /// The token holds only once the leader has seen this machine in the cloud's list.
     async fn join(&self, settings: &Settings) -> Result<Installation> {
         let (name, since) = (self.name(settings).await?, Instant::now());
+        let cloud = crate::cli::run::cloud_settings(settings)?.filter(|_| self.instance_identity);
         for address in self.join.iter().cycle().take_while(|_| since.elapsed() < STEP_MAX) {
-            let joined = prepare::join(prepare::Join {
+            let options = prepare::Join {
                 data_dir: DATA_DIR.into(),
                 name: name.clone(),
                 address: address.clone(),
@@ -85,8 +89,8 @@ impl Boot {
                 node: self.master.is_none().then(|| name.clone()),
                 replaces: None,
                 flags: self.flags.clone(),
-            });
-            match joined.await {
+            };
+            match prepare::join_instance(options, cloud.as_ref()).await {
                 Ok(installation) => return Ok(installation),
                 Err(error) => eprintln!("not joined yet: {error:#}"),
             }

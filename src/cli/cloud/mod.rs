@@ -269,6 +269,7 @@ impl Check {
             provider: &*provider,
             cluster: &cloud.cluster,
             machine_type: &machine_type,
+            instance_identity: cloud.has_instance_identity(),
             limit: STEP_MAX,
             passed,
         }

@@ -150,8 +150,15 @@ impl Up {
         };
         let api_from = Ipv4Net::aggregate(&self.api_from).iter().map(ToString::to_string).collect();
         let masters = Masters { count: self.masters, machine_type: of_masters, image };
-        Spec::read(&Spec { zones, api_from, install, masters, groups: [("nodes".into(), nodes)].into() }.config_map())
-            .map_err(|why| anyhow!(why))
+        let spec = Spec {
+            zones,
+            api_from,
+            install,
+            masters,
+            groups: [("nodes".into(), nodes)].into(),
+            instance_identity: cloud.has_instance_identity(),
+        };
+        Spec::read(&spec.config_map()).map_err(|why| anyhow!(why))
     }
 
     fn install(&self) -> Result<Install> {
@@ -290,7 +297,7 @@ impl Order {
             place.kubeconfig()?.display()
         );
         let flags = [("master", name.as_str()), ("founder", &self.request_pem), ("pod-network", &self.pod_network)];
-        let user_data = boot::user_data(&self.cloud, &self.spec.install, &flags).replace(boot::TOKEN, &self.secret);
+        let user_data = boot::user_data(&self.cloud, &self.spec, &flags).replace(boot::TOKEN, &self.secret);
         make(
             provider,
             &name,

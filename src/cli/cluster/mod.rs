@@ -197,7 +197,16 @@ pub async fn revoke_token(access: &Access, id: &str) -> Result<()> {
 }
 
 pub async fn create_token(access: &Access, master: bool, node: bool, ttl: Duration, why: &str) -> Result<String> {
-    let mut client = connect(access).await?;
-    let request = pb::CreateTokenRequest { master, node, ttl_seconds: ttl.as_secs(), description: why.to_owned() };
-    Ok(client.create_token(timed(request)).await.map_err(refused)?.into_inner().token)
+    let (ttl_seconds, description) = (ttl.as_secs(), why.to_owned());
+    request_token(access, pb::CreateTokenRequest { master, node, ttl_seconds, description, nodes_max: 0 }).await
+}
+
+async fn request_token(access: &Access, request: pb::CreateTokenRequest) -> Result<String> {
+    let nodes_max = request.nodes_max;
+    let created = connect(access).await?.create_token(timed(request)).await.map_err(refused)?.into_inner();
+    if created.nodes_max != nodes_max {
+        revoke_token(access, &created.id).await?;
+        anyhow::bail!("the master does not support --max-nodes; upgrade all masters first");
+    }
+    Ok(created.token)
 }

@@ -124,6 +124,11 @@ pub fn init_after_preflight(options: Init) -> Result<Installation> {
 
 /// Checks a master's ports, then joins and prepares the data dir.
 pub async fn join(options: Join) -> Result<Installation> {
+    join_instance(options, None).await
+}
+
+/// As [`join`]. With `cloud`, this machine also proves its instance identity in that cloud.
+pub async fn join_instance(options: Join, cloud: Option<&control::cloud::Settings>) -> Result<Installation> {
     Installation::reject_existing(&options.data_dir)?;
     if options.master.is_some() {
         let settings = options.flags.resolve(&Default::default())?;
@@ -133,20 +138,25 @@ pub async fn join(options: Join) -> Result<Installation> {
         master::check_peer_ports(&options.request(String::new()), settings.text("listen-peer").unwrap_or_default())
             .await?;
     }
-    join_after_preflight(options).await
+    register(options, cloud).await
 }
 
 /// As [`join`], for a caller that has made those checks.
 pub async fn join_after_preflight(options: Join) -> Result<Installation> {
+    register(options, None).await
+}
+
+async fn register(options: Join, cloud: Option<&control::cloud::Settings>) -> Result<Installation> {
     let settings = options.flags.resolve(&Default::default())?;
     if options.master.is_some() {
         run::check_snapshot_dir(&options.data_dir, &settings)?;
     }
     let draft = Draft::begin(&options.data_dir)?;
     let asked = options.request(draft.nonce()?);
-    let joined = match master::join(&asked).await {
+    let joined = match master::join_instance(&asked, cloud).await {
         Ok(joined) => joined,
-        Err(error @ master::Error::Lost(_)) => {
+        // An instance is admitted with the first nonce that it used, and with no other.
+        Err(error) if cloud.is_some() || matches!(error, master::Error::Lost(_)) => {
             draft.keep_nonce();
             return Err(error.into());
         }

@@ -249,6 +249,7 @@ impl Replace {
             master: true,
             node: false,
             ttl_seconds: TOKEN_TTL.as_secs(),
+            nodes_max: 0,
             description: "for `hactl cluster replace`".to_owned(),
         };
         let created = client.create_token(super::timed(request)).await.map_err(super::refused);

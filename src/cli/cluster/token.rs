@@ -35,6 +35,9 @@ pub struct Create {
     /// How long it is valid
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = duration)]
     ttl: Duration,
+    /// How many nodes may join with it [default: any number]
+    #[arg(long, value_name = "NODES", value_parser = clap::value_parser!(u32).range(1..))]
+    max_nodes: Option<u32>,
     /// What it is for
     #[arg(long, value_name = "TEXT", default_value = "")]
     description: String,
@@ -81,7 +84,14 @@ impl Verb {
 impl Create {
     async fn run(self) -> Result<()> {
         let node = self.node || !self.master;
-        let token = super::create_token(&self.access, self.master, node, self.ttl, &self.description).await?;
+        let request = pb::CreateTokenRequest {
+            master: self.master,
+            node,
+            ttl_seconds: self.ttl.as_secs(),
+            description: self.description,
+            nodes_max: self.max_nodes.unwrap_or(0),
+        };
+        let token = super::request_token(&self.access, request).await?;
         if self.output.is_some() {
             println!(
                 "{}",

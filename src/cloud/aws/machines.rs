@@ -14,7 +14,7 @@ use crate::{CLUSTER_TAG, POOL_TAG, Result, last, own};
 /// The account that publishes Debian's images.
 const DEBIAN: &str = "136693071363";
 
-fn instance(found: &Value) -> Instance {
+pub(super) fn instance(found: &Value) -> Instance {
     let (id, zone, state) =
         (text(found, "instanceId"), text(found, "placement.availabilityZone"), text(found, "instanceState.name"));
     Instance {

@@ -6,6 +6,7 @@
 mod balancers;
 pub mod credentials;
 mod disks;
+mod identity;
 mod machines;
 mod network;
 mod query;
@@ -17,7 +18,7 @@ use control::cloud::Settings;
 use control::cloud::model::{Cause, Instance, Inventory, Made, Resource, Shape};
 use control::json::{items, text};
 use serde_json::{Value, json};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OnceCell};
 
 use crate::environment::Environment;
 use crate::{CLUSTER_TAG, Calls, Provider, Result, found, not_ours, own, patiently};
@@ -37,6 +38,8 @@ pub struct Aws {
     credentials: CredentialCache,
     /// While a free device name is chosen and taken.
     attaching: Mutex<()>,
+    /// The id of the account that the credentials belong to.
+    account: OnceCell<String>,
 }
 
 /// One of EC2's.
@@ -105,7 +108,8 @@ impl Aws {
             calls.trust_only(ca_bundle);
         }
         let credentials = CredentialCache::new(&settings.region, environment.aws_ca_bundle());
-        Self { settings: settings.clone(), calls, environment, credentials, attaching: Mutex::default() }
+        let (attaching, account) = Default::default();
+        Self { settings: settings.clone(), calls, environment, credentials, attaching, account }
     }
 
     fn cluster(&self) -> &str {

@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use aws_credential_types::Credentials;
 use aws_sigv4::http_request::{SignableBody, SignableRequest, sign};
 use control::cloud::model::{Cause, Problem};
 use control::json;
@@ -17,6 +18,9 @@ pub const EC2: Service = ("ec2", "2016-11-15");
 pub const ELB: Service = ("elasticloadbalancing", "2015-12-01");
 pub const SCALING: Service = ("autoscaling", "2011-01-01");
 pub const IAM: Service = ("iam", "2010-05-08");
+pub const STS: Service = ("sts", "2011-06-15");
+/// The header that every request has.
+pub const FORM: (&str, &str) = ("content-type", "application/x-www-form-urlencoded; charset=utf-8");
 
 /// By a part of the error's code; the first that fits.
 #[rustfmt::skip]
@@ -30,37 +34,46 @@ const CAUSES: &[(Cause, &[&str])] = &[
 ];
 
 impl Aws {
-    async fn signed(&self, service: Service, body: String) -> Result<http::Request<String>> {
-        let region = if service == IAM { "us-east-1" } else { &self.settings.region };
+    pub(super) fn url(&self, service: Service) -> String {
         let service_id = match service {
             ELB => "ELASTIC_LOAD_BALANCING_V2",
             SCALING => "AUTO_SCALING",
             IAM => "IAM",
+            STS => "STS",
             _ => "EC2",
         };
         let endpoint = match self.settings.endpoint.as_str() {
             "" => self.environment.aws_endpoint(service_id).unwrap_or_default(),
             given => given,
         };
-        let url = match endpoint {
+        match endpoint {
             "" if service == IAM => "https://iam.amazonaws.com/".to_owned(),
-            "" => format!("https://{}.{region}.amazonaws.com/", service.0),
+            "" => format!("https://{}.{}.amazonaws.com/", service.0, self.settings.region),
             given => format!("{given}/"),
-        };
-        let (identity, form) = (
-            self.credentials.get().await?.into(),
-            ("content-type", "application/x-www-form-urlencoded; charset=utf-8"),
-        );
+        }
+    }
+
+    pub(super) fn signed(
+        &self,
+        service: Service,
+        body: String,
+        credentials: Credentials,
+        headers: &[(&str, &str)],
+    ) -> Result<http::Request<String>> {
+        let region = if service == IAM { "us-east-1" } else { &self.settings.region };
+        let (url, identity) = (self.url(service), credentials.into());
         let signer = aws_sigv4::sign::v4::SigningParams::builder()
             .identity(&identity)
             .region(region)
             .name(service.0)
             .time(SystemTime::now());
         let signer = signer.settings(Default::default()).build().map_err(unavailable)?.into();
-        let signable = SignableRequest::new("POST", &url, [form].into_iter(), SignableBody::Bytes(body.as_bytes()))
-            .map_err(unavailable)?;
+        let signable =
+            SignableRequest::new("POST", &url, headers.iter().copied(), SignableBody::Bytes(body.as_bytes()))
+                .map_err(unavailable)?;
         let (signature, _) = sign(signable, &signer).map_err(unavailable)?.into_parts();
-        let mut request = http::Request::post(&url).header(form.0, form.1).body(body).map_err(unavailable)?;
+        let request = headers.iter().fold(http::Request::post(&url), |all, (name, value)| all.header(*name, *value));
+        let mut request = request.body(body).map_err(unavailable)?;
         signature.apply_to_request_http1x(&mut request);
         Ok(request)
     }
@@ -70,14 +83,17 @@ impl Aws {
         let mut pairs = vec![("Action".into(), action.into()), ("Version".into(), service.1.into())];
         flatten("", &parameters, if service == EC2 { "" } else { ".member" }, &mut pairs);
         let body = form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish();
-        let answer = self
-            .calls
-            .send(self.signed(service, body).await?, |status, text| refusal(service, action, status, text))
-            .await;
+        let request = self.signed(service, body, self.credentials.get().await?, &[FORM])?;
+        let answer = self.send(service, action, request).await;
         if answer.as_ref().is_err_and(|problem| problem.cause == Cause::Unauthenticated) {
             self.credentials.invalidate().await;
         }
-        let (_, text) = answer?;
+        answer
+    }
+
+    /// Sends a signed request and returns the result in its response.
+    pub(super) async fn send(&self, service: Service, action: &str, request: http::Request<String>) -> Result<Value> {
+        let (_, text) = self.calls.send(request, |status, text| refusal(service, action, status, text)).await?;
         let document = roxmltree::Document::parse(&text).map_err(unavailable)?;
         // Anybody else's page would read as an empty list.
         let root = Some(document.root_element()).filter(|root| root.tag_name().name().ends_with("Response"));

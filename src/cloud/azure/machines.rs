@@ -13,7 +13,7 @@ use super::rest::has_failed;
 use super::{Azure, zones};
 use crate::{Result, last};
 
-const MACHINES: &str = "Compute/virtualMachines";
+pub(super) const MACHINES: &str = "Compute/virtualMachines";
 const ADMIN: &str = "hactl";
 
 /// Azure makes no machine without a key. The private half of this one is forgotten at once; the user's comes with the user data.
@@ -26,6 +26,11 @@ fn nobodys_key() -> Result<String> {
         "ssh-ed25519 {}",
         BASE64_STANDARD.encode([b"\0\0\0\x0bssh-ed25519\0\0\0\x20", pair.public_key().as_ref()].concat())
     ))
+}
+
+/// Returns the name of a machine's scale set; it is empty for a master.
+pub(super) fn pool_of(machine: &Value) -> String {
+    last(text(machine, "properties.virtualMachineScaleSet.id")).to_lowercase()
 }
 
 impl Azure {
@@ -54,7 +59,7 @@ impl Azure {
             Instance {
                 id: format!("azure://{}", self.id(MACHINES, text(machine, "name"))),
                 name: crate::agent::node_name(text(machine, "name")),
-                pool: last(text(machine, "properties.virtualMachineScaleSet.id")).to_lowercase(),
+                pool: pool_of(machine),
                 zone: format!("{}-{}", self.settings.region, machine["zones"][0].as_str().unwrap_or("0")),
                 machine_type: text(machine, "properties.hardwareProfile.vmSize").into(),
                 address: text(interface, "properties.privateIPAddress").into(),

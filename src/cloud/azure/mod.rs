@@ -1,6 +1,7 @@
 //! Microsoft Azure: all in one resource group, named as the cluster. Here the network, routes and managed disks.
 
 mod balancers;
+mod identity;
 mod machines;
 mod rest;
 
@@ -10,7 +11,7 @@ use control::cloud::Settings;
 use control::cloud::model::{Cause, Disk, Instance, Inventory, Made, Network, Resource, Shape};
 use control::json::{count, items, text};
 use serde_json::{Value, json};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OnceCell};
 
 use crate::{Calls, Provider, Result, found, last, lost_disk, own};
 
@@ -33,6 +34,8 @@ pub struct Azure {
     networking: Mutex<()>,
     /// A machine takes one disk at a time.
     attaching: Mutex<()>,
+    /// The root certificates against which attested documents are verified.
+    roots: OnceCell<rustls::RootCertStore>,
 }
 
 /// Kubernetes calls zone `1` of a region `westeurope-1`.
@@ -42,8 +45,8 @@ fn zones(zone: &str) -> Value {
 
 impl Azure {
     pub fn new(settings: &Settings, calls: Arc<Calls>) -> Self {
-        let (token, networking, attaching) = Default::default();
-        Self { settings: settings.clone(), calls, token, networking, attaching }
+        let (token, networking, attaching, roots) = Default::default();
+        Self { settings: settings.clone(), calls, token, networking, attaching, roots }
     }
 
     fn group(&self) -> String {

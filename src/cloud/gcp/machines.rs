@@ -5,6 +5,7 @@ use control::json::{size, text};
 use serde_json::{Value, json};
 
 use super::Gcp;
+use super::accounts::{MASTERS, NODES};
 use super::rest::{Drift, problem};
 use crate::{CLUSTER_TAG, POOL_TAG, Result, last};
 
@@ -37,7 +38,17 @@ impl Gcp {
         };
         let disk = json!({"sourceImage": image, "diskSizeGb": machine.disk_gib.to_string(), "diskType": kind("diskTypes", "pd-balanced")});
         let spot = json!({"provisioningModel": "SPOT", "instanceTerminationAction": "STOP", "automaticRestart": false, "onHostMaintenance": "TERMINATE"});
-        let rights = json!([{"email": "default", "scopes": ["https://www.googleapis.com/auth/compute"]}]);
+        let account = |email: &str, scope: &str| {
+            let scope = format!("https://www.googleapis.com/auth/{scope}");
+            json!([{"email": email, "scopes": [scope]}])
+        };
+        let accounts = match (machine.instance_identity, pool) {
+            (true, None) => Some(account(&self.account_email(MASTERS), "compute")),
+            (true, Some(_)) => Some(account(&self.account_email(NODES), "userinfo.email")),
+            // A cluster from an earlier version may have no accounts of its own.
+            (false, None) => Some(account("default", "compute")),
+            (false, Some(_)) => None,
+        };
         json!({
             "description": self.mark(),
             "labels": {CLUSTER_TAG: self.settings.cluster, POOL_TAG: pool},
@@ -47,7 +58,7 @@ impl Gcp {
             "networkInterfaces": [{"subnetwork": self.subnetwork(), "accessConfigs": [{"type": "ONE_TO_ONE_NAT"}]}],
             "metadata": {"items": [{"key": "startup-script", "value": machine.user_data}]},
             "scheduling": machine.spot.then_some(spot),
-            "serviceAccounts": pool.is_none().then_some(rights),
+            "serviceAccounts": accounts,
         })
     }
 

@@ -1,6 +1,8 @@
 //! Google Cloud. Here the network, routes and persistent disks.
 
+mod accounts;
 mod balancers;
+mod identity;
 mod machines;
 mod rest;
 
@@ -22,6 +24,7 @@ pub struct Gcp {
     settings: Settings,
     calls: Arc<Calls>,
     credentials: Mutex<Option<google_cloud_auth::credentials::AccessTokenCredentials>>,
+    signing_keys: Mutex<Option<identity::SigningKeys>>,
 }
 
 /// Of `gce://project/zone/name`.
@@ -31,7 +34,7 @@ fn zone_of(id: &str) -> &str {
 
 impl Gcp {
     pub fn new(settings: &Settings, calls: Arc<Calls>) -> Self {
-        Self { settings: settings.clone(), calls, credentials: Mutex::default() }
+        Self { settings: settings.clone(), calls, credentials: Mutex::default(), signing_keys: Mutex::default() }
     }
 
     fn global(&self, rest: &str) -> String {
@@ -75,6 +78,7 @@ impl Gcp {
     }
 
     async fn ensure_network(&self, name: &str, network: &Network) -> Result<()> {
+        self.ensure_accounts().await?;
         self.keep(&self.global("networks"), name, Drift::Leave, json!({"autoCreateSubnetworks": false})).await?;
         self.keep(
             &self.regional("subnetworks"),
@@ -149,7 +153,8 @@ impl Gcp {
         let mut masters = self.all(&self.aggregated("instances"), cluster).await?;
         masters.retain(|one| one["labels"][crate::POOL_TAG].is_null());
         self.delete_each(masters).await?;
-        self.clear(&self.collections(), cluster).await
+        self.clear(&self.collections(), cluster).await?;
+        self.remove_accounts().await
     }
 
     async fn clear(&self, collections: &[String], prefix: &str) -> Result<()> {
@@ -242,6 +247,10 @@ impl Provider for Gcp {
                     .or_default()
                     .insert(text(&one, "name").into());
             }
+        }
+        for path in self.iam_resources().await? {
+            let kind = if path.contains("/roles/") { "role" } else { "serviceAccount" };
+            all.entry(kind.into()).or_default().insert(last(&path).into());
         }
         Ok(all)
     }

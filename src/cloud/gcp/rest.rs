@@ -29,7 +29,9 @@ pub enum Drift {
 /// Of an answer, an operation or an attempt of an instance group.
 pub fn problem(status: u16, error: &Value) -> Problem {
     let first = &error["errors"][0];
-    let code = format!("{}{}", text(first, "reason"), text(first, "code")).to_lowercase().replace('_', "");
+    // The IAM APIs give a status in place of the list. Theirs for throttling would read as an exceeded quota.
+    let status_name = if first.is_null() && status != 429 { text(error, "status") } else { "" };
+    let code = format!("{}{}{status_name}", text(first, "reason"), text(first, "code")).to_lowercase().replace('_', "");
     let cause = CAUSES
         .iter()
         .find(|(_, parts)| parts.iter().any(|part| code.contains(part)))
@@ -72,7 +74,11 @@ impl Gcp {
             "" => environment.endpoint("gcp").unwrap_or("https://compute.googleapis.com"),
             given => given,
         };
-        let request = http::Request::builder().method(method).uri(format!("{endpoint}/compute/v1/{}", path(link)));
+        self.call_url(method, format!("{endpoint}/compute/v1/{}", path(link)), body).await
+    }
+
+    pub(super) async fn call_url(&self, method: &str, url: String, body: Value) -> Result<Value> {
+        let request = http::Request::builder().method(method).uri(url);
         let answer = self
             .calls
             .send_json(request, &self.token().await?, body, |status, said| problem(status, &said["error"]))

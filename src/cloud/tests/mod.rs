@@ -1,5 +1,6 @@
 //! Every provider against its server of `tests/clouds/server`, alone and under the controller, whose clock the tests move.
 
+mod identity;
 mod rig;
 
 use std::time::Duration;
@@ -11,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::contract::{Contract, listener};
 use crate::{Calls, external, from_config};
+use identity::only_a_live_instance_of_the_cluster_proves_its_identity;
 use rig::Rig;
 
 macro_rules! for_each_provider {
@@ -38,13 +40,15 @@ for_each_provider!(
     a_leader_may_die_at_any_call_in_rough_weather,
     an_idle_cluster_calls_little,
     what_is_not_ours_is_not_touched,
-    refusals_say_what_to_do
+    refusals_say_what_to_do,
+    only_a_live_instance_of_the_cluster_proves_its_identity
 );
 
 async fn the_contract_holds_in_rough_weather(rig: Rig) {
     rig.behind("set?rough=yes").await;
     let Rig { provider, machine_type, .. } = &rig;
-    Contract { provider: &**provider, cluster: "test", machine_type, limit: Duration::from_secs(60), passed: &|_| () }
+    let (instance_identity, limit) = (rig.settings.has_instance_identity(), Duration::from_secs(60));
+    Contract { provider: &**provider, cluster: "test", machine_type, instance_identity, limit, passed: &|_| () }
         .run()
         .await
         .unwrap();
@@ -67,6 +71,7 @@ async fn the_contract_holds_through_grpc() {
     };
     assert!(outside("http://example.com:80".into()).is_err());
     rig.provider = outside(format!("unix://{}/socket", dir.path().display())).unwrap();
+    rig.settings.provider = "external".into();
     the_contract_holds_in_rough_weather(rig).await;
 }
 

@@ -1,6 +1,6 @@
 //! An empty cloud, a replica, and a master that is no more than a clock.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering::Relaxed};
@@ -16,6 +16,7 @@ use replica::memory::Controls;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
+use crate::agent::Metadata;
 use crate::{Calls, Controller, Host, Provider, from_config};
 
 /// With its address. It ends with this process.
@@ -23,10 +24,12 @@ static SERVER: LazyLock<(Child, String)> = LazyLock::new(|| {
     let cache = std::env::current_exe().unwrap().ancestors().nth(3).unwrap().join("tmp/clouds");
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/clouds/server/run");
     let mut server =
-        Command::new("sh").arg(script).arg(cache).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        Command::new("sh").arg(script).arg(&cache).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let port = BufReader::new(server.stdout.take().unwrap()).lines().next().expect("the server starts").unwrap();
     let address = format!("127.0.0.1:{port}");
+    let root_certificate = cache.join("root.pem");
     let variables = [
+        ("SSL_CERT_FILE", root_certificate.to_str().unwrap()),
         ("AWS_ACCESS_KEY_ID", "admin"),
         ("AWS_SECRET_ACCESS_KEY", "of-the-tests"),
         ("GCE_METADATA_HOST", &address),
@@ -65,6 +68,7 @@ impl Host for Clock {
         rpc::token::Token::derived("", owner, String::new())
     }
     async fn admit(&self, _: BTreeMap<String, boot::Awaited>) {}
+    async fn prune_joined_instances(&self, _: BTreeSet<String>) {}
 }
 
 pub struct Rig {
@@ -142,6 +146,12 @@ impl Rig {
                 .unwrap(),
         )
         .unwrap()
+    }
+
+    /// Returns the metadata server of a machine. `flaw` names what it gets wrong in the machine's identity.
+    pub fn metadata(&self, machine: &str, flaw: &str) -> Metadata {
+        let server = format!("{}/metadata-of/{machine}/{flaw}", self.settings.endpoint);
+        Metadata::at(&self.settings.provider, server, self.client.clone())
     }
 
     /// What the server itself says is there.

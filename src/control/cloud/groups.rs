@@ -65,6 +65,7 @@ impl Stock<'_> {
         let Self { pool: Pool { machine, .. }, effect, .. } = self;
         name == pool_name(seen, (&effect.owner, &effect.revision), machine)
             && boot::leads_in(&machine.user_data, &spec.install, seen)
+            && machine.instance_identity == spec.instance_identity
     }
 
     pub fn ready(&self, root: &State) -> u32 {
@@ -209,7 +210,7 @@ pub(super) fn grow(root: &State, seen: &Seen, cx: &mut Context) -> Vec<Command> 
     if !spec.groups.values().flat_map(|group| &group.types).all(|one| seen.shapes.contains_key(one)) {
         return Vec::new();
     }
-    let user_data = boot::user_data(&seen.cloud, &spec.install, &[("join", &boot::masters(seen))]);
+    let user_data = boot::user_data(&seen.cloud, spec, &[("join", &boot::masters(seen))]);
     let mut growth = Growth { root, seen, spec, user_data, fleet: fleet(root, seen), added: 0 };
     for (name, group) in &spec.groups {
         growth.fill((name, group), cx);
@@ -311,6 +312,7 @@ impl Growth<'_> {
                     disk_gib: group.disk_gib,
                     spot,
                     user_data: self.user_data.clone(),
+                    instance_identity: self.spec.instance_identity,
                 }));
             }
         }

@@ -54,7 +54,15 @@ pub fn api(spec: &Spec, targets: Vec<Target>) -> Resource {
 
 pub fn machine(spec: &Spec, zone: &str, user_data: String) -> Resource {
     let (machine_type, image) = (spec.masters.machine_type.clone(), spec.masters.image.clone());
-    Resource::Machine(Machine { zone: zone.into(), machine_type, image, disk_gib: DISK_GIB, spot: false, user_data })
+    Resource::Machine(Machine {
+        zone: zone.into(),
+        machine_type,
+        image,
+        disk_gib: DISK_GIB,
+        spot: false,
+        user_data,
+        instance_identity: spec.instance_identity,
+    })
 }
 
 fn zone(effect: &Effect) -> &str {
@@ -121,7 +129,7 @@ fn step(root: &State, seen: &Seen, spec: &Spec, known: &BTreeMap<String, Effect>
         .iter()
         .min_by_key(|one| known.iter().filter(|(_, effect)| zone(effect) == *one).map(weight).sum::<usize>())?;
     let name = format!("{}-master-{}", seen.cloud.cluster, cx.suffix());
-    let user_data = boot::user_data(&seen.cloud, &spec.install, &[("master", &name), ("join", &boot::masters(seen))]);
+    let user_data = boot::user_data(&seen.cloud, spec, &[("master", &name), ("join", &boot::masters(seen))]);
     journal::put(root, &name, &new(emptiest, user_data, cx))
 }
 

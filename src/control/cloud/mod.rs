@@ -58,6 +58,11 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Tells whether the provider's machines can prove which instance they are.
+    pub fn has_instance_identity(&self) -> bool {
+        self.provider != "external"
+    }
+
     /// Those that are set, by the names of docs/settings.md.
     pub fn named(&self) -> impl Iterator<Item = (String, String)> {
         let Self { provider, cluster, region, project, endpoint } = self;

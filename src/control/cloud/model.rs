@@ -58,6 +58,10 @@ pub struct Machine {
     pub spot: bool,
     /// A shell script for its first start.
     pub user_data: String,
+    /// It must prove its identity to join; on Google Cloud it also gets one of the cluster's own service accounts.
+    /// External providers do not support it. It is omitted when false, because pool names are a hash of this struct.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub instance_identity: bool,
 }
 
 /// Equal machines of one zone: an Auto Scaling group, a scale set, a managed instance group.

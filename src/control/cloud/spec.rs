@@ -23,6 +23,10 @@ pub struct Spec {
     pub install: Install,
     pub masters: Masters,
     pub groups: BTreeMap<String, Group>,
+    /// New machines must prove their identity to join. It is off in clusters from earlier versions, whose machines may
+    /// install a program that cannot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub instance_identity: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -162,6 +166,8 @@ impl Spec {
     pub(super) fn revision(&self, group: Option<&Group>) -> String {
         let own = match group {
             Some(group) => json!([group.image, group.disk_gib, group.labels, group.taints]),
+            // Masters are replaced for it, since a machine's service account is set when it is made.
+            None if self.instance_identity => json!([self.masters.image, self.masters.machine_type, "identity"]),
             None => json!([self.masters.image, self.masters.machine_type]),
         };
         super::digest(&json!([self.install.sha256, self.install.ssh_key, own]).to_string())

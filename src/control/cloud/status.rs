@@ -75,6 +75,9 @@ fn strays(root: &State, seen: &Seen) -> Vec<Problem> {
 fn machines(root: &State, seen: &Seen, spec: &Spec, problems: &mut Vec<Problem>) -> Vec<(String, bool)> {
     let voters = seen.members.iter().filter(|member| member.voter && member.silent.is_none()).count();
     let mut lines = vec![(format!("masters: {voters} of {} vote", spec.masters.count), voters >= spec.masters.count)];
+    if !spec.instance_identity && seen.cloud.has_instance_identity() {
+        lines.push(("joining: by token alone; docs/cloud.md tells how to turn on instanceIdentity".into(), true));
+    }
     let fleet = groups::fleet(root, seen);
     for (name, group) in &spec.groups {
         let (ready, size) = (sum(&fleet, name, |stock| stock.ready(root)), sum(&fleet, name, |stock| stock.pool.size));

@@ -454,3 +454,30 @@ fn nobody_takes_the_address_of_another_balancer() {
     let ready = [web, thief].map(|key| sky.world.condition(&key, "LoadBalancerReady"));
     assert_eq!(ready, ["True: EnsuredLoadBalancer", "False: Invalid"]);
 }
+
+#[test]
+fn turning_on_instance_identity_retires_old_tokens_and_keeps_the_nodes() {
+    let mut sky = Sky::of(1);
+    let (nodes, pool, masters) = (sky.names(), sky.nodes(nodes::POOL).remove(0), sky.seen.members.clone());
+    let requirements = |sky: &mut Sky, pool: &str| {
+        let mut seen = sky.seen.clone();
+        let instance = Instance { name: "new".into(), pool: pool.into(), ..Instance::default() };
+        seen.instances.insert("new".into(), (instance, seen.listed_ms));
+        Vec::from_iter(boot::awaited(&sky.world.root, &seen).values().map(|one| one.instance_identity))
+    };
+    assert_eq!(requirements(&mut sky, &pool), [false]);
+    sky.respec("instanceIdentity", true.into());
+    assert!(requirements(&mut sky, &pool).is_empty());
+    sky.pass(60);
+    assert_eq!(sky.names(), nodes);
+    assert!(sky.seen.members.iter().all(|member| !masters.contains(member)), "masters get the new service account");
+    sky.kill(&nodes[0]);
+    sky.pass(4);
+    let new_pool = sky.nodes(nodes::POOL).remove(0);
+    assert_eq!(requirements(&mut sky, &new_pool), [true]);
+}
+
+#[test]
+fn a_machine_without_instance_identity_is_stored_as_before_so_that_its_pool_keeps_its_name() {
+    assert!(json!(Machine::default()).get("instance_identity").is_none());
+}

@@ -11,7 +11,7 @@ use state::{Command, Expect, Key, Op, Refusal, State};
 use tonic::{Request, Response, Status};
 
 use super::acts::about;
-use super::{Shared, admin, caller, snapshots, status};
+use super::{Shared, admin, caller, join_checks, snapshots, status};
 use crate::issuers;
 use crate::records;
 use crate::rotate::{self, Steps};
@@ -58,7 +58,9 @@ impl Cluster for ClusterService {
 
     async fn join(&self, request: Request<pb::JoinRequest>) -> Result<Response<pb::JoinResponse>, Status> {
         let joins = request.get_ref();
-        about(&request, format!("{} with token {}", roles(joins.master, joins.node), joins.token_id));
+        join_checks::check_fields(joins)?;
+        let role = roles(joins.master, joins.node);
+        about(&request, format!("{role} with token {}, named {:?}", joins.token_id, joins.name));
         Ok(Response::new(self.admit(joins).await?))
     }
 
@@ -66,6 +68,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<pb::JoinRequest>,
     ) -> Result<Response<pb::CheckPeerPortResponse>, Status> {
+        join_checks::check_fields(request.get_ref())?;
         Ok(Response::new(self.probe_joiner(request.get_ref()).await?))
     }
 
@@ -115,6 +118,10 @@ impl Cluster for ClusterService {
         if ttl > TTL_MAX_S {
             return Err(malformed("a token lives at most a year"));
         }
+        let nodes_max = request.nodes_max;
+        if nodes_max > join_checks::NODES_MAX {
+            return Err(malformed(format!("--max-nodes must be at most {}", join_checks::NODES_MAX)));
+        }
         let pin = self.0.trust.bundles().pin().map_err(|error| Status::internal(error.to_string()))?;
         let token = Token::generate(&pin).map_err(|error| Status::internal(error.to_string()))?;
         let expires = self.0.unix() + i64::try_from(ttl).unwrap_or(i64::MAX);
@@ -125,12 +132,13 @@ impl Cluster for ClusterService {
             node: request.node,
             expires,
             description: request.description,
-            names: Default::default(),
             pin,
+            nodes_max,
+            ..Default::default()
         };
         self.forget_expired_tokens().await?;
         records::put_token(&self.0.replica, &stored, self.0.now()).await?;
-        Ok(Response::new(pb::CreateTokenResponse { token: token.to_string(), id: token.id, expires }))
+        Ok(Response::new(pb::CreateTokenResponse { token: token.to_string(), id: token.id, expires, nodes_max }))
     }
 
     async fn list_tokens(

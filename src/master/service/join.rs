@@ -14,7 +14,7 @@ use state::{Key, Refusal, State};
 use tonic::Status;
 
 use super::cluster::{ClusterService, malformed};
-use super::{Shared, status};
+use super::{Shared, join_checks, status};
 use crate::config::shared_ips;
 use crate::{reachability, records, sessions, setup};
 
@@ -22,7 +22,11 @@ impl ClusterService {
     /// Carries out a join.
     pub(super) async fn admit(&self, request: &pb::JoinRequest) -> Result<pb::JoinResponse, Status> {
         let root = self.read().await?;
-        self.check_token(&root, request)?;
+        let token = self.check_token(&root, request)?;
+        if token.instance_identity {
+            let verifier = self.0.instance_verifier.as_ref();
+            join_checks::admit_instance(verifier, &self.0.replica, &token, request, self.0.now()).await?;
+        }
         let config = &self.0.config;
         if request.epoch > config.epoch {
             return Err(Status::failed_precondition(setup::of_before(config.epoch, request.epoch)));
@@ -40,19 +44,19 @@ impl ClusterService {
             ..Default::default()
         };
         // Everything that can be refused comes before anything is registered, or removed.
+        if request.node {
+            self.check_node(&root, &token, request)?;
+        }
         if request.master {
             let dead = self.whose_place(&root, request).await?;
             self.check_addresses(&root, request, dead)?;
-            if request.node {
-                self.check_node(&root, request)?;
-            }
             if let Some(dead) = dead {
                 tracing::warn!(member = dead, name = request.replaces, "a dead master is replaced");
                 self.leave_member(dead).await?;
             }
         }
         if request.node {
-            self.join_node(request, &mut answer).await?;
+            self.join_node(&token, request, &mut answer).await?;
         }
         if request.master
             && let Err(refused) = self.join_master(request, &mut answer).await
@@ -120,7 +124,8 @@ impl ClusterService {
         })
     }
 
-    fn check_token(&self, root: &State, request: &pb::JoinRequest) -> Result<(), Status> {
+    /// Returns the stored token if it allows the request.
+    fn check_token(&self, root: &State, request: &pb::JoinRequest) -> Result<records::Token, Status> {
         let denied = |why: &str| {
             let cure = "make a new one with `hactl cluster token create`";
             Status::permission_denied(format!("{why}; {cure}"))
@@ -138,6 +143,9 @@ impl ClusterService {
         if !stored.names.is_empty() && !stored.names.contains(name) {
             return Err(Status::permission_denied(format!("the cloud has not told of a new machine {name}")));
         }
+        if !stored.names.is_empty() && !request.replaces.is_empty() {
+            return Err(Status::permission_denied("the token of a cloud's machine cannot replace a master"));
+        }
         if !request.master && !request.node {
             return Err(malformed("say what to join as: master, node or both"));
         }
@@ -151,7 +159,7 @@ impl ClusterService {
                 "this token admits as {may} only; `hactl cluster token create --master --node` creates one for both roles"
             )));
         }
-        Ok(())
+        Ok(stored)
     }
 
     /// The dead master whose place is taken, if it is still there. One that answers is not dead.
@@ -220,16 +228,22 @@ impl ClusterService {
     }
 
     /// That the node can be registered, as it is known now.
-    fn check_node(&self, root: &State, request: &pb::JoinRequest) -> Result<(), Status> {
+    fn check_node(&self, root: &State, token: &records::Token, request: &pb::JoinRequest) -> Result<(), Status> {
         let uid = node_uid(&self.0.config.cluster_id, request);
         sessions::new_node(&request.name, &uid, None, self.0.now()).map_err(|refused| malformed(refused.1))?;
         match root.get(&Key::node(&request.name)) {
             Some(node) if node.header.uid != uid => Err(another_machine(&request.name)),
-            _ => Ok(()),
+            Some(_) => Ok(()),
+            None => join_checks::check_new_node(root, token, &request.name),
         }
     }
 
-    async fn join_node(&self, request: &pb::JoinRequest, answer: &mut pb::JoinResponse) -> Result<(), Status> {
+    async fn join_node(
+        &self,
+        token: &records::Token,
+        request: &pb::JoinRequest,
+        answer: &mut pb::JoinResponse,
+    ) -> Result<(), Status> {
         let uid = node_uid(&self.0.config.cluster_id, request);
         let name =
             NodeName { cluster_id: self.0.config.cluster_id.clone(), name: request.name.clone(), uid: uid.clone() };
@@ -237,8 +251,8 @@ impl ClusterService {
         answer.node_certificate_pem =
             self.0.trust.issuers().issue_node(&request.node_csr_pem, &name, life, self.0.unix()).map_err(malformed)?;
         answer.node_uid.clone_from(&uid);
-        let is_clouds =
-            records::token(&self.0.replica.root(), &request.token_id).is_some_and(|token| !token.names.is_empty());
+        join_checks::count_node(&self.0.replica, &token.id, &uid, self.0.now()).await?;
+        let is_clouds = !token.names.is_empty();
         register_node(&self.0, &request.name, &uid, is_clouds.then_some(control::cloud::UNINITIALIZED)).await
     }
 
@@ -292,7 +306,7 @@ async fn probe_master_port(request: &pb::JoinRequest, address: &str) -> String {
 }
 
 /// What the store remembers of a joiner's nonce; empty for a joiner that made none.
-fn joiner(request: &pb::JoinRequest) -> String {
+pub(super) fn joiner(request: &pb::JoinRequest) -> String {
     if request.nonce.is_empty() {
         return String::new();
     }

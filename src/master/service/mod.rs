@@ -5,6 +5,7 @@ pub mod bench;
 pub mod cluster;
 pub mod gate;
 pub mod join;
+pub mod join_checks;
 pub mod node;
 mod node_problems;
 pub mod peer;
@@ -42,6 +43,8 @@ pub struct Shared {
     pub trust: Arc<Trust>,
     pub keys: Arc<Keyring>,
     pub rotations: Rotations,
+    /// Verifies the identity of joining instances; `None` without a cloud provider that has instance identity.
+    pub instance_verifier: Option<cloud::identity::Verifier>,
     /// For what another master authorized already.
     pub authorizer: Authorizer,
     pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,

@@ -135,7 +135,7 @@ async fn who_comes_from_an_earlier_epoch_hears_of_this_one() {
 async fn a_joiner_that_knows_a_later_epoch_is_not_admitted_by_a_master_of_before() {
     let one = first().await;
     one.leads().await;
-    let ask = pb::CreateTokenRequest { master: false, node: true, ttl_seconds: 60, description: String::new() };
+    let ask = pb::CreateTokenRequest { master: false, node: true, ttl_seconds: 60, ..Default::default() };
     let token = one.cluster().await.create_token(ask).await.expect("a token").into_inner().token;
     let data = tempfile::tempdir().expect("tempdir");
     let mut options = Join {

@@ -45,7 +45,7 @@ async fn a_distant_master_votes_and_its_round_trip_is_shown() {
     let one = first().await;
     one.leads().await;
     let mut client = one.cluster().await;
-    let request = pb::CreateTokenRequest { master: true, node: false, ttl_seconds: 600, description: String::new() };
+    let request = pb::CreateTokenRequest { master: true, node: false, ttl_seconds: 600, ..Default::default() };
     let token = client.create_token(request.clone()).await.expect("a token").into_inner().token;
 
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");

@@ -42,6 +42,7 @@ def check(shape, value, is_ec2, path):
 
 
 class Cloud(Base):
+    IDENTITY_PATH = "/latest/meta-data/identity-credentials/ec2/security-credentials/ec2-instance"
     REFUSALS = {
         "throttled": (503, "RequestLimitExceeded", "Request limit exceeded."),
         "expired": (400, "RequestExpired", "Request has expired."),
@@ -52,6 +53,8 @@ class Cloud(Base):
     def __init__(self):
         super().__init__()
         self.account, self.tokens = str(next(ACCOUNTS)), {}
+        # The ARNs of the keys that instances got from their metadata servers.
+        self.sessions = {}
         self.ec2, self.elb, self.scaling = (get_backend(one)[self.account][REGION] for one in ("ec2", "elbv2", "autoscaling"))
         self.iam = get_backend("iam")[self.account]["global"]
         for id, name in ("ami-12", "debian-12-amd64-20260101-1"), ("ami-13", "another"):
@@ -66,7 +69,10 @@ class Cloud(Base):
         key, region, service, headers, signature = re.search(signed, request.headers["authorization"]).groups()
         same = AWSRequest("POST", f"http://{request.headers['host']}/", {one: request.headers[one] for one in headers.split(";")}, request.body)
         same.context["timestamp"], signer = request.headers["x-amz-date"], SigV4Auth(Credentials(key, TOKEN), service, region)
-        demand(signer.signature(signer.string_to_sign(same, signer.canonical_request(same)), same) == signature, "the signature")
+        is_signed = signer.signature(signer.string_to_sign(same, signer.canonical_request(same)), same) == signature
+        if service == "sts" and not is_signed:
+            raise Refused(403, "SignatureDoesNotMatch", "The request signature we calculated does not match the signature you provided.")
+        demand(is_signed, "the signature")
         if region != ("us-east-1" if service == "iam" else REGION):
             raise Refused(401, "AuthFailure", "AWS was not able to validate the provided access credentials")
         request.service, request.form = service.replace("elasticloadbalancing", "elbv2"), {}
@@ -76,13 +82,30 @@ class Cloud(Base):
         action = request.form.pop("Action")
         demand(request.form.pop("Version") == model(request.service).api_version, "the version")
         check(model(request.service).operation_model(action).input_shape, request.form, service == "ec2", action)
-        if key == "masters":
+        demand(key not in self.sessions or service == "sts", "an instance identity has no permissions")
+        if action in ("RunInstances", "CreateLaunchTemplate"):
+            options = request.form.get("LaunchTemplateData", request.form)["MetadataOptions"]
+            demand(options == {"HttpTokens": "required", "HttpPutResponseHopLimit": "1"}, "IMDSv2 with one hop")
+            demand("IamInstanceProfile" not in request.form.get("LaunchTemplateData", {}), "nodes have no role")
+        # GetCallerIdentity needs no permission.
+        if key == "masters" and service != "sts":
             statements = [one for role in self.iam.roles.values() for one in json.loads(role.policies["hactl"])["Statement"]]
             demand(any(fnmatch.fnmatch(f"{service}:{action}", may) for one in statements for may in one["Action"]), f"masters may not {action}")
-        request.action = action
+        request.action, request.key = action, key
         return action, "list" if action.startswith(("Describe", "Get")) else "write"
 
+    def identity(self, name, request, flaw):
+        id = next(one.id for one in self.living() if name in (one.id, self.tag(one.id, "hactl-master")))
+        account, role = "999999999999" if flaw == "other-account" else self.account, "developer" if flaw == "ordinary-role" else "aws:ec2-instance"
+        key = f"ASIA{len(self.sessions)}"
+        self.sessions[key] = f"arn:aws:sts::{account}:assumed-role/{role}/{'i-0' if flaw == 'other-id' else id}"
+        return 200, {"Code": "Success", "AccessKeyId": key, "SecretAccessKey": "guessed" if flaw == "forged" else TOKEN, "Token": "IQo+/t=="}
+
     def carry_out(self, request):
+        if request.action == "GetCallerIdentity":
+            arn = self.sessions.get(request.key, f"arn:aws:iam::{self.account}:user/{request.key}")
+            result = f"<GetCallerIdentityResult><Arn>{arn}</Arn><Account>{arn.split(':')[4]}</Account></GetCallerIdentityResult>"
+            return 200, f"<GetCallerIdentityResponse>{result}</GetCallerIdentityResponse>"
         if request.action == "AttachVolume" and self.ec2.get_volume(request.form["VolumeId"]).attachment:
             raise Refused(400, "VolumeInUse", "It is already attached to an instance.")
         token = request.form.get("ClientToken")

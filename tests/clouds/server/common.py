@@ -8,6 +8,8 @@ import urllib.parse
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
 
+import signing
+
 LOCK = threading.RLock()
 TOKEN = "of-the-tests"
 
@@ -40,7 +42,7 @@ def serve(answer, host="127.0.0.1", port=0):
                 self.close_connection = True
                 return
             status, body, headers = (*said, {})[:3]
-            body = (body if isinstance(body, str) else json.dumps(body)).encode()
+            body = body if isinstance(body, bytes) else (body if isinstance(body, str) else json.dumps(body)).encode()
             self.send_response_only(status)
             for name, value in {"content-length": len(body), **headers}.items():
                 self.send_header(name, value)
@@ -55,8 +57,9 @@ def serve(answer, host="127.0.0.1", port=0):
     return server.server_port
 
 
-def credentials(request):
-    token = {"access_token": TOKEN, "token_type": "Bearer"}
+def credentials(request, account=None):
+    """The token of a Google service account names it."""
+    token = {"access_token": f"{TOKEN}:{account}" if account else TOKEN, "token_type": "Bearer"}
     if request.path.endswith("/default/token"):
         return 200, {**token, "expires_in": 3600}
     if request.path.endswith("/oauth2/token"):
@@ -79,13 +82,27 @@ def texts(value):
 
 class Base:
     """A cloud has `read` (a request's operation, and "write", "list" or "get"), `carry_out`, `error`, REFUSALS, and for the tests
-    `view`, `kill`, `disown` and `drop_balancers`."""
+    `view`, `kill`, `disown` and `drop_balancers`. Its `identity` answers a machine's request for its signed identity."""
 
     def __init__(self):
         # `rough`: some calls are throttled, some answers lost, operations are slow, and lists lag. `refuse`: one of REFUSALS.
         self.faults, self.random = {}, random.Random(1)
         self.calls = self.writes = self.made = 0
         self.malformed, self.lists, self.noticed = [], {}, set()
+        # The machines that have asked for their identity, and how often the signing keys were fetched.
+        self.proven, self.key_fetches = set(), 0
+
+    def metadata(self, name, path, request, flaw="none"):
+        """Answers for the metadata server of one machine; None for a path that is not about who the machine is."""
+        if path == "/latest/api/token":
+            return 200, "session", {"x-aws-ec2-metadata-token-ttl-seconds": request.headers["x-aws-ec2-metadata-token-ttl-seconds"]}
+        if path == "/metadata/instance/compute/name":
+            return 200, self.view()["machines"][name]["name"]
+        if path == "/intermediate.crt":
+            return 200, signing.intermediate()
+        if path == self.IDENTITY_PATH:
+            self.proven.add(name)
+            return self.identity(name, request, flaw)
 
     def befalls(self, chance):
         return self.faults.get("rough") and self.random.random() < chance
@@ -98,6 +115,12 @@ class Base:
         with LOCK:
             if request.path.startswith("/_/"):
                 return 200, json.dumps(getattr(self, request.path[3:])(**request.query))
+            if request.path.startswith("/metadata-of/"):
+                _, _, name, flaw, path = request.path.split("/", 4)
+                return self.metadata(name, "/" + path, request, flaw)
+            if request.path == "/oauth2/v3/certs":
+                self.key_fetches += 1
+                return 200, signing.key_set()
             self.calls += 1
             try:
                 return self.with_faults(request)
@@ -132,4 +155,5 @@ class Base:
         self.noticed.add(name)
 
     def show(self):
-        return {**self.view(), "calls": self.calls, "writes": self.writes, "malformed": self.malformed}
+        return {**self.view(), "calls": self.calls, "writes": self.writes, "malformed": self.malformed,
+                "proven": sorted(self.proven), "key_fetches": self.key_fetches}

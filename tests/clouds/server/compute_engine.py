@@ -3,14 +3,19 @@ import copy
 import importlib.resources
 import json
 import re
+import time
 
+import signing
 from common import TOKEN, Base, Refused, demand, texts
+from google_iam import Iam
 
 DOCUMENT = json.loads(importlib.resources.files("googleapiclient").joinpath("discovery_cache/documents/compute.v1.json").read_text())
 METHODS = [(re.compile(re.sub(r"\{[^}]+\}", "[^/]+", one["flatPath"])), one) for all in DOCUMENT["resources"].values() for one in all["methods"].values()]
 LINK = "https://www.googleapis.com/compute/v1/"
 TYPES = {"string": str, "integer": int, "boolean": bool, "array": list, "object": dict}
 PAGE = 500
+# The methods whose permission has another name.
+PERMISSIONS = {"insert": "create", "aggregatedList": "list", "listManagedInstances": "list", "listNetworkEndpoints": "get", "deleteInstances": "update"}
 
 
 def check(schema, value, method, path):
@@ -32,6 +37,7 @@ def links(thing):
 
 
 class Cloud(Base):
+    IDENTITY_PATH = "/computeMetadata/v1/instance/service-accounts/default/identity"
     REFUSALS = {
         "throttled": (403, "rateLimitExceeded", "Quota exceeded for quota metric 'Queries' and limit 'Queries per minute'"),
         "expired": (401, "authError", "Invalid Credentials"),
@@ -41,13 +47,19 @@ class Cloud(Base):
 
     def __init__(self):
         super().__init__()
-        self.all, self.operations = {}, {}
+        self.all, self.operations, self.iam = {}, {}, Iam()
 
     def error(self, status, code, message):
+        if code.isupper():
+            return status, {"error": {"code": status, "message": message, "status": code}}
         return status, {"error": {"code": status, "message": message, "errors": [{"reason": code, "message": message}]}}
 
     def read(self, request):
-        demand(request.headers["authorization"] == f"Bearer {TOKEN}", "the token")
+        token, _, account = request.headers["authorization"].partition(":")
+        demand(token == f"Bearer {TOKEN}", "the token")
+        if request.path.startswith("/v1/"):
+            demand(not account, "masters may not call IAM")
+            return "iam", "get" if request.method == "GET" or "getIamPolicy" in request.path else "write"
         path = request.path.removeprefix("/compute/v1/")
         method = next(one for pattern, one in METHODS if one["httpMethod"] == request.method and pattern.fullmatch(path))
         query = {name: one for name, one in method["parameters"].items() if one["location"] == "query"}
@@ -57,7 +69,29 @@ class Cloud(Base):
         request.link, request.verb = LINK + path, method["id"].split(".")[-1]
         request.kind = method.get("request", {}).get("$ref", " ")
         request.thing = json.loads(request.body.replace('"projects/', f'"{LINK}projects/') or "{}")
+        if account:
+            self.authorize(account, method["id"], request.thing)
         return method["id"], "write" if method["response"]["$ref"] == "Operation" and request.verb != "get" else "list" if request.verb.endswith("ist") else "get"
+
+    def authorize(self, account, method, thing):
+        """Checks the method's own permission. Google also checks permissions on the resources that a request names."""
+        _, collection, verb = method.split(".")
+        verb = "update" if method == "compute.instanceGroupManagers.resize" else PERMISSIONS.get(verb, verb)
+        demand(f"compute.{collection}.{verb}" in self.iam.permissions(account), f"{account} may not {method}")
+        for used in thing.get("properties", thing).get("serviceAccounts", []):
+            roles = self.iam.granted(account, f"projects/p/serviceAccounts/{used['email']}")
+            demand("roles/iam.serviceAccountUser" in roles, f"{account} may not act as {used['email']}")
+
+    def identity(self, name, request, flaw):
+        instance = next(one for one in self.of("instances") if one["name"] == name)
+        if "serviceAccounts" not in instance:
+            return 404, ""
+        details = {"project_id": "other" if flaw == "other-account" else "p", "zone": instance["zone"].split("/")[-1],
+                   "instance_name": name, "instance_id": "1" if flaw == "other-id" else instance["id"]}
+        claims = {"iss": "https://accounts.google.com", "aud": request.query["audience"], "exp": int(time.time()) + (-3600 if flaw == "expired" else 3600)}
+        if request.query.get("format") == "full" and flaw != "no-instance":
+            claims["google"] = {"compute_engine": details}
+        return 200, signing.jwt(claims, "unknown" if flaw == "unknown-key" else "current", flaw == "forged")
 
     def get(self, link):
         if link not in self.all:
@@ -68,6 +102,8 @@ class Cloud(Base):
         return [one for link, one in self.all.items() if link.split("/")[-2] == collection]
 
     def carry_out(self, request):
+        if request.path.startswith("/v1/"):
+            return 200, self.iam.carry_out(request)
         link, verb = request.link, request.verb
         if link in self.operations:
             return 200, {"selfLink": link, "status": "RUNNING" if self.calls < self.operations[link] else "DONE"}
@@ -109,7 +145,7 @@ class Cloud(Base):
         thing.update(selfLink=link, zone=collection.rsplit("/", 1)[0], _members=[])
         match thing["kind"][8:]:
             case "instance":
-                thing["status"] = "RUNNING"
+                thing.update(status="RUNNING", id=str(1000 + self.made))
                 thing["networkInterfaces"][0].update(networkIP=self.address("10.0"), accessConfigs=[{"natIP": self.address("198.19")}])
             case "address":
                 thing["address"] = self.address("198.18")
@@ -175,8 +211,10 @@ class Cloud(Base):
     def view(self):
         machine = lambda one: {
             "address": one["networkInterfaces"][0]["networkIP"], "script": one["metadata"]["items"][0]["value"], "rights": "serviceAccounts" in one,
+            "account": one.get("serviceAccounts", [{}])[0].get("email"),
             "disks": {disk["name"]: "by-id/google-" + disk["_device"] for disk in self.of("disks") if one["selfLink"] in disk["users"]}}
-        return {"things": sorted(f"{one['kind']} {re.sub('-[0-9]{4}$', '', one['name'])}" for one in self.all.values()),
+        return {"things": sorted(f"{one['kind']} {re.sub('-[0-9]{4}$', '', one['name'])}" for one in self.all.values()) + sorted(self.iam.live()),
+                "bindings": self.iam.policies["projects/p"]["bindings"],
                 "machines": {one["name"]: machine(one) for one in self.of("instances")},
                 "ports": [self.port(rule) for rule in self.of("forwardingRules")]}
 
@@ -194,7 +232,7 @@ class Cloud(Base):
         self.delete(next(one for one in self.of("instances") if one["name"] == name))
 
     def disown(self):
-        for one in self.all.values():
+        for one in [*self.all.values(), *self.iam.resources.values()]:
             one["description"] = "somebody's"
 
     def drop_balancers(self):

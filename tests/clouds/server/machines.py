@@ -7,6 +7,7 @@ import subprocess
 import time
 
 import common
+import signing
 
 HUB, METADATA = "10.0.0.1", "169.254.169.254"
 BOOT = f"""set -e; echo; read -r _; exec >console 2>&1
@@ -44,10 +45,13 @@ class Lab:
         own, noticed, headers = machine.get("name", name), name in self.cloud.noticed, request.headers
         if request.path == "/hactl":
             return 200, pathlib.Path(self.hactl).read_text()
-        if (request.method, request.path) == ("PUT", "/latest/api/token"):
-            return 200, "session", {"x-aws-ec2-metadata-token-ttl-seconds": headers["x-aws-ec2-metadata-token-ttl-seconds"]}
+        if (request.method, request.path) in (("PUT", "/latest/api/token"), ("GET", "/intermediate.crt")):
+            return self.cloud.metadata(name, request.path, request)
         if not (headers["x-aws-ec2-metadata-token"] == "session" or headers["metadata"] == "true" or headers["metadata-flavor"] == "Google"):
             return 401, ""
+        if request.path == self.cloud.IDENTITY_PATH:
+            with common.LOCK:
+                return self.cloud.metadata(name, request.path, request)
         said = {
             "/latest/meta-data/instance-id": own,
             "/latest/meta-data/spot/instance-action": noticed and {"action": "terminate"},
@@ -56,7 +60,7 @@ class Lab:
             "/metadata/instance/compute/name": own,
             "/metadata/scheduledevents": {"Events": [{"EventType": "Preempt", "Resources": [own if noticed else "a-neighbour"]}]},
         }.get(request.path)
-        return (200, said) if said else common.credentials(request) if machine["rights"] else (404, "")
+        return (200, said) if said else common.credentials(request, machine.get("account")) if machine["rights"] else (404, "")
 
     def run(self):
         while True:
@@ -79,7 +83,8 @@ class Lab:
         # All share the cores with each other.
         calm = {"HACTL_ELECTION_MIN": "1s", "HACTL_ELECTION_MAX": "1500ms", "HACTL_HEARTBEAT": "200ms", "HACTL_PRESSURE_DISK": "0%"}
         # So that only the cloud's word moves a pod.
-        environment = {**os.environ, **calm, "HACTL_NODE_SILENCE": "1h", "HACTL_NODE_CPU": "2", "ADDRESS": machine["address"]}
+        environment = {**os.environ, **calm, "HACTL_NODE_SILENCE": "1h", "HACTL_NODE_CPU": "2", "ADDRESS": machine["address"],
+                       "SSL_CERT_FILE": str(signing.ROOT_FILE)}
         process = self.running[name] = subprocess.Popen(
             ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", BOOT],
             cwd=self.dir / name, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)

@@ -7,6 +7,7 @@ import sys
 import threading
 
 import common
+import signing
 
 MODULES = {"aws": "amazon", "azure": "microsoft", "gcp": "compute_engine"}
 
@@ -22,6 +23,7 @@ def front(request):
     return common.credentials(request)
 
 
+signing.write_root()
 if len(sys.argv) > 1:
     import machines
 

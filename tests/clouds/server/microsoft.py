@@ -8,8 +8,10 @@ import importlib.util
 import json
 import pathlib
 import re
+import time
 import uuid
 
+import signing
 from common import TOKEN, Base, Refused, demand, texts
 
 TYPES = {"str": str, "int": int, "bool": bool}
@@ -63,6 +65,7 @@ def links(thing):
 
 
 class Cloud(Base):
+    IDENTITY_PATH = "/metadata/attested/document"
     REFUSALS = {
         "throttled": (429, "TooManyRequests", "The request is being throttled."),
         "expired": (401, "ExpiredAuthenticationToken", "The access token expiry UTC time is earlier than current UTC time."),
@@ -88,6 +91,17 @@ class Cloud(Base):
             if body and request.method not in ("GET", "DELETE"):
                 check(importlib.import_module(f"{package}.models"), body, request.thing, body)
         return "/".join(request.path.split("/")[6:8]), "write" if request.method != "GET" else "get" if len(steps) % 2 else "list"
+
+    def identity(self, name, request, flaw):
+        machine = next(one for one in self.of("virtualMachines") if one["name"].replace("_", "-") == name)
+        demand(re.fullmatch("[0-9A-Za-z]{1,32}", request.query["nonce"]), "the nonce")
+        expires = time.gmtime(time.time() + (-3600 if flaw == "expired" else 6 * 3600))
+        claims = {"nonce": request.query["nonce"], "plan": {}, "timeStamp": {"expiresOn": time.strftime("%m/%d/%y %H:%M:%S -0000", expires)},
+                  "subscriptionId": "other" if flaw == "other-account" else "p",
+                  "vmId": str(uuid.uuid4()) if flaw == "other-id" else machine["properties"]["vmId"]}
+        domain = "evilmetadata.azure.com" if flaw == "other-domain" else "westeurope.metadata.azure.com"
+        issuer_url = f"http://{request.headers['host']}{request.path.removesuffix(self.IDENTITY_PATH)}/intermediate.crt"
+        return 200, {"encoding": "pkcs7", "signature": signing.attested_document(claims, domain, issuer_url, flaw == "forged")}
 
     def place(self, id):
         """The list in which a part stands."""
@@ -165,6 +179,7 @@ class Cloud(Base):
         address = {"privateIPAddress": self.address("10.0"), "publicIPAddress": {"id": public}}
         self.put(interface, {**inherited, "properties": {"virtualMachine": {"id": machine["id"].upper()}, "ipConfigurations": [{"properties": address}]}})
         machine["properties"]["storageProfile"]["dataDisks"] = []
+        machine["properties"]["vmId"] = str(uuid.uuid4())
 
     def fill(self, pool):
         members = self.owned.setdefault(pool["id"], [])
