@@ -157,6 +157,7 @@ impl Up {
             masters,
             groups: [("nodes".into(), nodes)].into(),
             instance_identity: cloud.has_instance_identity(),
+            namespace_limits: Default::default(),
         };
         Spec::read(&spec.config_map()).map_err(|why| anyhow!(why))
     }

@@ -9,10 +9,17 @@ use objects::meta;
 use serde_json::Value;
 
 use super::model::{HEALTH_PORT, Listener, Options};
+use super::services::PORTS_MAX;
 use crate::json;
 
 /// So few letters from a known one, a name is a misspelling.
 const TYPO_MAX: usize = 3;
+/// The number of annotations of a Service with a load balancer. Each is compared with all known names in every round.
+const ANNOTATIONS_MAX: usize = 256;
+/// The length of an annotation's value that is passed on to the provider.
+const VALUE_BYTES_MAX: usize = 1024;
+/// The number of source ranges of one Service, after overlapping ones are merged.
+const SOURCES_MAX: usize = 1000;
 /// All that begin so are meant for that cloud's load balancers.
 const PREFIXES: &[(&str, &str)] = &[
     ("aws", "service.beta.kubernetes.io/aws-"),
@@ -54,8 +61,9 @@ const ALL: &[(&str, &str, Reader)] = &[
         aws_type),
     ("aws", "service.beta.kubernetes.io/aws-load-balancer-nlb-target-type", |_, text| is_first(text, &["instance"]).map(drop)),
     ("aws", "service.beta.kubernetes.io/aws-load-balancer-backend-protocol", |_, text| is_first(text, &["tcp", "http"]).map(drop)),
-    ("aws", "service.beta.kubernetes.io/aws-load-balancer-ssl-cert", |said, text| set(&mut said.every.certificate, text.into())),
-    ("aws", "service.beta.kubernetes.io/aws-load-balancer-ssl-ports", |said, text| set(&mut said.tls_ports, list(text))),
+    ("aws", "service.beta.kubernetes.io/aws-load-balancer-ssl-cert",
+        |said, text| set(&mut said.every.certificate, printable(text)?)),
+    ("aws", "service.beta.kubernetes.io/aws-load-balancer-ssl-ports", |said, text| tls_ports(said, text)),
     ("aws", "service.beta.kubernetes.io/aws-load-balancer-proxy-protocol",
         |said, text| set(&mut said.every.proxy_protocol, is_first(text, &["*"])?)),
     ("aws", "service.beta.kubernetes.io/aws-load-balancer-cross-zone-load-balancing-enabled",
@@ -68,7 +76,8 @@ const ALL: &[(&str, &str, Reader)] = &[
     ("azure", "service.beta.kubernetes.io/azure-load-balancer-health-probe-interval", health_seconds),
     ("azure", "service.beta.kubernetes.io/azure-load-balancer-tcp-idle-timeout",
         |said, text| set(&mut said.every.idle_minutes, number(text, 4..=100)?)),
-    ("azure", "service.beta.kubernetes.io/azure-dns-label-name", |said, text| set(&mut said.wish.options.dns_label, text.into())),
+    ("azure", "service.beta.kubernetes.io/azure-dns-label-name",
+        |said, text| set(&mut said.wish.options.dns_label, printable(text)?)),
     ("gcp", "networking.gke.io/load-balancer-type", |said, text| internal(said, is_first(text, &["Internal", "External"])?)),
     ("gcp", "cloud.google.com/load-balancer-type", |said, text| internal(said, is_first(text, &["Internal", "External"])?)),
     ("gcp", "networking.gke.io/internal-load-balancer-allow-global-access",
@@ -93,7 +102,23 @@ fn aws_type(said: &mut Said, text: &str) -> Result<(), String> {
 }
 
 fn health_path(said: &mut Said, text: &str) -> Result<(), String> {
-    if text.starts_with('/') { set(&mut said.every.health_path, text.into()) } else { Err("must begin with /".into()) }
+    if !text.starts_with('/') {
+        return Err("must begin with /".into());
+    }
+    set(&mut said.every.health_path, printable(text)?)
+}
+
+fn tls_ports(said: &mut Said, text: &str) -> Result<(), String> {
+    said.tls_ports = list(text);
+    if said.tls_ports.len() > PORTS_MAX { Err(format!("must name at most {PORTS_MAX} ports")) } else { Ok(()) }
+}
+
+/// Checks text that is stored in the journal, once for each port, and sent to the provider.
+fn printable(text: &str) -> Result<String, String> {
+    if text.len() > VALUE_BYTES_MAX || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err(format!("must have at most {VALUE_BYTES_MAX} printable ASCII characters and no spaces"));
+    }
+    Ok(text.to_owned())
 }
 
 fn health_seconds(said: &mut Said, text: &str) -> Result<(), String> {
@@ -123,13 +148,19 @@ fn list(text: &str) -> Vec<String> {
 impl Said {
     fn read(&mut self, provider: &str, name: &str, text: &str) -> Result<(), String> {
         let is_here = |of: &str| of.is_empty() || of == provider;
+        let distance_to = |known: &str| match name.len().abs_diff(known.len()) {
+            0..=TYPO_MAX => strsim::levenshtein(name, known),
+            too_far => too_far,
+        };
         let Some((distance, (of, nearest, read))) =
-            ALL.iter().map(|row| (strsim::levenshtein(name, row.1), row)).min_by_key(|one| one.0)
+            ALL.iter().map(|row| (distance_to(row.1), row)).min_by_key(|one| one.0)
         else {
             return Ok(());
         };
         match distance {
-            0 if is_here(of) => read(self, text).map_err(|why| format!("{text:?} {why}")),
+            0 if is_here(of) => {
+                read(self, text).map_err(|why| format!("{:?} {why}", &text[..text.floor_char_boundary(100)]))
+            }
             1..=TYPO_MAX if is_here(of) => Err(format!("is not known; did you mean {nearest}?")),
             _ if PREFIXES.iter().any(|(of, prefix)| is_here(of) && name.starts_with(prefix)) => {
                 Err("is none that hactl honours; docs/cloud.md lists them".into())
@@ -174,12 +205,21 @@ pub fn wish(provider: &str, service: &Value) -> Result<Wish, String> {
     said.wish.options.address = json::text(spec, "loadBalancerIP").into();
     said.every.service = format!("{}/{}", meta::namespace(service), meta::name(service));
     (said.every.health_seconds, said.every.sticky) = (5, spec["sessionAffinity"] == "ClientIP");
-    for (name, text) in meta::strings(service, &["metadata", "annotations"]) {
+    let (annotations, ports) = (meta::strings(service, &["metadata", "annotations"]), json::items(spec, "ports"));
+    if annotations.len() > ANNOTATIONS_MAX {
+        return Err(format!("metadata.annotations: a Service with a load balancer has at most {ANNOTATIONS_MAX}"));
+    }
+    if ports.len() > PORTS_MAX {
+        return Err(format!("spec.ports: a load balancer has at most {PORTS_MAX} ports"));
+    }
+    for (name, text) in annotations {
         said.read(provider, &name, &text).map_err(|why| format!("annotation {name}: {why}"))?;
     }
     said.wish.options.internal |= said.is_of_controller && !said.has_scheme;
     said.every.sources = sources(spec, &said.every.sources)?;
-    let ports = json::items(spec, "ports");
+    if said.every.sources.len() > SOURCES_MAX {
+        return Err(format!("spec.loadBalancerSourceRanges: a load balancer has at most {SOURCES_MAX} ranges"));
+    }
     if let Some(none) = said.tls_ports.iter().find(|one| !ports.iter().any(|port| names_port(one, port))) {
         return Err(format!(
             "annotation service.beta.kubernetes.io/aws-load-balancer-ssl-ports: there is no port {none}"

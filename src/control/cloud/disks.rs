@@ -16,6 +16,7 @@ use state::{Command, Key, Record, State};
 
 use super::journal::{self, Effect, Phase};
 use super::model::{Cause, Disk, Problem, Resource};
+use super::spec::NamespaceLimits;
 use super::{Seen, has_finalizer, nodes, warn};
 use crate::controllers::node::is_out_of_service;
 use crate::controllers::provision;
@@ -24,8 +25,55 @@ use crate::{Context, emit, json, placement, record};
 
 const FINALIZER: &str = "hactl.io/disk-cleanup";
 
+/// The number and total size of one namespace's disks.
+#[derive(Clone, Copy, Default)]
+struct DiskUsage {
+    disks: u64,
+    gib: u64,
+}
+
+/// Keeps the disks of each namespace within [`NamespaceLimits`].
+struct DiskBudget {
+    limits: NamespaceLimits,
+    usage: BTreeMap<String, DiskUsage>,
+}
+
+impl DiskBudget {
+    fn new(root: &State, known: &BTreeMap<String, Effect>) -> Self {
+        let mut usage = BTreeMap::<_, DiskUsage>::new();
+        for effect in known.values().filter(|effect| effect.phase != Phase::Removed) {
+            // A retained disk outlives its claim, and still counts.
+            let from_volume = || {
+                let volume = record::parse(root.get(&storage::volume_key(&provision::name(&effect.owner)))?);
+                Some(json::text(&volume, "spec.claimRef.namespace").to_owned())
+            };
+            let namespace = root.by_uid(&effect.owner).map(|claim| claim.namespace.to_string()).or_else(from_volume);
+            if let (Resource::Disk(disk), Some(namespace)) = (&effect.resource, namespace) {
+                let used = usage.entry(namespace).or_default();
+                *used = DiskUsage { disks: used.disks + 1, gib: used.gib + u64::from(disk.gib) };
+            }
+        }
+        Self { limits: NamespaceLimits::of(root), usage }
+    }
+
+    /// Adds `more` to the usage of the claim's namespace, unless that would exceed a limit.
+    fn reserve(&mut self, claim: &Value, more: DiskUsage) -> Result<(), Problem> {
+        let used = self.usage.entry(meta::namespace(claim).to_owned()).or_default();
+        let total = DiskUsage { disks: used.disks + more.disks, gib: used.gib + more.gib };
+        if more.disks > 0 && total.disks > self.limits.disks {
+            return Err(NamespaceLimits::exceeded("disks", self.limits.disks));
+        }
+        if more.gib > 0 && total.gib > self.limits.disk_gib {
+            return Err(NamespaceLimits::exceeded("diskGiB", self.limits.disk_gib));
+        }
+        *used = total;
+        Ok(())
+    }
+}
+
 pub(super) fn plan(root: &State, seen: &Seen, cx: &mut Context) -> Vec<Command> {
     let (known, mut commands) = (journal::all(root, "disk"), Vec::new());
+    let mut budget = DiskBudget::new(root, &known);
     for (key, present) in root.list("", CLAIMS, None).filter(|(_, claim)| emit::field(claim, "phase") == "Pending") {
         let (name, claim) =
             (format!("{}-{}", seen.cloud.cluster, provision::name(&present.header.uid)), record::parse(present));
@@ -35,7 +83,7 @@ pub(super) fn plan(root: &State, seen: &Seen, cx: &mut Context) -> Vec<Command> 
         if present.header.deletion_ms == 0
             && !storage::offers(root, key, &claim).iter().any(storage::Offer::is_reserved)
         {
-            let made = provide(root, seen, (&name, known.get(&name)), (key, &claim), &class, cx);
+            let made = provide(root, seen, (&name, known.get(&name)), (key, &claim), &class, &mut budget, cx);
             commands.extend(made.unwrap_or_else(|problem| warn(root, &claim, &problem, cx)));
         }
     }
@@ -50,7 +98,9 @@ pub(super) fn plan(root: &State, seen: &Seen, cx: &mut Context) -> Vec<Command> 
             .and_then(|key| root.get(key))
             .is_some_and(|claim| emit::field(claim, "phase") == "Pending");
         commands.extend(match root.get(&key) {
-            Some(present) => Volume { root, seen, name, effect, disk, key: &key, present }.plan(&users, cx),
+            Some(present) => {
+                Volume { root, seen, name, effect, disk, key: &key, present }.plan(&users, &mut budget, cx)
+            }
             None if !effect.is_wanted() || is_awaited => None,
             None if disk.id.is_empty() => journal::unwant(root, name, cx),
             // No data goes for something that is absent.
@@ -83,10 +133,14 @@ fn provide(
     (name, effect): (&str, Option<&Effect>),
     (key, claim): (&Key, &Value),
     class: &Value,
+    budget: &mut DiskBudget,
     cx: &mut Context,
 ) -> Result<Option<Command>, Problem> {
     let Some(mut effect) = effect.cloned() else {
         let disk = design(root, seen, claim, class).map_err(|why| Cause::Invalid.because(why))?;
+        if let Some(disk) = &disk {
+            budget.reserve(claim, DiskUsage { disks: 1, gib: disk.gib.into() })?;
+        }
         return Ok(disk.and_then(|disk| {
             journal::put(
                 root,
@@ -143,7 +197,7 @@ struct Volume<'a> {
 }
 
 impl Volume<'_> {
-    fn plan(&self, users: &BTreeMap<Key, &str>, cx: &mut Context) -> Option<Command> {
+    fn plan(&self, users: &BTreeMap<Key, &str>, budget: &mut DiskBudget, cx: &mut Context) -> Option<Command> {
         let Self { root, name, effect, key, present, .. } = *self;
         let mut volume = record::parse(present);
         let bound_to = json::text(&volume, "spec.claimRef.uid");
@@ -169,6 +223,15 @@ impl Volume<'_> {
         let is_in_place = disk.instance == self.disk.instance
             && (disk.instance.is_empty() || !meta::annotation(&volume, ATTACHED).is_empty());
         disk.gib = claim.as_ref().filter(|_| is_in_place).map_or(0, gib).max(has.try_into().unwrap_or(disk.gib));
+        let growth = DiskUsage { disks: 0, gib: disk.gib.saturating_sub(self.disk.gib).into() };
+        if let Some(claim) = &claim
+            && let Err(problem) = budget.reserve(claim, growth)
+        {
+            disk.gib = self.disk.gib;
+            if let Some(warning) = warn(root, claim, &problem, cx) {
+                return Some(warning);
+            }
+        }
         match effect.phase {
             Phase::Unwanted => return None,
             Phase::Removed => return Some(emit::remove(key, present)),

@@ -3,7 +3,7 @@
 //! **Invariant:** a Service has its finalizer before any balancer is wanted for it, and until the cloud has none of its ports. One
 //! that asks for something wrong keeps what it has.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use objects::meta;
@@ -12,6 +12,7 @@ use state::{Command, Key, Record, State};
 
 use super::journal::{self, Effect, Phase};
 use super::model::{Balancer, Cause, Listener, Options, Problem, Resource, Target};
+use super::spec::NamespaceLimits;
 use super::{COMPONENT, Seen, annotations, digest, drain, has_finalizer, masters, nodes, warn};
 use crate::json::Condition;
 use crate::{Context, emit, json, network, record};
@@ -21,6 +22,8 @@ const READY: &str = "LoadBalancerReady";
 const STATUS: &str = "status.loadBalancer.ingress";
 /// Of one balancer; each node passes traffic on to all pods.
 const TARGETS_MAX: usize = 250;
+/// The number of ports of one load balancer, also a shared one. Providers bill by the port.
+pub(super) const PORTS_MAX: usize = 250;
 
 pub(super) fn concerns(service: &Record) -> bool {
     emit::field(service, "spec.type") == "LoadBalancer" || has_finalizer(service, FINALIZER)
@@ -32,12 +35,26 @@ struct Balancers<'a> {
     api: Option<Effect>,
     known: BTreeMap<String, Effect>,
     wanted: BTreeMap<String, Balancer>,
+    /// The names of the load balancers that each namespace has in the cloud, or is about to get.
+    by_namespace: BTreeMap<String, BTreeSet<String>>,
+    limits: NamespaceLimits,
+}
+
+fn by_namespace(known: &BTreeMap<String, Effect>) -> BTreeMap<String, BTreeSet<String>> {
+    let mut names = BTreeMap::<_, BTreeSet<_>>::new();
+    for (name, effect) in known.iter().filter(|(_, effect)| effect.phase != Phase::Removed) {
+        if let Some((namespace, _)) = balancer(effect).and_then(|one| one.listeners.first()?.service.split_once('/')) {
+            names.entry(namespace.to_owned()).or_default().insert(name.clone());
+        }
+    }
+    names
 }
 
 pub(super) fn plan(root: &State, seen: &Seen, cx: &mut Context) -> Vec<Command> {
     let mut known = journal::all(root, "load balancer");
-    let mut all =
-        Balancers { seen, api: known.remove(&masters::api_name(&seen.cloud)), known, wanted: BTreeMap::new() };
+    let api = known.remove(&masters::api_name(&seen.cloud));
+    let (by_namespace, limits) = (by_namespace(&known), NamespaceLimits::of(root));
+    let mut all = Balancers { seen, api, known, wanted: BTreeMap::new(), by_namespace, limits };
     let services = root.list("", "services", None).filter(|(_, service)| concerns(service));
     let mut services = Vec::from_iter(services.map(|(key, present)| (key, present, record::parse(present))));
     // Who has a port keeps it against a newcomer.
@@ -122,6 +139,9 @@ impl Balancers<'_> {
                 first.service
             )));
         }
+        if balancer.listeners.len() + wish.listeners.len() > PORTS_MAX {
+            return Err(Cause::Invalid.because(format!("spec.ports: a load balancer has at most {PORTS_MAX} ports")));
+        }
         for new in wish.listeners {
             // AWS has one listener for a number, whatever the protocol.
             let clashes = |other: &&Listener| {
@@ -136,6 +156,11 @@ impl Balancers<'_> {
             }
             balancer.listeners.push(new);
         }
+        let owned = self.by_namespace.entry(meta::namespace(service).to_owned()).or_default();
+        if !owned.contains(&name) && owned.len() as u64 >= self.limits.load_balancers {
+            return Err(NamespaceLimits::exceeded("loadBalancers", self.limits.load_balancers));
+        }
+        owned.insert(name.clone());
         self.wanted.insert(name.clone(), balancer);
         Ok(name)
     }

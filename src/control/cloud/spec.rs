@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use state::{Key, State};
 
+use super::model::{Cause, Problem};
 use crate::{json, network, record};
 
 const FILE: &str = "cloud.yaml";
@@ -27,6 +28,43 @@ pub struct Spec {
     /// install a program that cannot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub instance_identity: bool,
+    #[serde(default, skip_serializing_if = "NamespaceLimits::is_default")]
+    pub namespace_limits: NamespaceLimits,
+}
+
+/// The most that the Services and claims of one namespace can make the cluster buy. Nothing is removed to meet it.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+pub struct NamespaceLimits {
+    pub load_balancers: u64,
+    pub disks: u64,
+    #[serde(rename = "diskGiB")]
+    pub disk_gib: u64,
+}
+
+impl Default for NamespaceLimits {
+    fn default() -> Self {
+        Self { load_balancers: 50, disks: 1000, disk_gib: 100 * 1024 }
+    }
+}
+
+impl NamespaceLimits {
+    /// Returns the limits of the spec, or the defaults while there is no valid one.
+    pub(super) fn of(root: &State) -> Self {
+        Spec::of(root).map(|spec| spec.namespace_limits).unwrap_or_default()
+    }
+
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns the problem of an object that would take its namespace beyond the limit in `field`.
+    pub(super) fn exceeded(field: &str, limit: u64) -> Problem {
+        Cause::Invalid.because(format!(
+            "the namespace would exceed its limit of {limit}, which is namespaceLimits.{field} in the ConfigMap \
+             kube-system/hactl-cloud"
+        ))
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

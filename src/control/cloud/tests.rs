@@ -481,3 +481,50 @@ fn turning_on_instance_identity_retires_old_tokens_and_keeps_the_nodes() {
 fn a_machine_without_instance_identity_is_stored_as_before_so_that_its_pool_keeps_its_name() {
     assert!(json!(Machine::default()).get("instance_identity").is_none());
 }
+
+#[test]
+fn a_namespace_gets_no_more_load_balancers_than_its_limit_and_keeps_those_it_has() {
+    let mut sky = Sky::of(1);
+    sky.respec("namespaceLimits", json!({"loadBalancers": 2}));
+    let services = ["a", "b", "c"].map(|name| sky.expose(name, 80, json!({})));
+    assert!(sky.ports().len() == 2 && sky.has_said("namespaceLimits.loadBalancers"));
+    sky.respec("namespaceLimits", json!({"loadBalancers": 1}));
+    sky.pass(3);
+    let ready = services.map(|key| sky.world.condition(&key, "LoadBalancerReady"));
+    assert_eq!(ready, ["True: EnsuredLoadBalancer", "True: EnsuredLoadBalancer", "False: Invalid"]);
+}
+
+#[test]
+fn a_namespace_gets_no_more_disks_than_its_limits() {
+    let mut sky = Sky::of(1);
+    sky.respec("namespaceLimits", json!({"disks": 1, "diskGiB": 5}));
+    let [[claim, _], _] = ["a", "b"].map(|name| sky.store(name));
+    assert!(journal::all(&sky.world.root, "disk").len() == 1 && sky.has_said("namespaceLimits.disks"));
+    for (size, expected_gib) in [("5Gi", 5), ("6Gi", 5)] {
+        sky.world.change(&claim, "spec.resources.requests.storage", size.into());
+        sky.pass(3);
+        assert_eq!(sky.disk().unwrap().gib, expected_gib);
+    }
+    assert!(sky.has_said("namespaceLimits.diskGiB"));
+}
+
+#[test]
+fn a_service_cannot_send_unbounded_or_unprintable_text_to_the_provider() {
+    let annotated = |suffix: &str, value: String| {
+        let name = format!("service.beta.kubernetes.io/aws-load-balancer-{suffix}");
+        json!({"metadata": {"annotations": {name: value}}})
+    };
+    let many = serde_json::Map::from_iter((0..257).map(|number| (format!("a{number}"), json!(""))));
+    let ranges = Vec::from_iter((0..1001).map(|number| format!("10.{}.{}.1/32", number / 250, number % 250)));
+    for (service, words) in [
+        (annotated("healthcheck-path", "/ HTTP/1.1\r\nHost: x".into()), "printable"),
+        (annotated("ssl-cert", "a".repeat(1025)), "printable"),
+        (annotated("ssl-ports", "*,".repeat(251)), "at most 250"),
+        (json!({"metadata": {"annotations": many}}), "at most 256"),
+        (json!({"spec": {"ports": vec![json!({}); 251]}}), "at most 250"),
+        (json!({"spec": {"loadBalancerSourceRanges": ranges}}), "at most 1000"),
+    ] {
+        let why = annotations::wish("aws", &service).err().unwrap();
+        assert!(why.contains(words) && why.len() < 300, "{why}");
+    }
+}
