@@ -86,9 +86,22 @@ impl Door {
 
     /// One request. A body of a PATCH is a JSON patch.
     pub async fn ask(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Trouble> {
+        self.ask_as(None, method, path, body).await
+    }
+
+    /// As [`Door::ask`], impersonating `user` if one is given.
+    pub async fn ask_as(
+        &self,
+        user: Option<&str>,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Value, Trouble> {
         let kind = if method == Method::PATCH { "application/json-patch+json" } else { "application/json" };
         let body = body.map(Value::to_string).unwrap_or_default().into_bytes();
-        let request = Request::builder().method(method).uri(path).header("content-type", kind).body(body);
+        let request = Request::builder().method(method).uri(path).header("content-type", kind);
+        let request =
+            user.into_iter().fold(request, |request, user| request.header("impersonate-user", user)).body(body);
         let request = request.map_err(|error| Trouble::Failed(error.to_string()))?;
         match tokio::time::timeout(ANSWER_LIMIT, self.client.request::<Value>(request)).await {
             Ok(answer) => answer.map_err(trouble),

@@ -213,6 +213,27 @@ impl Shown {
     }
 }
 
+/// One pod of the workload `bystander`.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct PodStart {
+    pub name: String,
+    pub begun: Micros,
+    /// The time until it was Ready, or until the wait ended without that.
+    pub waited: Micros,
+    pub is_ready: bool,
+}
+
+/// The observations of a run with a hostile tenant.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct TenantRecord {
+    /// The number of the hostile tenant's objects that the API accepted.
+    pub hostile_objects: usize,
+    pub pod_starts: Vec<PodStart>,
+    /// By machine: the id and start time of its `hactl run`, if that was running.
+    pub processes_before: BTreeMap<String, Option<String>>,
+    pub processes_after: BTreeMap<String, Option<String>>,
+}
+
 /// What a run set out to do: a law with nothing to judge is good only where nothing was to come of it.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Intended {
@@ -239,6 +260,7 @@ pub struct Record {
     pub applications: Option<ApplicationRecord>,
     /// The observations after a machine was powered off.
     pub failover: Option<FailoverRecord>,
+    pub tenants: TenantRecord,
     /// What the runner itself found broken: a cluster that did not heal, a nemesis' own check.
     pub found: Vec<String>,
     /// When faults could begin and when all were undone.

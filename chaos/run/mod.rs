@@ -252,6 +252,11 @@ fn check(target: &dyn Target, nemeses: &[&Row]) -> Result<()> {
 
 /// Carries a script out on a cluster that is up; everything that was seen.
 async fn perform(session: &mut Session, script: &Script, enough: CancellationToken) -> Result<()> {
+    let has_hostile_tenant = script.workloads.iter().any(|workload| workload.name == workloads::HOSTILE_TENANT);
+    if has_hostile_tenant {
+        let processes = observe::processes(&*session.stage.target).await;
+        session.stage.history.record().tenants.processes_before = processes;
+    }
     let followers = session.start(&script.workloads, true);
     let clients = session.start(&script.workloads, false);
     session.accepted().await?;
@@ -288,6 +293,10 @@ async fn perform(session: &mut Session, script: &Script, enough: CancellationTok
     match observe::rest(&session.stage, &session.namespace, REST_WITHIN).await {
         Ok(rest) => history.record().rest = rest,
         Err(error) => history.found(format!("cannot look at the cluster at rest: {error:#}")),
+    }
+    if has_hostile_tenant {
+        let processes = observe::processes(&*session.stage.target).await;
+        history.record().tenants.processes_after = processes;
     }
     let ended = history.now();
     history.record().ended = ended;

@@ -240,9 +240,23 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-fn is_ready(pod: &Value) -> bool {
+/// Tells whether a pod has the condition Ready.
+pub fn is_ready(pod: &Value) -> bool {
     let all = pod["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
     all.iter().any(|one| one["type"] == "Ready" && one["status"] == "True")
+}
+
+/// Returns the id and start time of each machine's `hactl run`; `None` where it cannot be found.
+pub async fn processes(target: &dyn Target) -> BTreeMap<String, Option<String>> {
+    let mut all = BTreeMap::new();
+    for machine in target.masters().into_iter().chain(target.nodes()) {
+        let lock = format!("{}/lock", target.data_dir(&machine.name));
+        let script =
+            format!(r#"set -- $(cat "/proc/$(cat '{lock}')/stat") && [ "${{3:-Z}}" != Z ] && echo "$1 ${{22}}""#);
+        let process = target.shell(&machine.name, &script).await.ok();
+        all.insert(machine.name, process.map(|text| text.trim().to_owned()));
+    }
+    all
 }
 
 async fn containers(stage: &Stage, rest: &mut Rest) -> Result<()> {

@@ -119,6 +119,15 @@ pub const ALL: &[Scenario] = &[
         at_once: 2,
     },
     Scenario {
+        name: "hostile-tenant",
+        about: "no faults: one tenant attacks with what the API lets it create, while another starts pods",
+        masters: 3,
+        nodes: 2,
+        workloads: &["registers", workloads::HOSTILE_TENANT, "bystander"],
+        nemeses: &[],
+        at_once: 1,
+    },
+    Scenario {
         name: "upgrade",
         about: "a rolling upgrade to the program of --upgrade-to, while masters are killed",
         masters: 3,

@@ -16,6 +16,7 @@ mod registers;
 pub mod rest;
 mod revisions;
 mod set;
+mod tenants;
 mod undisturbed;
 
 use serde::Serialize;
@@ -24,6 +25,7 @@ use std::collections::BTreeMap;
 
 use super::history::{Intended, Micros, Operation, Record};
 use super::stability;
+use super::workloads::HOSTILE_TENANT;
 
 /// Broken laws told in full, per law; more are counted.
 const TOLD_MAX: usize = 10;
@@ -93,6 +95,8 @@ pub const ALL: &[Law] = &[
     law("engines run what the API says, once", Feed::Pods, "containers", rest::no_orphans),
     law("applications are undisturbed", Feed::Workload(stability::WORKLOAD), "attempts", undisturbed::judge),
     law("pods leave a dead machine in time, and never run twice", Feed::PowerOff, "pods", failover::judge),
+    law("another tenant's pods start within 10 s", Feed::Workload(HOSTILE_TENANT), "pods", tenants::pods_start_in_time),
+    law("no process restarts", Feed::Workload(HOSTILE_TENANT), "processes", tenants::no_process_restarts),
     law("faults came off", Feed::Nemeses, "faults", faults_came_off),
     law("a healed cluster converges", Feed::Always, "runs", |record| Judged {
         checked: 1,

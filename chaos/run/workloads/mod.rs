@@ -6,6 +6,7 @@ mod append;
 mod counter;
 mod deployments;
 mod followers;
+mod hostile;
 mod leases;
 mod registers;
 mod services;
@@ -23,6 +24,7 @@ use super::history::Outcome;
 
 pub use deployments::TEMPLATE;
 pub use followers::caught_up;
+pub use hostile::HOSTILE_TENANT;
 
 type Task = for<'a> fn(&'a mut Client) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
@@ -103,6 +105,22 @@ pub const ALL: &[Workload] = &[
         clients: 2,
         last: false,
         run: |client| Box::pin(deployments::run(client)),
+        finish: |_| Box::pin(async {}),
+    },
+    Workload {
+        name: HOSTILE_TENANT,
+        about: "a user with the role edit in one namespace creates oversized and extreme objects",
+        clients: 1,
+        last: false,
+        run: |client| Box::pin(hostile::attack(client)),
+        finish: |client| Box::pin(hostile::clean_up(client)),
+    },
+    Workload {
+        name: "bystander",
+        about: "one pod after another is started in another namespace, and timed",
+        clients: 1,
+        last: false,
+        run: |client| Box::pin(hostile::start_pods(client)),
         finish: |_| Box::pin(async {}),
     },
 ];

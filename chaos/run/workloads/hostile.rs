@@ -1,0 +1,222 @@
+//! A hostile tenant, and a bystander that measures how long its pods take to start.
+//!
+//! The tenant has the role `edit` in a namespace that enforces `restricted` and has a quota of pods. It creates the
+//! objects of one attack, leaves them for some seconds, deletes them, and goes on to the next. The API may reject any
+//! of them. Nothing is judged here; see `laws::tenants`.
+
+use std::time::{Duration, Instant};
+
+use http::Method;
+use serde_json::{Value, json};
+
+use crate::run::clients::{Client, Trouble};
+use crate::run::history::PodStart;
+use crate::run::observe::is_ready;
+
+/// The name of the tenant's workload.
+pub const HOSTILE_TENANT: &str = "hostile-tenant";
+const USER: &str = "chaos-tenant";
+const IMAGE: &str = "hactl.local/sample:1";
+/// Without a quota, a tenant may rightfully fill the nodes.
+const PODS_MAX: &str = "6";
+/// How long the bystander waits for one pod.
+const POD_START_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the deletion of the tenant's namespace may take at the end.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Returns the objects of an attack for a seed.
+type Attack = fn(u64) -> Vec<Value>;
+
+const ATTACKS: &[Attack] =
+    &[doubling_variables, extreme_objects, large_policy, large_template, extreme_objects, large_volumes, image_path];
+
+fn namespace(client: &Client) -> String {
+    format!("{}-hostile", client.namespace)
+}
+
+fn object(api_version: &str, kind: &str, name: &str, field: &str, value: Value) -> Value {
+    json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": name}, field: value})
+}
+
+/// Returns a pod whose only container has the given fields.
+fn pod(name: &str, mut container: Value) -> Value {
+    container["name"] = "main".into();
+    let mut pod = object("v1", "Pod", name, "spec", json!({"containers": [container]}));
+    confine(&mut pod);
+    pod
+}
+
+/// Makes every pod template in `value` pass `restricted`. Removes what would reach beyond the cluster's own machines or
+/// outlast the run.
+fn confine(value: &mut Value) {
+    if value["containers"].is_array() {
+        value["terminationGracePeriodSeconds"] = 1.into();
+        value["securityContext"] =
+            json!({"runAsNonRoot": true, "runAsUser": 1000, "seccompProfile": {"type": "RuntimeDefault"}});
+        for list in ["containers", "initContainers"] {
+            for container in value.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
+                (container["image"], container["imagePullPolicy"]) = (IMAGE.into(), "IfNotPresent".into());
+                container["securityContext"] =
+                    json!({"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}});
+            }
+        }
+    }
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(confine),
+        Value::Object(fields) => {
+            fields.retain(|name, _| !["finalizers", "ownerReferences", "externalIPs", "host"].contains(&name.as_str()));
+            fields.values_mut().for_each(confine);
+        }
+        _ => {}
+    }
+}
+
+fn doubling_variables(_seed: u64) -> Vec<Value> {
+    let variable = |number: u32| match number {
+        0 => json!({"name": "V0", "value": "x"}),
+        _ => json!({"name": format!("V{number}"), "value": format!("$(V{0})$(V{0})", number - 1)}),
+    };
+    vec![pod("doubling", json!({"env": Vec::from_iter((0..29).map(variable))}))]
+}
+
+fn large_volumes(_seed: u64) -> Vec<Value> {
+    let names = Vec::from_iter((0..70).map(|number| format!("large-{number}")));
+    let mut user = pod("large-volumes", json!({}));
+    user["spec"]["volumes"] = names.iter().map(|name| json!({"name": name, "configMap": {"name": name}})).collect();
+    let maps = names.iter().map(|name| object("v1", "ConfigMap", name, "data", json!({"f": "x".repeat(1_000_000)})));
+    maps.chain([user]).collect()
+}
+
+fn large_policy(_seed: u64) -> Vec<Value> {
+    let variables = Vec::from_iter((0..10_000).map(|number| json!({"name": format!("V{number}"), "value": "x"})));
+    let ports = Vec::from_iter((0..10_000).map(|number| json!({"port": format!("p{number}")})));
+    let spec = json!({"podSelector": {}, "ingress": [{"ports": ports}]});
+    vec![pod("wide", json!({"env": variables})), object("networking.k8s.io/v1", "NetworkPolicy", "ports", "spec", spec)]
+}
+
+fn large_template(_seed: u64) -> Vec<Value> {
+    let (pod, labels) = (pod("many", json!({"args": ["x".repeat(1_000_000)]})), json!({"app": "many"}));
+    let template = json!({"metadata": {"labels": labels}, "spec": pod["spec"]});
+    let spec = json!({"replicas": i32::MAX, "selector": {"matchLabels": labels}, "template": template});
+    vec![object("apps/v1", "ReplicaSet", "many", "spec", spec)]
+}
+
+fn image_path(_seed: u64) -> Vec<Value> {
+    let mut pod = pod("image-path", json!({}));
+    let container = &mut pod["spec"]["containers"][0];
+    (container["image"], container["imagePullPolicy"]) = ("../containers/json?all=1#".into(), "Never".into());
+    vec![pod]
+}
+
+fn extreme_objects(seed: u64) -> Vec<Value> {
+    let namespaced = objects::extreme::scene(seed).into_iter().filter(|one| one.kind.namespaced);
+    let as_new = |mut object: Value| {
+        if let Some(metadata) = object["metadata"].as_object_mut() {
+            metadata.retain(|name, _| ["name", "labels", "annotations"].contains(&name.as_str()));
+        }
+        confine(&mut object);
+        object
+    };
+    namespaced.map(|one| as_new(one.object)).collect()
+}
+
+/// Returns the path of the collection that `object` belongs to in `namespace`.
+fn collection(namespace: &str, object: &Value) -> Option<String> {
+    let api_version = object["apiVersion"].as_str()?;
+    let kind = objects::Kinds::builtin().by_api_version(api_version, object["kind"].as_str()?)?;
+    let prefix = if api_version == "v1" { "api" } else { "apis" };
+    Some(format!("/{prefix}/{api_version}/namespaces/{namespace}/{}", kind.plural))
+}
+
+/// Creates the tenant's namespace, rights and quota.
+async fn set_up(client: &Client) -> Result<(), Trouble> {
+    let name = namespace(client);
+    let labels = json!({"pod-security.kubernetes.io/enforce": "restricted"});
+    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}});
+    client.door().ask(Method::POST, "/api/v1/namespaces", Some(&namespace)).await?;
+    let role = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "edit"});
+    let mut binding = object("rbac.authorization.k8s.io/v1", "RoleBinding", "tenant", "roleRef", role);
+    binding["subjects"] = json!([{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": USER}]);
+    for object in [binding, object("v1", "ResourceQuota", "tenant", "spec", json!({"hard": {"pods": PODS_MAX}}))] {
+        let path = collection(&name, &object).expect("both are built-in kinds");
+        client.door().ask(Method::POST, &path, Some(&object)).await?;
+    }
+    Ok(())
+}
+
+/// Attacks until the run stops.
+pub async fn attack(client: &mut Client) {
+    if let Err(trouble) = set_up(client).await {
+        return client.history.found(format!("cannot set up the hostile tenant: {trouble}"));
+    }
+    // The bystander's first pod has to load the image, and is not judged.
+    while !client.is_stopped() && client.history.record().tenants.pod_starts.is_empty() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    let namespace = namespace(client);
+    for attack in ATTACKS.iter().copied().cycle() {
+        if client.is_stopped() {
+            return;
+        }
+        let seed = client.random.draw();
+        let objects = tokio::task::spawn_blocking(move || attack(seed)).await.expect("the generator does not panic");
+        let mut created = Vec::new();
+        for object in objects.iter().take_while(|_| !client.is_stopped()) {
+            let Some(path) = collection(&namespace, object) else { continue };
+            if client.door().ask_as(Some(USER), Method::POST, &path, Some(object)).await.is_ok() {
+                client.history.record().tenants.hostile_objects += 1;
+                created.push(format!("{path}/{}", objects::meta::name(object)));
+            }
+        }
+        client.pause(3_000, 6_000).await;
+        for path in created.iter().rev().take_while(|_| !client.is_stopped()) {
+            // Whatever stays is one more burden, and goes with the namespace.
+            let _ = client.door().ask_as(Some(USER), Method::DELETE, path, None).await;
+        }
+        client.next();
+    }
+}
+
+/// Deletes the tenant's namespace, which must finish whatever it holds.
+pub async fn clean_up(client: &mut Client) {
+    let (path, since) = (format!("/api/v1/namespaces/{}", namespace(client)), Instant::now());
+    while !matches!(client.door().ask(Method::DELETE, &path, None).await, Err(Trouble::Refused(404, _))) {
+        if since.elapsed() > CLEANUP_TIMEOUT {
+            let seconds = CLEANUP_TIMEOUT.as_secs();
+            return client.history.found(format!("the hostile tenant's namespace is not gone after {seconds} s"));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Starts one pod after another in the run's own namespace, and records how long each takes to become Ready.
+pub async fn start_pods(client: &mut Client) {
+    while !client.is_stopped() {
+        let name = format!("bystander-{}", client.unique());
+        let (path, object, begun) = (client.path("pods", &name), pod(&name, json!({})), client.history.now());
+        let start = async {
+            loop {
+                match client.door().get(&path).await {
+                    Ok(pod) if is_ready(&pod) => return,
+                    Err(Trouble::Refused(404, _)) => {
+                        // A failed create is repeated, and counts against the pod's time.
+                        let _ = client.door().ask(Method::POST, &client.path("pods", ""), Some(&object)).await;
+                    }
+                    _ => {}
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let is_ready = tokio::select! {
+            result = tokio::time::timeout(POD_START_TIMEOUT, start) => result.is_ok(),
+            () = client.stop.cancelled() => false,
+        };
+        let waited = client.history.now() - begun;
+        client.history.record().tenants.pod_starts.push(PodStart { name, begun, waited, is_ready });
+        // A pod that stays is harmless.
+        let _ = client.door().ask(Method::DELETE, &path, None).await;
+        client.next();
+        client.pause(500, 1_500).await;
+    }
+}
