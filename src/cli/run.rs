@@ -215,6 +215,8 @@ fn log(settings: &Settings) -> Result<()> {
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(
         super::progress::stderr_is_capable() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()),
     );
+    // A line that cannot be written (full disk, closed pipe) is lost. Reporting that to stderr would panic in the caller.
+    let builder = builder.log_internal_errors(false);
     let set = match settings.text("log-format") {
         Some("json") => builder.json().try_init(),
         _ => builder.try_init(),

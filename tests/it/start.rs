@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::support::{HACTL, Local, text};
+use crate::support::{HACTL, Local, eventually, run, text};
 
 fn fails(arguments: &[&str], dir: &Path) -> String {
     // Should it start after all, it is ended rather than waited for.
@@ -148,6 +148,24 @@ fn a_start_says_that_it_serves_or_why_it_ended() {
     assert!(error.contains("may be lost") && !error.contains("--listen-api"), "why it ended this time: {error}");
     let started = local.hactl(&["local", "start", "master-1", "--no-wait"]);
     assert!(started.status.success(), "{}", text(&started.stderr));
+}
+
+#[test]
+fn a_master_serves_although_its_log_cannot_be_written() {
+    let local = Local::up(1, 0);
+    local.ok(&["local", "kill", "master-1"]);
+    let full = std::fs::File::options().write(true).open("/dev/full").expect("open /dev/full");
+    let mut command = Command::new("timeout");
+    command.args(["300", HACTL, "run", "--data-dir"]).arg(local.dir().join("master-1"));
+    let mut master = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(full).spawn().expect("run hactl");
+    eventually("the master serves", || {
+        assert_eq!(master.try_wait().expect("its status"), None, "the master exited");
+        let output = local.hactl(&["get", "namespace", "default"]);
+        if output.status.success() { Ok(()) } else { Err(text(&output.stderr)) }
+    });
+    // `timeout` passes the signal on.
+    run("kill", &[&master.id().to_string()]);
+    master.wait().expect("the master exits");
 }
 
 #[test]
