@@ -1,7 +1,7 @@
 //! Pods: the account they run as, with its token, whether they run at most once, and how long they tolerate a lost node.
 
 use objects::kinds::annotations::{AT_MOST_ONCE, FENCING_OPT_IN, GRANT_SECONDS, GRANT_SECONDS_RANGE, MIRROR};
-use objects::meta;
+use objects::{meta, names};
 use serde_json::{Value, json};
 use state::{Key, State};
 
@@ -64,8 +64,9 @@ pub(super) fn service_account(request: &mut Request<'_>, root: &State) -> Result
 /// Gives every container the token of the pod's account, unless it has something else in that place.
 fn mount_token(pod: &mut Value, seed: u64) {
     let volumes = meta::list(pod, &["spec", "volumes"]);
-    let present =
-        volumes.iter().map(|volume| meta::text(volume, &["name"])).find(|name| name.starts_with(TOKEN_VOLUME));
+    // The name is copied into every container before the pod is validated, so an invalid one may be megabytes long.
+    let is_token = |name: &&str| name.starts_with(TOKEN_VOLUME) && names::label(name).is_empty();
+    let present = volumes.iter().map(|volume| meta::text(volume, &["name"])).find(is_token);
     let is_new = present.is_none();
     let name = present.map_or_else(|| format!("{TOKEN_VOLUME}{}", meta::suffix(seed)), str::to_owned);
     let mount = json!({"name": name, "readOnly": true, "mountPath": TOKEN_DIR});
@@ -145,4 +146,19 @@ pub(super) fn default_tolerations(request: &mut Request<'_>, _root: &State) -> R
 fn tolerates(toleration: &Value, taint: &str) -> bool {
     let is = |field, values: &[&str]| values.contains(&meta::text(toleration, &[field]));
     is("key", &[taint, ""]) && is("effect", &["NoExecute", ""])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_valid_volume_name_is_copied_into_the_containers() {
+        for (suffix_bytes, copies) in [(5, 3), (1000, 1)] {
+            let name = format!("{TOKEN_VOLUME}{}", "x".repeat(suffix_bytes));
+            let mut pod = json!({"spec": {"volumes": [{"name": name}], "containers": [{"name": "a"}, {"name": "b"}]}});
+            mount_token(&mut pod, 7);
+            assert_eq!(pod.to_string().matches(name.as_str()).count(), copies);
+        }
+    }
 }
