@@ -21,7 +21,8 @@ use crate::{emit, json, network, placement, record};
 pub const CERTIFICATE: &str = "hactl.io/certificate";
 /// Node annotation: the node's public WireGuard key.
 pub const WIREGUARD_KEY: &str = "hactl.io/wireguard-key";
-/// Namespace annotation: with `"true"`, mirror pods in the namespace may have labels.
+/// Namespace annotation: with `"true"`, mirror pods in the namespace may have labels; with `"false"` they may not.
+/// Without it they may only in `default` and `kube-system`.
 pub const ALLOW_STATIC_POD_LABELS: &str = "hactl.io/allow-static-pod-labels";
 /// An Event expires an hour after its last timestamp, so a node may not set one that is further ahead than this.
 pub const MAX_EVENT_CLOCK_SKEW: SignedDuration = SignedDuration::from_hours(1);
@@ -80,10 +81,12 @@ fn check_mirror_pod(request: &Request<'_>, root: &State) -> Result<(), String> {
 /// Whether mirror pods in `namespace` may have labels. With labels, any node could join the namespace's Services,
 /// NetworkPolicies and disruption budgets.
 pub fn allows_mirror_labels(root: &State, namespace: &str) -> bool {
-    matches!(namespace, "default" | "kube-system")
-        || root
-            .get(&Key::namespace(namespace))
-            .is_some_and(|stored| meta::annotation(&record::parse(stored), ALLOW_STATIC_POD_LABELS) == "true")
+    let stored = root.get(&Key::namespace(namespace)).map_or(Value::Null, |stored| record::parse(stored));
+    match meta::annotation(&stored, ALLOW_STATIC_POD_LABELS) {
+        "true" => true,
+        "false" => false,
+        _ => matches!(namespace, "default" | "kube-system"),
+    }
 }
 
 fn check_pod(request: &Request<'_>, node: &str, root: &State) -> Result<(), String> {

@@ -157,6 +157,8 @@ async fn a_mirror_pod_joins_nothing_of_a_tenant() {
     let sessions = start(|root| {
         let metadata = json!({"name": "other", "uid": "other", "annotations": {ALLOW_STATIC_POD_LABELS: "true"}});
         store(root, "namespaces", &json!({"metadata": metadata}));
+        let metadata = json!({"name": "kube-system", "uid": "ks", "annotations": {ALLOW_STATIC_POD_LABELS: "false"}});
+        store(root, "namespaces", &json!({"metadata": metadata}));
     });
     let mirror = |namespace: &str, uid: &str, mut spec: Value| {
         spec["containers"] = json!([{"name": "c", "image": "i"}]);
@@ -166,7 +168,7 @@ async fn a_mirror_pod_joins_nothing_of_a_tenant() {
     };
     assert_eq!(write(&sessions, mirror("tenant", "foreign", json!({}))).await, 403);
     assert_eq!(write(&sessions, mirror("tenant", "u", json!({"imagePullSecrets": [{"name": "s"}]}))).await, 403);
-    for (namespace, has_labels) in [("tenant", false), ("other", true), ("default", true)] {
+    for (namespace, has_labels) in [("tenant", false), ("other", true), ("default", true), ("kube-system", false)] {
         assert_eq!(write(&sessions, mirror(namespace, "u", json!({}))).await, 200);
         let metadata = &stored(&sessions, "pods", namespace, "m-n1")["metadata"];
         assert_eq!(metadata.get("labels").is_some(), has_labels, "{namespace}");
