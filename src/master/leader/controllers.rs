@@ -213,6 +213,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_panic_in_a_reconcile_a_mapping_or_a_resync_fails_one_object_with_an_event() {
+        let counted = || {
+            let (text, series) = (crate::metrics::text(), "hactl_panics_total{component=\"controller\"} ");
+            let count = text.lines().find_map(|line| line.strip_prefix(series));
+            count.map_or(0, |count| count.parse::<u64>().expect("a count"))
+        };
+        let before = counted();
         let replica = memory::start();
         write(&replica, &[("a", "breaks-plan"), ("a", "breaks-resync"), ("a", "earlier")]).await;
         let running = start(&replica);
@@ -227,6 +233,7 @@ mod tests {
             .await;
         }
         assert!(!running.is_finished(), "the loop goes on");
+        assert!(counted() >= before + 2, "the panics are counted");
     }
 
     #[test]
