@@ -26,7 +26,7 @@ use crate::env::{self, Source};
 use crate::podspec::uid;
 use crate::projected::{self, Files, inside};
 use crate::runtime::Mount;
-use crate::{nested_mounts, security, subpath, tree};
+use crate::{nested_mounts, roles, security, subpath, tree};
 
 mod budget;
 
@@ -179,9 +179,19 @@ pub fn is_on_disk(volume: &core::Volume) -> bool {
 }
 
 /// Returns the bytes of memory that the pod may use at most, if every container has a limit.
+///
+/// As in Kubernetes and its quotas, only containers that run at the same time add up.
 pub fn memory_limit(pod: &core::Pod) -> Option<i64> {
-    let mut limits = security::containers(pod).map(|container| crate::podspec::resources(container).memory);
-    limits.try_fold(0_i64, |sum, limit| Some(sum.saturating_add(limit?))).filter(|bytes| *bytes > 0)
+    let (mut running, mut peak) = (0_i64, 0_i64);
+    let inits = roles::inits(pod).iter().map(|init| (init, roles::is_sidecar(init)));
+    for (container, keeps_running) in inits.chain(roles::mains(pod).iter().map(|main| (main, true))) {
+        let total = running.saturating_add(crate::podspec::resources(container).memory?);
+        peak = peak.max(total);
+        if keeps_running {
+            running = total;
+        }
+    }
+    (peak > 0).then_some(peak)
 }
 
 /// Returns the smallest of the volume's limit, the pod's and the node's memory in bytes, as in Kubernetes; 0 if none is
@@ -750,6 +760,15 @@ mod tests {
         let written = fs::write(ground.home().volume("v").join("file"), vec![1; 2 << 20]);
         assert_eq!(written.map_err(|error| error.kind()), Err(io::ErrorKind::StorageFull));
         assert_eq!(tmpfs_bytes(&ground.home().volume("v")), Some(1 << 20));
+    }
+
+    #[test]
+    fn init_containers_do_not_add_up_to_a_larger_memory_limit() {
+        let plain = json!({"name": "c", "resources": {"limits": {"memory": "3Mi"}}});
+        let sidecar = json!({"name": "s", "restartPolicy": "Always", "resources": {"limits": {"memory": "1Mi"}}});
+        let spec = json!({"initContainers": [plain, sidecar, plain, plain], "containers": [plain]});
+        let pod: core::Pod = serde_json::from_value(json!({"metadata": {}, "spec": spec})).expect("a pod");
+        assert_eq!(memory_limit(&pod), Some(4 << 20));
     }
 
     #[test]
