@@ -77,8 +77,11 @@ fn storage_of(inspect: &ContainerInspectResponse) -> ContainerStorage {
     let layer = layer.or_else(|| upper_directory(pid?)).filter(|layer| layer.is_dir());
     // A container shares these files with its sandbox, and they count for the sandbox.
     let shared_files = [&inspect.hostname_path, &inspect.hosts_path, &inspect.resolv_conf_path];
-    let directory =
-        shared_files.into_iter().flatten().find_map(|file| Some(Path::new(file).parent()?.with_file_name(id)));
+    // For a file that the pod mounts itself, Docker reports the source of that mount. The layer then shows the way.
+    let mut parents = shared_files.into_iter().flatten().filter_map(|file| Path::new(file).parent()?.parent());
+    let directory = parents.find(|parent| parent.ends_with("containers")).map(|parent| parent.join(id)).or_else(|| {
+        layer.as_ref()?.ancestors().skip(1).map(|root| root.join("containers").join(id)).find(|path| path.is_dir())
+    });
     let names = ["local-logs", "hostname", "hosts", "resolv.conf"];
     let files = directory.iter().flat_map(|directory| names.map(|name| directory.join(name)));
     let json_log = inspect.log_path.iter().filter(|path| path.ends_with("-json.log")).map(PathBuf::from);
@@ -128,6 +131,22 @@ mod tests {
         let storage = storage_of(&serde_json::from_value(inspect).expect("a response"));
         assert_eq!(storage.volumes, [PathBuf::from("/anonymous")]);
         assert_eq!(storage.files[0], Path::new("/docker/containers/app/local-logs"));
+    }
+
+    #[test]
+    fn a_mount_at_etc_hostname_does_not_hide_the_log() {
+        let root = tempfile::tempdir().expect("a directory");
+        let (layer, directory) = (root.path().join("overlay2/layer/diff"), root.path().join("containers/app"));
+        for path in [&layer, &directory] {
+            std::fs::create_dir_all(path).expect("created");
+        }
+        let inspect = json!({
+            "Id": "app",
+            "HostnamePath": "/data/kubelet/pods/uid/messages/app_0",
+            "GraphDriver": {"Name": "overlay2", "Data": {"UpperDir": layer}},
+        });
+        let storage = storage_of(&serde_json::from_value(inspect).expect("a response"));
+        assert_eq!(storage.files[0], directory.join("local-logs"));
     }
 
     #[test]
