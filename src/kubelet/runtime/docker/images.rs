@@ -19,6 +19,8 @@ const CONFIG_BYTES_MAX: usize = 4 << 20;
 const LABEL_NAME_BYTES_MAX: usize = 64 << 10;
 /// An image's `VOLUME` paths. Docker creates and fills a volume for each.
 const VOLUMES_MAX: usize = 256;
+/// An image's `VOLUME` paths together. Every list of containers repeats them for each container.
+const VOLUME_BYTES_MAX: usize = 16 << 10;
 /// An image's `ENV` variables. Docker compares each with every variable of the container.
 const VARIABLES_MAX: usize = 1024;
 /// An image's `ENV` variables together. Docker keeps a copy for each container.
@@ -104,7 +106,7 @@ pub(super) fn pin(spec: &mut Spec, image: ImageInspect) -> Result<()> {
         let limit = LABEL_NAME_BYTES_MAX;
         return Err(Error::Refused(format!("the names of the image's labels exceed the limit of {limit} bytes")));
     }
-    if config.volumes.is_some_and(|volumes| volumes.len() > VOLUMES_MAX) {
+    if config.volumes.as_ref().is_some_and(|volumes| volumes.len() > VOLUMES_MAX) {
         return Err(Error::Refused(format!("the image has more than the limit of {VOLUMES_MAX} VOLUME paths")));
     }
     // Each word also takes a separator.
@@ -112,6 +114,9 @@ pub(super) fn pin(spec: &mut Spec, image: ImageInspect) -> Result<()> {
     if bytes(&config.entrypoint) + bytes(&config.cmd) > COMMAND_BYTES_MAX {
         let limit = COMMAND_BYTES_MAX;
         return Err(Error::Refused(format!("the image's ENTRYPOINT and CMD exceed the limit of {limit} bytes")));
+    }
+    if bytes(&config.volumes) > VOLUME_BYTES_MAX {
+        return Err(Error::Refused(format!("the image's VOLUME paths exceed the limit of {VOLUME_BYTES_MAX} bytes")));
     }
     if bytes(&config.env) > VARIABLE_BYTES_MAX {
         return Err(Error::Refused(format!("the image's ENV exceeds the limit of {VARIABLE_BYTES_MAX} bytes")));
@@ -171,6 +176,7 @@ mod tests {
         assert!(pinned(json!({"Env": ["a".repeat(VARIABLE_BYTES_MAX)]})).is_err());
         assert!(pinned(json!({"Cmd": ["a".repeat(COMMAND_BYTES_MAX)]})).is_err());
         assert!(pinned(json!({"Volumes": volumes})).is_err());
+        assert!(pinned(json!({"Volumes": {"/a".repeat(VOLUME_BYTES_MAX): {}}})).is_err());
         assert!(pinned(json!({"Labels": {"a".repeat(LABEL_NAME_BYTES_MAX + 1): ""}})).is_err());
     }
 
