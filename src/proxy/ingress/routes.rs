@@ -37,7 +37,8 @@ pub struct Routes {
     /// By host ("" for any), then by path and whether it is exact. A prefix has no slash at its end.
     paths: BTreeMap<String, BTreeMap<(String, bool), Backend>>,
     defaults: BTreeMap<String, Backend>,
-    certificates: BTreeMap<String, Arc<ServerConfig>>,
+    /// By host, each with the namespace of its Secret.
+    certificates: BTreeMap<String, (String, Arc<ServerConfig>)>,
     /// The namespaces that name each host. The masters have removed those that have no right to it.
     namespaces: BTreeMap<String, BTreeSet<String>>,
     pub key_pairs: KeyPairs,
@@ -104,6 +105,7 @@ impl Routes {
         previous: &KeyPairs,
     ) -> Result<(), &'static str> {
         let pair = view.secret(&secret).ok_or("it is missing, or has no tls.crt and tls.key")?;
+        let namespace = namespace_of(&secret).to_owned();
         let parsed = self.key_pairs.entry(secret).or_insert_with_key(|secret| {
             previous.get(secret).filter(|parsed| parsed.0 == *pair).cloned().unwrap_or_else(|| {
                 let pb::KeyPair { certificate_pem, key_pem } = pair.clone();
@@ -113,13 +115,22 @@ impl Routes {
         });
         let config = parsed.1.clone().ok_or("tls.crt and tls.key are not a certificate and its key, in PEM")?;
         for host in hosts.iter().cloned().chain(hosts.is_empty().then(String::new)) {
-            self.certificates.entry(host).or_insert_with(|| config.clone());
+            self.certificates.entry(host).or_insert_with(|| (namespace.clone(), config.clone()));
         }
         Ok(())
     }
 
+    /// Returns the most specific certificate. Another tenant's wildcard does not displace one of the host's owner.
     pub fn certificate(&self, host: &str) -> Option<Arc<ServerConfig>> {
-        names(host).iter().find_map(|name| self.certificates.get(name)).cloned()
+        let names = names(host);
+        let owners = names.iter().find_map(|name| self.namespaces.get(name));
+        let mut matching = names.iter().filter_map(|name| self.certificates.get(name));
+        let (namespace, closest) = matching.next()?;
+        let is_owner = |namespace: &str| owners.is_some_and(|owners| owners.contains(namespace));
+        if namespace.as_str() == SYSTEM_NAMESPACE || is_owner(namespace.as_str()) {
+            return Some(closest.clone());
+        }
+        Some(matching.find(|entry| is_owner(entry.0.as_str())).map_or(closest, |entry| &entry.1).clone())
     }
 
     /// The longest path wins, and of two as long the exact one. A request for a host that some Ingress names never
