@@ -1,5 +1,5 @@
 # make cluster   build hactl, start a highly available cluster on this machine, deploy the sample application
-# make test      every test of the workspace
+# make test      every test of the workspace; with FILTER=text, those whose name contains the text
 # make lint      check the format and the lints
 # make test-stability   restart, kill and stop hactl under a database for 12 minutes, then power a machine off (chaos/README.md)
 # make test-hosts   run hactl behind ufw, firewalld and nftables, and upgrade Docker under it (docs/network.md)
@@ -26,7 +26,7 @@ ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 # The tests make network namespaces and mounts, besides; what is compiled stays its user's.
 AS_ROOT = $(shell [ "$$(id -u)" = 0 ] || echo "--config 'target.\"cfg(unix)\".runner=\"sudo -E\"'")
 
-.PHONY: setup rocksdb cluster test lint test-stability test-hosts fuzz image clean
+.PHONY: setup rocksdb cluster test container-suites other-suites lint test-stability test-hosts fuzz image clean
 
 setup:
 	@sh deploy/setup
@@ -39,8 +39,24 @@ cluster: rocksdb
 	$(ROOT) $(HACTL) local up --masters $(MASTERS) --nodes $(NODES) --dir $(DIR)
 	@$(ROOT) sh deploy/sample $(HACTL) $(DIR)
 
+# The suites with real containers mostly wait, so all other tests run beside them. They share an image, and so run in turn.
+CONTAINER_SUITES = e2e kubectl streams clients
+OTHER_SUITES = $(filter-out $(CONTAINER_SUITES),$(shell $(CARGO_METADATA) | python3 -c '$(PRINT_TEST_TARGETS)'))
+CARGO_METADATA = PATH="$(PATH)" cargo metadata --no-deps --format-version 1
+PRINT_TEST_TARGETS = import json, sys; print(*{target["name"] for package in json.load(sys.stdin)["packages"] \
+	for target in package["targets"] if "test" in target["kind"]})
+CARGO_TEST = MAKEFLAGS= cargo test --workspace --locked --no-fail-fast $(AS_ROOT)
+
 test: rocksdb
-	cargo test --workspace --locked $(AS_ROOT)
+	$(CARGO_TEST) --no-run
+	$(CARGO_TEST) --doc
+	@$(MAKE) --no-print-directory --jobs 2 --keep-going container-suites other-suites
+
+container-suites:
+	$(CARGO_TEST) $(addprefix --test ,$(CONTAINER_SUITES)) $(FILTER)
+
+other-suites:
+	$(CARGO_TEST) --lib --bins $(addprefix --test ,$(or $(OTHER_SUITES),$(error cargo metadata lists no tests))) $(FILTER)
 
 lint: rocksdb
 	cargo fmt --all --check
