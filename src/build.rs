@@ -1,5 +1,6 @@
 //! Tells `hactl version` which commit it was built from.
 
+use std::path::Path;
 use std::process::Command;
 
 fn main() {
@@ -8,6 +9,10 @@ fn main() {
     let commit = output.ok().filter(|output| output.status.success());
     let commit = commit.and_then(|output| String::from_utf8(output.stdout).ok());
     println!("cargo:rustc-env=HACTL_COMMIT={}", commit.as_deref().map_or("unknown", str::trim));
-    println!("cargo:rerun-if-changed=.git/HEAD");
-    println!("cargo:rerun-if-changed=.git/refs/heads");
+    // Cargo treats a missing path as changed, and would compile the program again at every call.
+    for path in ["src/build.rs", ".git/HEAD", ".git/refs/heads"] {
+        if Path::new(path).exists() {
+            println!("cargo:rerun-if-changed={path}");
+        }
+    }
 }
