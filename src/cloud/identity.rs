@@ -1,7 +1,9 @@
 //! Instance identity: how a new machine proves to a master which of the cloud's instances it is.
 //!
-//! ```text machine: challenge ─▶ metadata server ─▶ proof ─▶ master: check the signature ─▶ read the instance from the
-//! cloud's API ```
+//! ```text
+//! machine: challenge ─▶ metadata server ─▶ proof
+//! master:  check the proof's signature ─▶ read the instance from the cloud's API
+//! ```
 //!
 //! The master decides whether a verified instance may join, and remembers that it has; neither happens here.
 //!
