@@ -20,7 +20,7 @@ use crate::{Context, authz, emit, eviction, nodelife, outage, record};
 
 /// The seconds that pass before each round, in which everything that is due runs once.
 const ROUNDS: [i64; 4] = [0, 1, 700, 400 * 86_400];
-/// Of a long plan only the first commands and the last one are applied, which keeps the cluster small.
+/// Only the first commands and the last one of a long plan are applied, which keeps the cluster small.
 const APPLIED_MAX: usize = 4;
 
 struct Cluster {

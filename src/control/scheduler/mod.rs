@@ -52,7 +52,7 @@ const BATCH: usize = 1000;
 const PASS_COST_MAX: u64 = 8 << 20;
 /// The cost of a scheduling attempt in addition to the pod's bytes.
 const ATTEMPT_COST_MIN: u64 = 2 << 10;
-/// Of the pods written, so many get an Event, which costs as much as the binding.
+/// At most this many of the pods written in one pass get an Event, which costs as much as the binding.
 const TOLD_MAX: usize = 100;
 /// Nodes that fit are compared. The search for the next pod goes on behind them.
 const COMPARED_MAX: usize = 100;
