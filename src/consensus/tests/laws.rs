@@ -128,6 +128,11 @@ async fn a_random_history(seed: u64) {
         assert_eq!(root.hash(), roots[&WITNESS].hash(), "seed {seed}");
     }
     assert!(cluster.members[&4].status().await.expect("status").snapshot_index > 0, "it came as a snapshot");
+    // A member publishes an entry before it queues the entry's rows, and a shutdown leaves unqueued rows to the log.
+    // The state machine handles this request only after the batch that it is applying, so all rows are queued by then.
+    for node in cluster.members.values() {
+        node.inner().raft.get_snapshot().await.expect("the state machine is running");
+    }
     for id in 1..=4 {
         let stopped = cluster.members.remove(&id).expect("running");
         let shutdown = tokio::time::timeout(LIMIT, stopped.shutdown());
