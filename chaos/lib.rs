@@ -1,22 +1,21 @@
-//! Proof by breaking: faults and workloads against a real cluster ([`run`]), and a whole control plane simulated in virtual
-//! time ([`sim`]), both judged by laws.
+//! Chaos testing: faults and workloads against a real cluster ([`run`]), and a deterministic simulation of the control
+//! plane in virtual time ([`sim`]). Checkers verify the results of both.
 //!
-//! Not here: how the cluster works. **Invariant:** a failing run prints its seed, and the faults of a run follow from the
-//! seed alone.
+//! **Invariant:** a failing run prints its seed, and the seed alone determines the faults of a run.
 
 mod random;
 pub mod run;
 pub mod sim;
 
-pub use random::Random;
+pub use random::SeededRng;
 
 use std::time::Duration;
 
-/// `60s`, `10m`.
+/// Parses a duration in seconds or minutes, such as `60s` or `10m`.
 ///
 /// # Errors
-/// When it is written otherwise.
-pub fn duration(text: &str) -> Result<Duration, String> {
+/// Fails if the text has any other format.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let end = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
     let number: u64 = text[..end].parse().map_err(|_| "write for example 60s or 10m".to_owned())?;
     match &text[end..] {

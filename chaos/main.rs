@@ -1,53 +1,55 @@
-//! `cargo run -p chaos -- run --scenario leader-kill --duration 60s`, `cargo run -p chaos -- sim --seeds 100`
+//! Command line of the chaos tests, for example `cargo run -p chaos -- run --scenario leader-kill --duration 60s` or
+//! `cargo run -p chaos -- sim --seeds 100`.
 
 use anyhow::Result;
-use chaos::run::{Relay, Run, figures, nemeses, scenarios, stability, workloads};
+use chaos::run::{DelayRelayArgs, RunArgs, benchmarks, nemeses, scenarios, stability, workloads};
 use clap::Parser;
 
-/// Faults and workloads against a cluster: of real processes, or simulated
+/// Run faults and workloads against a real or a simulated cluster
 #[derive(Debug, Parser)]
-enum Command {
-    /// Run one scenario on a real cluster, and judge it
-    Run(Box<Run>),
-    /// Measure how long the cluster is away when a part of it fails
-    Figures(Box<figures::Figures>),
-    /// Pass bytes on late, for the nemesis `delay`
+enum ChaosCommand {
+    /// Run one scenario on a real cluster and check the results
+    Run(Box<RunArgs>),
+    /// Measure how long the cluster is unavailable when a part of it fails
+    Figures(Box<benchmarks::BenchmarkArgs>),
+    /// Forward TCP traffic with added latency, for the `delay` nemesis
     #[command(hide = true)]
-    Relay(Relay),
-    /// The client of the workload `database`, which runs in a pod
+    Relay(DelayRelayArgs),
+    /// Run the client of the `database` workload inside a pod
     #[command(hide = true)]
-    Probe(stability::ProbeCommand),
+    Probe(stability::DatabaseProbeArgs),
     /// Simulate clusters in virtual time, one per seed
-    Sim(chaos::sim::command::Sim),
-    /// Plant one bug after another and see that the simulation finds it; an optimized build needs `--features mutants`
-    Mutants(chaos::sim::mutants::Mutants),
-    /// Show scenarios, workloads, nemeses, and what is simulated
+    Sim(chaos::sim::command::SimulationArgs),
+    /// Inject known bugs one at a time and check that the simulation finds each; an optimized build needs `--features
+    /// mutants`
+    Mutants(chaos::sim::mutants::MutationTestArgs),
+    /// List the scenarios, workloads, nemeses, checkers and simulated faults
     List,
 }
 
 fn main() -> Result<()> {
-    let command = Command::parse();
-    // Before any other runtime exists: what tokio counts, it counts per process.
-    if let Command::Sim(sim) = &command
-        && sim.is_alone()
+    let command = ChaosCommand::parse();
+    // Run before any other runtime exists, because Tokio's counters are per process and would affect determinism.
+    if let ChaosCommand::Sim(sim) = &command
+        && sim.is_in_process()
     {
-        return sim.here();
+        return sim.run_in_process();
     }
-    if let Command::Run(run) = &command {
+    if let ChaosCommand::Run(run) = &command {
         run.prepare_process()?;
     }
     tokio::runtime::Runtime::new()?.block_on(run(command))
 }
 
-async fn run(command: Command) -> Result<()> {
+async fn run(command: ChaosCommand) -> Result<()> {
     match command {
-        Command::Run(run) => run.run().await,
-        Command::Figures(figures) => figures.run().await,
-        Command::Relay(relay) => relay.run().await,
-        Command::Probe(probe) => probe.run().await,
-        Command::Sim(sim) => sim.run().await,
-        Command::Mutants(mutants) => mutants.run().await,
-        Command::List => {
+        ChaosCommand::Run(run) => run.run().await,
+        ChaosCommand::Figures(figures) => figures.run().await,
+        ChaosCommand::Relay(relay) => relay.run().await,
+        ChaosCommand::Probe(probe) => probe.run().await,
+        ChaosCommand::Sim(sim) => sim.run().await,
+        ChaosCommand::Mutants(mutants) => mutants.run().await,
+        ChaosCommand::List => {
             let line = |name: &str, about: &str| println!("{name:<16} {about}");
             println!("Scenarios (run):");
             scenarios::ALL.iter().for_each(|scenario| line(scenario.name, scenario.about));
@@ -57,17 +59,17 @@ async fn run(command: Command) -> Result<()> {
             workloads::ALL.iter().for_each(|workload| line(workload.name, workload.about));
             println!("Nemeses (run):");
             nemeses::ALL.iter().for_each(|nemesis| line(nemesis.name, nemesis.about));
-            println!("Laws (run):");
-            chaos::run::LAWS.iter().for_each(|law| println!("{}", law.name));
+            println!("Checkers (run):");
+            chaos::run::CHECKERS.iter().for_each(|checker| println!("{}", checker.name));
             println!("Figures (figures):");
-            figures::ALL.iter().for_each(|figure| line(figure.name, figure.aim));
+            benchmarks::ALL.iter().for_each(|figure| line(figure.name, figure.objective));
             println!("Workloads (sim):");
             chaos::sim::workloads::ALL.iter().for_each(|workload| line(workload.name, workload.about));
             println!("Faults (sim):");
             chaos::sim::faults::ALL.iter().for_each(|fault| line(fault.name, fault.about));
             println!("Drills (sim --drill):");
             chaos::sim::drills::ALL.iter().for_each(|drill| line(drill.name, drill.about));
-            println!("Bugs planted on purpose (mutants):");
+            println!("Injected bugs (mutants):");
             chaos::sim::mutants::ALL.iter().for_each(|mutant| line(mutant.name, mutant.about));
             Ok(())
         }

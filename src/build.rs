@@ -1,4 +1,4 @@
-//! Tells `hactl version` which commit it was built from.
+//! Build script that sets `HACTL_COMMIT` to the git commit, which `hactl version` prints.
 
 use std::path::Path;
 use std::process::Command;

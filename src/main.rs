@@ -1,17 +1,18 @@
-//! Reads the command line, starts what it asks for, and says in one sentence why it failed.
+//! The `hactl` binary: parses the command line, runs the command, and prints its error as one line.
 
 mod cli;
 mod memory;
 
 use clap::Parser;
 
-/// Under load the system's allocator takes a fifth of a master's time: what a write allocates on one thread another frees.
+/// The global allocator. Under load the system allocator takes a fifth of a master's CPU time, because memory for a
+/// write is allocated on one thread and freed on another.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
-    let cli = cli::Cli::parse();
-    memory::without_huge_pages();
+    let cli = cli::HactlCli::parse();
+    memory::disable_huge_pages();
     set_panic_hook();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -25,19 +26,20 @@ fn main() -> std::process::ExitCode {
     match result {
         Ok(()) => std::process::ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("error: {}", cli::sentence(&error));
+            eprintln!("error: {}", cli::format_error_chain(&error));
             std::process::ExitCode::FAILURE
         }
     }
 }
 
-/// A panic is printed and unwinds, so that the request, reconcile or pod worker in which it happened fails alone. Two
-/// kinds end the process here:
-/// - A panic on the consensus thread, where a lost task would leave a master that answers but no longer replicates.
-/// - Closed output: `hactl get pods | head` ends silently once `head` has gone. SIGPIPE would do that too, but for
-///   every broken connection as well.
+/// Installs a panic hook that prints the panic and lets it unwind, so that only the affected request, reconcile or pod
+/// worker fails. Two kinds of panic end the process instead:
+///
+/// - A panic on the consensus thread, which would leave a master that responds but no longer replicates.
+/// - A closed stdout: `hactl get pods | head` exits silently. SIGPIPE would do that too, but also for broken
+///   connections.
 fn set_panic_hook() {
-    let usual = std::panic::take_hook();
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         let closed = panic
             .payload()
@@ -46,7 +48,7 @@ fn set_panic_hook() {
         if closed {
             std::process::exit(0);
         }
-        usual(panic);
+        default_hook(panic);
         if std::thread::current().name() == Some(master::CONSENSUS_THREAD) {
             // Not `exit`, whose handlers would run while other threads still write to the databases.
             std::process::abort();

@@ -1,4 +1,5 @@
-//! Clients of the Kubernetes API, one door per master, and what their answers mean for a history.
+//! Kubernetes API clients for the workloads, one connection per master, and the classification of their responses for
+//! the history.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,123 +10,134 @@ use kube::config::{KubeConfigOptions, Kubeconfig};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use super::history::{Call, History, Outcome, Revision};
-use super::targets::Machine;
-use crate::Random;
+use super::history::{HistoryRecorder, ObservedRevision, OperationOutcome, OperationRequest};
+use super::targets::TargetMachine;
+use crate::SeededRng;
 
-/// Without an answer for so long the outcome of a call is unknown.
-const ANSWER_LIMIT: Duration = Duration::from_secs(5);
-const CONNECT_LIMIT: Duration = Duration::from_millis(500);
-/// The pause after a call that no master served, so that a dead cluster is not hammered.
-const PAUSE: Duration = Duration::from_millis(50);
+/// Timeout for a request, after which its outcome is unknown.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Delay after a failed request, so that an unavailable cluster is not flooded.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The way to one master.
+/// A Kubernetes API client that is bound to one master.
 #[derive(Clone)]
-pub struct Door {
+pub struct MasterApiClient {
     pub master: String,
     client: kube::Client,
 }
 
-/// Why there is no answer, and what that says about the call.
+/// A failed API request, classified by whether it may have taken effect.
 #[derive(Clone, Debug)]
-pub enum Trouble {
-    /// The state did not permit it: 404, 409, 422.
-    Refused(u16, String),
-    /// It was not carried out.
+pub enum ApiRequestError {
+    /// The request was rejected because of the current state: status 404, 409, 410 or 422.
+    Rejected(u16, String),
+    /// The request certainly had no effect.
     Failed(String),
+    /// The request may or may not have taken effect.
     Unknown(String),
 }
 
-impl Trouble {
-    pub fn outcome(self) -> Outcome {
+impl ApiRequestError {
+    /// Converts the error into the outcome that is recorded in the history.
+    pub fn outcome(self) -> OperationOutcome {
         match self {
-            Self::Refused(code, words) => Outcome::Refused(format!("{code} {words}")),
-            Self::Failed(words) => Outcome::Failed(words),
-            Self::Unknown(words) => Outcome::Unknown(words),
+            Self::Rejected(code, message) => OperationOutcome::Rejected(format!("{code} {message}")),
+            Self::Failed(message) => OperationOutcome::Failed(message),
+            Self::Unknown(message) => OperationOutcome::Unknown(message),
         }
     }
 }
 
-impl std::fmt::Display for Trouble {
+impl std::fmt::Display for ApiRequestError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Refused(code, words) => write!(f, "refused with {code}: {words}"),
-            Self::Failed(words) => write!(f, "failed: {words}"),
-            Self::Unknown(words) => write!(f, "no certain answer: {words}"),
+            Self::Rejected(code, message) => write!(f, "rejected with {code}: {message}"),
+            Self::Failed(message) => write!(f, "failed: {message}"),
+            Self::Unknown(message) => write!(f, "unknown outcome: {message}"),
         }
     }
 }
 
-impl std::error::Error for Trouble {}
+impl std::error::Error for ApiRequestError {}
 
-impl Door {
-    async fn open(kubeconfig: &Kubeconfig, master: &Machine) -> Result<Self> {
+impl MasterApiClient {
+    async fn open(kubeconfig: &Kubeconfig, master: &TargetMachine) -> Result<Self> {
         let mut config =
             kube::Config::from_custom_kubeconfig(kubeconfig.clone(), &KubeConfigOptions::default()).await?;
         config.cluster_url = master.api.parse().with_context(|| format!("{} is no URL", master.api))?;
-        config.connect_timeout = Some(CONNECT_LIMIT);
+        config.connect_timeout = Some(CONNECT_TIMEOUT);
         config.default_retry = false;
         Ok(Self { master: master.name.clone(), client: kube::Client::try_from(config)? })
     }
 
+    /// Returns the underlying kube client.
     pub fn client(&self) -> kube::Client {
         self.client.clone()
     }
 
-    pub async fn get(&self, path: &str) -> Result<Value, Trouble> {
-        self.ask(Method::GET, path, None).await
+    /// Sends a GET request and returns the JSON response.
+    pub async fn get(&self, path: &str) -> Result<Value, ApiRequestError> {
+        self.request(Method::GET, path, None).await
     }
 
-    pub async fn text(&self, path: &str, limit: Duration) -> Result<String, Trouble> {
-        let request = Request::get(path).body(Vec::new()).map_err(|error| Trouble::Failed(error.to_string()))?;
+    /// Sends a GET request with the timeout `limit` and returns the response as text.
+    pub async fn text(&self, path: &str, limit: Duration) -> Result<String, ApiRequestError> {
+        let request =
+            Request::get(path).body(Vec::new()).map_err(|error| ApiRequestError::Failed(error.to_string()))?;
         match tokio::time::timeout(limit, self.client.request_text(request)).await {
-            Ok(answer) => answer.map_err(trouble),
-            Err(_) => Err(Trouble::Unknown(format!("no answer within {limit:?}"))),
+            Ok(response) => response.map_err(classify_error),
+            Err(_) => Err(ApiRequestError::Unknown(format!("no response within {limit:?}"))),
         }
     }
 
-    /// One request. A body of a PATCH is a JSON patch.
-    pub async fn ask(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Trouble> {
-        self.ask_as(None, method, path, body).await
+    /// Sends one request and returns the JSON response. The body of a PATCH is a JSON patch.
+    pub async fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, ApiRequestError> {
+        self.request_as(None, method, path, body).await
     }
 
-    /// As [`Door::ask`], impersonating `user` if one is given.
-    pub async fn ask_as(
+    /// Sends one request, impersonating `user` if one is given.
+    pub async fn request_as(
         &self,
         user: Option<&str>,
         method: Method,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<Value, Trouble> {
+    ) -> Result<Value, ApiRequestError> {
         let kind = if method == Method::PATCH { "application/json-patch+json" } else { "application/json" };
         let body = body.map(Value::to_string).unwrap_or_default().into_bytes();
         let request = Request::builder().method(method).uri(path).header("content-type", kind);
         let request =
             user.into_iter().fold(request, |request, user| request.header("impersonate-user", user)).body(body);
-        let request = request.map_err(|error| Trouble::Failed(error.to_string()))?;
-        match tokio::time::timeout(ANSWER_LIMIT, self.client.request::<Value>(request)).await {
-            Ok(answer) => answer.map_err(trouble),
-            Err(_) => Err(Trouble::Unknown(format!("no answer within {} s", ANSWER_LIMIT.as_secs()))),
+        let request = request.map_err(|error| ApiRequestError::Failed(error.to_string()))?;
+        match tokio::time::timeout(REQUEST_TIMEOUT, self.client.request::<Value>(request)).await {
+            Ok(response) => response.map_err(classify_error),
+            Err(_) => Err(ApiRequestError::Unknown(format!("no response within {} s", REQUEST_TIMEOUT.as_secs()))),
         }
     }
 }
 
-/// What an error says about the call: the API's own words where it answered, else whether the request can have arrived.
-fn trouble(error: kube::Error) -> Trouble {
+/// Classifies a client error by its HTTP status or, without a response, by whether the request can have reached the
+/// server.
+fn classify_error(error: kube::Error) -> ApiRequestError {
     let kube::Error::Api(status) = &error else {
-        return if never_left(&error) { Trouble::Failed(chain(&error)) } else { Trouble::Unknown(chain(&error)) };
+        return if was_never_sent(&error) {
+            ApiRequestError::Failed(format_error_chain(&error))
+        } else {
+            ApiRequestError::Unknown(format_error_chain(&error))
+        };
     };
-    let words = format!("{}: {}", status.reason, status.message);
+    let message = format!("{}: {}", status.reason, status.message);
     match status.code {
-        404 | 409 | 410 | 422 => Trouble::Refused(status.code, words),
-        // By the API's contract a 503 entered no log; the laws find out whether that is so.
-        400..=499 | 503 | 507 => Trouble::Failed(format!("{} {words}", status.code)),
-        _ => Trouble::Unknown(format!("{} {words}", status.code)),
+        404 | 409 | 410 | 422 => ApiRequestError::Rejected(status.code, message),
+        // The API promises that a 503 was not written to any log; the checkers verify that.
+        400..=499 | 503 | 507 => ApiRequestError::Failed(format!("{} {message}", status.code)),
+        _ => ApiRequestError::Unknown(format!("{} {message}", status.code)),
     }
 }
 
-/// Whether there was no connection the request could have gone over.
-fn never_left(error: &kube::Error) -> bool {
+/// Returns whether the connection was refused, so that the request was never sent.
+fn was_never_sent(error: &kube::Error) -> bool {
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(error);
     while let Some(error) = cause {
         if let Some(error) = error.downcast_ref::<std::io::Error>()
@@ -138,73 +150,78 @@ fn never_left(error: &kube::Error) -> bool {
     false
 }
 
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut words = error.to_string();
+fn format_error_chain(error: &dyn std::error::Error) -> String {
+    let mut message = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
         let next = error.to_string();
-        if !words.contains(&next) {
-            words = format!("{words}: {next}");
+        if !message.contains(&next) {
+            message = format!("{message}: {next}");
         }
         cause = error.source();
     }
-    words
+    message
 }
 
-/// The doors of a cluster, in the order of its masters.
+/// The API clients for all masters of a cluster, in the masters' order.
 #[derive(Clone)]
-pub struct Doors(pub Arc<Vec<Door>>);
+pub struct MasterApiClients(pub Arc<Vec<MasterApiClient>>);
 
-impl Doors {
+impl MasterApiClients {
+    /// Creates one API client per master from a kubeconfig.
+    ///
     /// # Errors
-    /// When the kubeconfig cannot be used.
-    pub async fn open(kubeconfig: &std::path::Path, masters: &[Machine]) -> Result<Self> {
+    /// Fails if the kubeconfig cannot be read or is invalid.
+    pub async fn open(kubeconfig: &std::path::Path, masters: &[TargetMachine]) -> Result<Self> {
         let read = Kubeconfig::read_from(kubeconfig)
             .with_context(|| format!("cannot use the kubeconfig {}", kubeconfig.display()))?;
-        let mut doors = Vec::new();
+        let mut master_clients = Vec::new();
         for master in masters {
-            doors.push(Door::open(&read, master).await?);
+            master_clients.push(MasterApiClient::open(&read, master).await?);
         }
-        Ok(Self(Arc::new(doors)))
+        Ok(Self(Arc::new(master_clients)))
     }
 
-    pub fn to(&self, master: &str) -> Option<&Door> {
-        self.0.iter().find(|door| door.master == master)
+    /// Returns the client for the named master.
+    pub fn for_master(&self, master: &str) -> Option<&MasterApiClient> {
+        self.0.iter().find(|master_client| master_client.master == master)
     }
 }
 
-/// One client of a workload: asks a master until that one fails it, then the next; notes every call.
-pub struct Client {
+/// One client of a workload. It uses one master until a request fails, then moves to the next, and records every
+/// operation.
+pub struct WorkloadClient {
     pub name: String,
     pub workload: &'static str,
     pub namespace: String,
-    pub random: Random,
-    /// No two clients of a workload have the same.
+    pub random: SeededRng,
+    /// Index of this client, unique within its workload.
     pub number: usize,
-    pub history: Arc<History>,
+    pub history: Arc<HistoryRecorder>,
     pub stop: CancellationToken,
-    /// So many times longer it pauses between calls.
+    /// Factor by which the pauses between requests are multiplied.
     pub pace: u64,
-    doors: Doors,
-    at: usize,
-    /// Stay with this master whatever happens.
-    fixed: bool,
-    made: u64,
+    master_clients: MasterApiClients,
+    master_index: usize,
+    /// Whether the client stays with its master even after failures.
+    pinned: bool,
+    unique_count: u64,
 }
 
-/// Where it is found in the API and what its JSON says.
-pub fn revision(object: &Value) -> Revision {
+/// Returns the `resourceVersion` of an object, or 0 if it has none.
+pub fn revision(object: &Value) -> ObservedRevision {
     object["metadata"]["resourceVersion"].as_str().and_then(|text| text.parse().ok()).unwrap_or_default()
 }
 
-impl Client {
+impl WorkloadClient {
+    /// Creates client `number` of a workload. Clients with different numbers start on different masters.
     pub fn new(
         workload: &'static str,
         number: usize,
         namespace: String,
-        doors: Doors,
-        history: Arc<History>,
-        random: Random,
+        master_clients: MasterApiClients,
+        history: Arc<HistoryRecorder>,
+        random: SeededRng,
         stop: CancellationToken,
     ) -> Self {
         let name = format!("{workload}-{number}");
@@ -217,49 +234,57 @@ impl Client {
             history,
             stop,
             pace: 1,
-            doors,
-            at: number,
-            fixed: false,
-            made: 0,
+            master_clients,
+            master_index: number,
+            pinned: false,
+            unique_count: 0,
         }
     }
 
-    /// One that asks this master only.
-    pub fn of(&self, master: usize) -> Self {
+    /// Returns a copy of this client that uses only the master with the given index.
+    pub fn pinned_to(&self, master: usize) -> Self {
         Self {
-            name: format!("{}-at-{}", self.workload, self.doors.0[master % self.doors.0.len()].master),
+            name: format!(
+                "{}-at-{}",
+                self.workload,
+                self.master_clients.0[master % self.master_clients.0.len()].master
+            ),
             workload: self.workload,
             namespace: self.namespace.clone(),
-            random: Random::new(master as u64),
+            random: SeededRng::new(master as u64),
             number: self.number,
             history: self.history.clone(),
             stop: self.stop.clone(),
             pace: self.pace,
-            doors: self.doors.clone(),
-            at: master,
-            fixed: true,
-            made: 0,
+            master_clients: self.master_clients.clone(),
+            master_index: master,
+            pinned: true,
+            unique_count: 0,
         }
     }
 
-    pub fn door(&self) -> &Door {
-        &self.doors.0[self.at % self.doors.0.len()]
+    /// Returns the API client of the master in use.
+    pub fn master_client(&self) -> &MasterApiClient {
+        &self.master_clients.0[self.master_index % self.master_clients.0.len()]
     }
 
+    /// Returns the number of masters.
     pub fn masters(&self) -> usize {
-        self.doors.0.len()
+        self.master_clients.0.len()
     }
 
+    /// Returns whether the workload has been told to stop.
     pub fn is_stopped(&self) -> bool {
         self.stop.is_cancelled()
     }
 
-    /// A number that no other call of the workload gets.
+    /// Returns a number that is unique across all operations of the workload.
     pub fn unique(&mut self) -> u64 {
-        self.made += 1;
-        self.made * 1000 + self.number as u64
+        self.unique_count += 1;
+        self.unique_count * 1000 + self.number as u64
     }
 
+    /// Returns the API path of an object in the run's namespace, or of the collection if `name` is empty.
     pub fn path(&self, resource: &str, name: &str) -> String {
         let prefix = match resource {
             "leases" => "/apis/coordination.k8s.io/v1",
@@ -270,68 +295,77 @@ impl Client {
         if name.is_empty() { path } else { format!("{path}/{name}") }
     }
 
-    /// Waits between two calls, at most until the run stops.
+    /// Sleeps for a random time between two requests, or until the workload is stopped.
     pub async fn pause(&mut self, low_ms: u64, high_ms: u64) {
         let time = Duration::from_millis(self.random.between(low_ms, high_ms).saturating_mul(self.pace));
         tokio::select! { () = tokio::time::sleep(time) => {}, () = self.stop.cancelled() => {} }
     }
 
-    /// From now on this master is asked only, whatever happens.
-    pub fn stay(&mut self) {
-        self.fixed = true;
+    /// Pins the client to its current master, even after failures.
+    pub fn pin(&mut self) {
+        self.pinned = true;
     }
 
-    /// From now on the next master is asked.
-    pub fn next(&mut self) {
-        if !self.fixed {
-            self.at += 1;
+    /// Switches to the next master, unless the client is pinned.
+    pub fn switch_master(&mut self) {
+        if !self.pinned {
+            self.master_index += 1;
         }
     }
 
-    /// The next master, after one that failed, and not at once.
-    pub async fn move_on(&mut self) {
-        self.next();
-        tokio::time::sleep(PAUSE).await;
+    /// Switches to the next master after a failure, and waits briefly.
+    pub async fn fail_over(&mut self) {
+        self.switch_master();
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 
-    /// Makes a call and notes it; `understand` says what a good answer means.
+    /// Sends a request and records it in the history. `interpret` converts a successful response into an outcome.
     pub async fn call(
         &mut self,
         object: &str,
-        call: Call,
+        call: OperationRequest,
         request: (Method, String, Option<Value>),
-        understand: impl FnOnce(&Value) -> Outcome,
-    ) -> (Outcome, Value) {
-        let door = self.door().clone();
-        let number = self.history.begin(self.workload, &self.name, &door.master, object, call.clone());
+        interpret: impl FnOnce(&Value) -> OperationOutcome,
+    ) -> (OperationOutcome, Value) {
+        let master_client = self.master_client().clone();
+        let number = self.history.begin(self.workload, &self.name, &master_client.master, object, call.clone());
         let (method, path, body) = request;
-        let answer = door.ask(method, &path, body.as_ref()).await;
-        let (outcome, value) = match answer {
-            Ok(value) => (understand(&value), value),
-            // Reading something that is not there is an answer.
-            Err(Trouble::Refused(404, _)) if call == Call::Read => (Outcome::Value(None, 0), Value::Null),
-            Err(trouble) => (trouble.outcome(), Value::Null),
+        let response = master_client.request(method, &path, body.as_ref()).await;
+        let (outcome, value) = match response {
+            Ok(value) => (interpret(&value), value),
+            // A 404 is a valid result for a read.
+            Err(ApiRequestError::Rejected(404, _)) if call == OperationRequest::Read => {
+                (OperationOutcome::Value(None, 0), Value::Null)
+            }
+            Err(error) => (error.outcome(), Value::Null),
         };
         self.history.end(number, outcome.clone());
-        if matches!(outcome, Outcome::Failed(_) | Outcome::Unknown(_)) {
-            self.move_on().await;
+        if matches!(outcome, OperationOutcome::Failed(_) | OperationOutcome::Unknown(_)) {
+            self.fail_over().await;
         }
         (outcome, value)
     }
 
-    pub async fn write(&mut self, object: &str, call: Call, request: (Method, String, Option<Value>)) -> Outcome {
-        self.call(object, call, request, |answer| Outcome::Done(revision(answer))).await.0
+    /// Sends a write request and records it with the resulting revision.
+    pub async fn write(
+        &mut self,
+        object: &str,
+        call: OperationRequest,
+        request: (Method, String, Option<Value>),
+    ) -> OperationOutcome {
+        self.call(object, call, request, |response| OperationOutcome::Done(revision(response))).await.0
     }
 
-    /// Reads one object; `value` picks its value. The object comes back too, for the write that builds on it.
+    /// Reads one object and records the value that `value` extracts. Also returns the object, for a following
+    /// conditional write.
     pub async fn read(
         &mut self,
         object: &str,
         path: String,
         value: impl FnOnce(&Value) -> Option<String>,
-    ) -> (Outcome, Value) {
-        self.call(object, Call::Read, (Method::GET, path, None), |answer| {
-            Outcome::Value(value(answer), revision(answer))
+    ) -> (OperationOutcome, Value) {
+        self.call(object, OperationRequest::Read, (Method::GET, path, None), |response| {
+            OperationOutcome::Value(value(response), revision(response))
         })
         .await
     }
@@ -341,22 +375,22 @@ impl Client {
 mod tests {
     use super::*;
 
-    fn api(code: u16) -> Trouble {
+    fn api(code: u16) -> ApiRequestError {
         let status = kube::core::Status { code, reason: "R".into(), message: "m".into(), ..Default::default() };
-        trouble(kube::Error::Api(Box::new(status)))
+        classify_error(kube::Error::Api(Box::new(status)))
     }
 
     #[test]
-    fn only_what_certainly_did_nothing_counts_so() {
-        assert!(matches!(api(409), Trouble::Refused(409, _)));
-        assert!(matches!(api(422), Trouble::Refused(422, _)));
-        assert!(matches!(api(503), Trouble::Failed(_)));
-        assert!(matches!(api(429), Trouble::Failed(_)));
-        assert!(matches!(api(504), Trouble::Unknown(_)));
-        assert!(matches!(api(500), Trouble::Unknown(_)));
-        let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
-        assert!(matches!(trouble(kube::Error::Service(refused.into())), Trouble::Failed(_)));
+    fn errors_count_as_failed_only_if_they_certainly_had_no_effect() {
+        assert!(matches!(api(409), ApiRequestError::Rejected(409, _)));
+        assert!(matches!(api(422), ApiRequestError::Rejected(422, _)));
+        assert!(matches!(api(503), ApiRequestError::Failed(_)));
+        assert!(matches!(api(429), ApiRequestError::Failed(_)));
+        assert!(matches!(api(504), ApiRequestError::Unknown(_)));
+        assert!(matches!(api(500), ApiRequestError::Unknown(_)));
+        let rejected = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
+        assert!(matches!(classify_error(kube::Error::Service(rejected.into())), ApiRequestError::Failed(_)));
         let reset = std::io::Error::from(std::io::ErrorKind::ConnectionReset);
-        assert!(matches!(trouble(kube::Error::Service(reset.into())), Trouble::Unknown(_)));
+        assert!(matches!(classify_error(kube::Error::Service(reset.into())), ApiRequestError::Unknown(_)));
     }
 }

@@ -1,4 +1,4 @@
-//! `chaos run`: one scenario on one target, and its report.
+//! The `chaos run` command: runs one scenario on one target and writes its report.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,62 +7,63 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use tokio_util::sync::CancellationToken;
 
-use super::report::{Report, Title};
-use super::scenarios::Scenario;
+use super::report::{RunDescription, RunReport};
+use super::scenarios::ChaosScenario;
 use super::stability::{self, StabilityScenario};
-use super::targets::{Choice, Target, systemd};
-use super::{Script, Session, check, nemeses, perform, plan, take};
-use crate::{Random, duration};
+use super::targets::{ChaosTarget, TargetArgs, systemd};
+use super::{ChaosSession, RunSpec, check_capabilities, cluster_spec, nemeses, run_spec, take_record};
+use crate::{SeededRng, parse_duration};
 
+/// Arguments of `chaos run`.
 #[derive(Debug, clap::Args)]
-pub struct Run {
-    /// Its name, as `list` shows it
+pub struct RunArgs {
+    /// Name of the scenario, as shown by `chaos list`
     #[arg(long, value_name = "NAME")]
     scenario: String,
-    /// How long faults go on: `60s`, `10m`; the stability scenarios have durations of their own
-    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = duration)]
+    /// How long to inject faults, such as `60s` or `10m`; the stability scenarios have fixed durations
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse_duration)]
     duration: Duration,
-    /// What the faults are drawn from [default: a new one, printed]
+    /// Seed for choosing the faults [default: a new one, which is printed]
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u64>,
     #[command(flatten)]
-    choice: Choice,
-    /// How many masters (local, lab) [default: as the scenario says]
+    target_args: TargetArgs,
+    /// Number of masters (targets local and lab) [default: set by the scenario]
     #[arg(long, value_name = "N")]
     masters: Option<usize>,
-    /// How many nodes (local, lab) [default: as the scenario says]
+    /// Number of nodes (targets local and lab) [default: set by the scenario]
     #[arg(long, value_name = "N")]
     nodes: Option<usize>,
     /// Nemeses of the scenario to leave out
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     without: Vec<String>,
-    /// How many faults at once [default: as the scenario says]
+    /// Maximum number of concurrent faults [default: set by the scenario]
     #[arg(long, value_name = "N")]
     at_once: Option<usize>,
-    /// Clients pause so many times longer between calls, for machines that have other work
+    /// Multiply the clients' pauses between requests by this factor, to reduce the load on a busy machine
     #[arg(long, value_name = "TIMES", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1000))]
     pace: u64,
-    /// The program that the nemesis `upgrade` puts in hactl's place
+    /// The hactl binary that the `upgrade` nemesis installs
     #[arg(long, value_name = "FILE")]
     upgrade_to: Option<PathBuf>,
-    /// Where the report goes: report.html, report.json and history.jsonl [default: a new directory, printed]
+    /// Directory for report.html, report.json and history.jsonl [default: a new directory, which is printed]
     #[arg(long, value_name = "DIR")]
     report: Option<PathBuf>,
 }
 
-/// A seed of its own for each run.
+/// Returns a new seed derived from the current time.
 pub fn fresh_seed() -> u64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     now.map_or(0, |since| since.as_nanos() as u64) & 0xFFFF_FFFF
 }
 
-/// Is cancelled by Ctrl-C; a second one ends the process as ever.
+/// Returns a token that is cancelled by Ctrl-C. A second Ctrl-C exits the process.
 pub fn interrupted() -> CancellationToken {
     let token = CancellationToken::new();
     let cancelled = token.clone();
     tokio::spawn(async move {
         if tokio::signal::ctrl_c().await.is_ok() {
-            eprintln!("undoing the faults; once more ends at once");
+            eprintln!("healing the faults; press Ctrl-C again to exit immediately");
             cancelled.cancel();
             if tokio::signal::ctrl_c().await.is_ok() {
                 std::process::exit(130);
@@ -72,122 +73,140 @@ pub fn interrupted() -> CancellationToken {
     token
 }
 
-impl Run {
-    fn script(&self, scenario: &Scenario) -> Result<Script> {
+impl RunArgs {
+    fn spec(&self, scenario: &ChaosScenario) -> Result<RunSpec> {
         for name in &self.without {
             nemeses::find(name)?;
         }
-        let mut rows = scenario.nemeses()?;
-        rows.retain(|row| !self.without.iter().any(|name| name == row.name));
+        let mut selected = scenario.nemeses()?;
+        selected.retain(|nemesis| !self.without.iter().any(|name| name == nemesis.name));
         if self.upgrade_to.is_none() {
             if scenario.name == "upgrade" {
                 bail!("the scenario upgrade needs --upgrade-to FILE");
             }
-            rows.retain(|row| row.name != "upgrade");
+            selected.retain(|nemesis| nemesis.name != "upgrade");
         }
-        let at_once = self.at_once.unwrap_or(scenario.at_once).max(1);
-        Ok(Script { workloads: scenario.workloads()?, nemeses: rows, at_once, duration: self.duration })
+        let at_once = self.at_once.unwrap_or(scenario.max_concurrent_faults).max(1);
+        Ok(RunSpec {
+            workloads: scenario.workloads()?,
+            nemeses: selected,
+            max_concurrent_faults: at_once,
+            duration: self.duration,
+        })
     }
 
-    /// Does what must be done before the process has a second thread.
+    /// Performs the setup that must happen while the process has only one thread.
     ///
     /// # Errors
-    /// When the target `systemd` cannot build its images or get a network namespace.
+    /// Fails if the `systemd` target cannot build its images or create a network namespace.
     pub fn prepare_process(&self) -> Result<()> {
-        if self.choice.target == "systemd" { systemd::prepare_process() } else { Ok(()) }
+        if self.target_args.target == "systemd" { systemd::prepare_process() } else { Ok(()) }
     }
 
+    /// Runs the scenario and writes the report.
+    ///
     /// # Errors
-    /// When a law is broken, or the run could not be carried out.
+    /// Fails if a checker does not pass or the run could not be completed.
     pub async fn run(self) -> Result<()> {
         if let Some(scenario) = stability::SCENARIOS.iter().find(|scenario| scenario.name == self.scenario) {
             return self.run_stability(scenario).await;
         }
-        let scenario = Scenario::find(&self.scenario)?;
-        let script = self.script(scenario)?;
+        let scenario = ChaosScenario::find(&self.scenario)?;
+        let script = self.spec(scenario)?;
         let seed = self.seed.unwrap_or_else(fresh_seed);
         let (masters, nodes) = (self.masters.unwrap_or(scenario.masters), self.nodes.unwrap_or(scenario.nodes));
-        let target = self.choice.make(plan(masters, nodes, &script.nemeses), seed)?;
-        check(&*target, &script.nemeses)?;
-        self.carry_out(&*target, seed, self.on(&target, &script, scenario, seed)).await
+        let target = self.target_args.create(cluster_spec(masters, nodes, &script.nemeses), seed)?;
+        check_capabilities(&*target, &script.nemeses)?;
+        self.run_and_report(&*target, seed, self.run_on_target(&target, &script, scenario, seed)).await
     }
 
     async fn run_stability(&self, scenario: &StabilityScenario) -> Result<()> {
-        if self.choice.target != "systemd" {
+        if self.target_args.target != "systemd" {
             bail!("the scenario {} needs --target systemd", scenario.name);
         }
         let seed = self.seed.unwrap_or_else(fresh_seed);
-        let lab = Arc::new(self.choice.make_systemd(seed)?);
-        self.carry_out(&*lab, seed, scenario.perform(lab.clone(), seed, interrupted())).await
+        let lab = Arc::new(self.target_args.create_systemd(seed)?);
+        self.run_and_report(&*lab, seed, scenario.perform(lab.clone(), seed, interrupted())).await
     }
 
     /// Awaits the run, takes the target down and writes the report.
-    async fn carry_out(&self, target: &dyn Target, seed: u64, run: impl Future<Output = Result<Report>>) -> Result<()> {
+    async fn run_and_report(
+        &self,
+        target: &dyn ChaosTarget,
+        seed: u64,
+        run: impl Future<Output = Result<RunReport>>,
+    ) -> Result<()> {
         let directory =
             self.report.clone().unwrap_or_else(|| std::env::temp_dir().join(format!("hactl-chaos-report-{seed}")));
-        std::fs::create_dir_all(&directory).with_context(|| format!("cannot make {}", directory.display()))?;
+        std::fs::create_dir_all(&directory).with_context(|| format!("failed to create {}", directory.display()))?;
         eprintln!("scenario {} on {}, seed {seed}", self.scenario, target.name());
         let performed = run.await;
-        let holds = performed.as_ref().is_ok_and(Report::holds);
+        let holds = performed.as_ref().is_ok_and(RunReport::passed);
         let ended = target.down(!holds).await.context("cannot clean up");
-        let report = performed.with_context(|| format!("seed {seed}; what is left of the cluster stays"))?;
+        let report = performed.with_context(|| format!("seed {seed}; the cluster's data is kept"))?;
         report.write(&directory)?;
         print!("{}", report.summary());
         println!("report: {}", directory.join("report.html").display());
         ended?;
         if !holds {
-            bail!("laws are broken or could not be judged, with seed {seed}; the data of the cluster stays");
+            bail!("checks failed or were inconclusive with seed {seed}; the cluster's data is kept");
         }
         Ok(())
     }
 
-    /// The command that does it again.
-    fn repeat(&self, scenario: &Scenario, target: &str, seed: u64) -> String {
+    /// Returns the command line that repeats this run.
+    fn repeat_command(&self, scenario: &ChaosScenario, target: &str, seed: u64) -> String {
         let seconds = self.duration.as_secs();
-        let mut words =
+        let mut command =
             format!("chaos run --scenario {} --target {target} --duration {seconds}s --seed {seed}", scenario.name);
         let counts = [("masters", self.masters), ("nodes", self.nodes), ("at-once", self.at_once)];
         for (flag, count) in counts.into_iter().filter_map(|(flag, count)| Some((flag, count?))) {
-            words = format!("{words} --{flag} {count}");
+            command = format!("{command} --{flag} {count}");
         }
         if self.pace > 1 {
-            words = format!("{words} --pace {}", self.pace);
+            command = format!("{command} --pace {}", self.pace);
         }
         if !self.without.is_empty() {
-            words = format!("{words} --without {}", self.without.join(","));
+            command = format!("{command} --without {}", self.without.join(","));
         }
-        for setting in &self.choice.settings {
-            words = format!("{words} --set {setting}");
+        for setting in &self.target_args.settings {
+            command = format!("{command} --set {setting}");
         }
         if let Some(program) = &self.upgrade_to {
-            words = format!("{words} --upgrade-to {}", program.display());
+            command = format!("{command} --upgrade-to {}", program.display());
         }
-        words
+        command
     }
 
-    async fn on(&self, target: &Arc<dyn Target>, script: &Script, scenario: &Scenario, seed: u64) -> Result<Report> {
+    async fn run_on_target(
+        &self,
+        target: &Arc<dyn ChaosTarget>,
+        script: &RunSpec,
+        scenario: &ChaosScenario,
+        seed: u64,
+    ) -> Result<RunReport> {
         target.up().await?;
-        let mut session = Session::begin(target.clone(), Random::new(seed), seed).await?;
+        let mut session = ChaosSession::begin(target.clone(), SeededRng::new(seed), seed).await?;
         session.pace = self.pace;
-        session.stage.upgrade_to = self.upgrade_to.as_ref().map(std::path::absolute).transpose()?;
-        if script.nemeses.iter().any(|row| row.name == "certificates") {
-            session.stage.certificate_life = Some(nemeses::CERTIFICATE_LIFE);
+        session.context.upgrade_to = self.upgrade_to.as_ref().map(std::path::absolute).transpose()?;
+        if script.nemeses.iter().any(|nemesis| nemesis.name == "certificates") {
+            session.context.certificate_ttl = Some(nemeses::CERTIFICATE_LIFE);
         }
-        let performed = perform(&mut session, script, interrupted()).await;
-        let history = session.stage.history.clone();
+        let performed = run_spec(&mut session, script, interrupted()).await;
+        let history = session.context.history.clone();
         session.end().await?;
         performed?;
-        let title = Title {
+        let title = RunDescription {
             scenario: scenario.name.to_owned(),
             about: scenario.about.to_owned(),
             target: target.name().to_owned(),
             seed,
             masters: target.masters().into_iter().map(|master| master.name).collect(),
             nodes: target.nodes().len(),
-            nemeses: script.nemeses.iter().map(|row| (row.name.to_owned(), row.about.to_owned())).collect(),
+            nemeses: script.nemeses.iter().map(|nemesis| (nemesis.name.to_owned(), nemesis.about.to_owned())).collect(),
             workloads: script.workloads.iter().map(|one| (one.name.to_owned(), one.about.to_owned())).collect(),
-            repeat: self.repeat(scenario, target.name(), seed),
+            repeat: self.repeat_command(scenario, target.name(), seed),
         };
-        Ok(Report::of(title, take(&history)))
+        Ok(RunReport::new(title, take_record(&history)))
     }
 }

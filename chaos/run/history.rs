@@ -1,8 +1,8 @@
-//! Everything a run saw, with times on one monotonic clock: operations of clients, faults, who led, what followers were
-//! told, what pods looked like. Nothing is judged here.
+//! The history of a run, with timestamps from one monotonic clock: client operations, faults, leadership, watch events
+//! and pod observations. The checkers evaluate it.
 //!
-//! **Invariant:** an operation stands in the history before its request is sent, and its end is noted after its answer
-//! came; whatever has no certain answer is unknown, and stays so.
+//! **Invariant:** an operation is recorded before its request is sent, and its end after the response arrived. An
+//! operation without a definite response stays unknown.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,207 +15,221 @@ use super::stability::record::{ApplicationRecord, FailoverRecord};
 /// Microseconds since the run began.
 pub type Micros = u64;
 
-/// A number of the store's order of changes.
-pub type Revision = u64;
+/// A revision of the cluster state, as in `resourceVersion`.
+pub type ObservedRevision = u64;
 
-/// What a client asked. Each value is written by one call only, so that a value says whose it is.
+/// The request that a workload client made. Each value is written only once, so a value identifies its write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Call {
-    /// One object.
+pub enum OperationRequest {
+    /// Reads one object.
     Read,
-    /// All objects of the workload.
+    /// Lists all objects of the workload.
     List,
     Create(String),
     Write(String),
-    /// Only if it is still the version that held the first value.
+    /// Compare-and-swap: writes the second value only if the object is still the version that held the first.
     Swap(String, String),
     Delete,
-    /// To a counter, if it still holds what the client read.
+    /// Adds to a counter, provided that it is unchanged since the client read it.
     Add(i64),
-    /// To the end of a list, if it is still what the client read.
+    /// Appends to a list, provided that it is unchanged since the client read it.
     Append(u64),
     Acquire,
     Release,
-    /// To so many replicas of the template of this number.
+    /// Sets a Deployment's replica count and the number of its pod template.
     Scale(u32, u64),
 }
 
-impl Call {
-    /// Whether it changes something when it is done.
+impl OperationRequest {
+    /// Returns whether the request changes the state if it succeeds.
     pub fn is_write(&self) -> bool {
         !matches!(self, Self::Read | Self::List)
     }
 }
 
-/// What it was told.
+/// The result of a workload client's request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Outcome {
-    /// Of a write: it took this revision.
-    Done(Revision),
-    /// Of a read: the value and its revision; none: there is no object.
-    Value(Option<String>, Revision),
-    /// Of a list: names of objects, sorted.
-    Names(Vec<String>, Revision),
-    /// Its condition did not hold: it did nothing, and that says something about the state.
-    Refused(String),
-    /// It certainly did nothing.
+pub enum OperationOutcome {
+    /// The write succeeded at this revision.
+    Done(ObservedRevision),
+    /// The read returned this value and revision. `None` means that the object does not exist.
+    Value(Option<String>, ObservedRevision),
+    /// The list returned these object names, sorted, at this revision.
+    Names(Vec<String>, ObservedRevision),
+    /// A precondition failed. The request had no effect, and the rejection reveals something about the state.
+    #[serde(rename = "refused")]
+    Rejected(String),
+    /// The request certainly had no effect.
     Failed(String),
     Unknown(String),
 }
 
-impl Outcome {
+impl OperationOutcome {
+    /// Returns whether the request succeeded.
     pub fn is_ok(&self) -> bool {
         matches!(self, Self::Done(_) | Self::Value(..) | Self::Names(..))
     }
 }
 
+/// One request of a workload client, with its start time, end time and outcome.
 #[derive(Clone, Debug, Serialize)]
-pub struct Operation {
+pub struct RecordedOperation {
     pub workload: &'static str,
     pub client: String,
-    /// The master that was asked.
+    /// Name of the master that received the request.
     pub on: String,
     pub object: String,
-    pub call: Call,
+    pub call: OperationRequest,
     pub begun: Micros,
-    /// None: no answer before the end of the run.
+    /// Time of the response, or `None` if there was none before the run ended.
     pub ended: Option<Micros>,
-    pub outcome: Outcome,
+    pub outcome: OperationOutcome,
 }
 
-impl Operation {
+impl RecordedOperation {
+    /// Returns whether this is a write that the API acknowledged.
     pub fn is_acknowledged_write(&self) -> bool {
-        self.call.is_write() && matches!(self.outcome, Outcome::Done(_))
+        self.call.is_write() && matches!(self.outcome, OperationOutcome::Done(_))
     }
 
-    /// Whether the outcome leaves open what happened.
+    /// Returns whether it is unknown if the request took effect.
     pub fn is_unknown(&self) -> bool {
-        matches!(self.outcome, Outcome::Unknown(_))
+        matches!(self.outcome, OperationOutcome::Unknown(_))
     }
 
+    /// Returns the time of the response, or the maximum time if there was none.
     pub fn end(&self) -> Micros {
         self.ended.unwrap_or(Micros::MAX)
     }
 }
 
+/// A fault that a nemesis injected, as recorded in the history.
 #[derive(Clone, Debug, Serialize)]
-pub struct Fault {
+pub struct RecordedFault {
     pub nemesis: &'static str,
-    /// In words: to whom, how.
+    /// Description of the fault and its victims.
     pub what: String,
     pub begun: Micros,
-    /// When it was undone.
+    /// Time at which the fault was healed.
     pub ended: Option<Micros>,
-    /// Whether the leader of that moment was hit.
+    /// Whether the fault affected the leader at that time.
     pub leader: bool,
-    /// Whether it did anything.
-    pub came_off: bool,
+    /// Whether the fault was actually injected.
+    #[serde(rename = "came_off")]
+    pub effective: bool,
 }
 
-/// The cluster began anew from a snapshot: what was acknowledged after `saved` and before `anew` may be gone after `lost`.
+/// A restore of the cluster from a snapshot. Writes acknowledged between `saved` and `restored` may be missing after
+/// `lost`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Restore {
-    /// When the snapshot was asked for.
+pub struct RecordedRestore {
+    /// Time at which the snapshot was requested.
     pub saved: Micros,
-    /// When the last master was gone.
+    /// Time at which the last master of the old cluster was gone.
     pub lost: Micros,
-    /// Before the new cluster could answer anybody; nobody does between the two.
-    pub anew: Micros,
+    /// A time before the restored cluster could respond. No master responds between `lost` and this time.
+    #[serde(rename = "anew")]
+    pub restored: Micros,
 }
 
-/// A master's own word about itself; noted when it changes.
+/// A master's leadership status according to its own metrics, recorded whenever it changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Seat {
+pub struct LeadershipSample {
     pub at: Micros,
     pub master: String,
-    pub answers: bool,
+    #[serde(rename = "answers")]
+    pub reachable: bool,
     pub leads: bool,
     pub term: u64,
 }
 
-/// A change as a follower was told of it.
+/// A change to an object, as a watch client received it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Change {
-    pub revision: Revision,
+pub struct WatchedChange {
+    pub revision: ObservedRevision,
     pub object: String,
-    /// None: deleted.
+    /// The new value, or `None` if the object was deleted.
     pub value: Option<String>,
 }
 
-/// What one follower saw: parts of the history without a hole in them, each from a revision on.
+/// The changes that one watch client received, as segments that must each be free of gaps.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Followed {
-    pub parts: Vec<Part>,
-    /// How often it went to another master.
+pub struct WatchHistory {
+    pub parts: Vec<WatchSegment>,
+    /// Number of times that the client switched to another master.
     pub moves: usize,
 }
 
+/// A range of revisions that a watch client followed without interruption, with the changes that it received.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Part {
-    /// It sees what comes after this revision.
-    pub after: Revision,
-    /// Up to here it must have seen everything.
-    pub until: Revision,
-    pub changes: Vec<Change>,
+pub struct WatchSegment {
+    /// The revision after which the watch started.
+    pub after: ObservedRevision,
+    /// The revision up to which the client must have seen every change.
+    pub until: ObservedRevision,
+    pub changes: Vec<WatchedChange>,
 }
 
-/// A pod as some watch showed it.
+/// The node and phase of a pod at one time, as reported by a watch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct PodSeen {
+pub struct PodObservation {
     pub at: Micros,
     pub uid: String,
     pub name: String,
     pub node: String,
     pub phase: String,
-    /// Its deletion was asked for.
+    /// Whether the pod has a deletion timestamp.
     pub ending: bool,
 }
 
-/// What API and engines show when all is quiet.
+/// The objects and containers of the cluster after the faults are healed and it has converged.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Rest {
-    /// Per master: every object of every resource, with uid and revision.
+pub struct FinalClusterState {
+    /// For each master, the uid and revision of every object that it lists.
     pub views: BTreeMap<String, BTreeMap<String, String>>,
-    /// What one master shows, one by one.
-    pub objects: Vec<Shown>,
-    /// Deployments: wanted, and pods that are theirs and as they should be.
+    /// All objects, as listed by the first master.
+    pub objects: Vec<ObjectSummary>,
+    /// For each Deployment, the desired replica count and the number of its pods that match the template and are ready.
     pub replicas: BTreeMap<String, (u64, u64)>,
-    /// Pods of the API: uid to name, for those that a node runs.
+    /// The names of the running pods, by uid.
     pub pods: BTreeMap<String, String>,
-    /// Containers of the engines: pod uid and container's name; the sandbox has none. Empty where there is no engine.
+    /// The pod uid and name of each running Docker container; a sandbox has an empty name. Empty if there is no
+    /// container runtime.
     pub containers: Vec<(String, String)>,
-    /// Whether there was an engine to look at.
+    /// Whether a container runtime was available for inspection.
     pub engines: bool,
 }
 
-/// An object as the API shows it.
+/// The identity, owners and exclusive allocations of an API object in the final state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Shown {
-    /// The plural.
+pub struct ObjectSummary {
+    /// The plural resource name, such as `pods`.
     pub resource: String,
     pub namespace: String,
     pub name: String,
     pub uid: String,
-    /// Their uids.
+    /// The uids of the object's owners.
     pub owners: Vec<String>,
-    /// Of a pod.
+    /// The node that a pod is bound to. Empty for other objects.
     pub node: String,
-    /// What nobody else may have, in words.
-    pub claims: Vec<String>,
+    /// Descriptions of the object's exclusive allocations: ClusterIP, node ports or pod CIDR.
+    #[serde(rename = "claims")]
+    pub allocations: Vec<String>,
 }
 
-impl Shown {
+impl ObjectSummary {
+    /// Returns the resource, namespace and name, for messages.
     pub fn name(&self) -> String {
         let slash = if self.namespace.is_empty() { "" } else { "/" };
         format!("{} {}{slash}{}", self.resource, self.namespace, self.name)
     }
 }
 
-/// One pod of the workload `bystander`.
+/// The startup time of one pod of the `bystander` workload.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct PodStart {
+pub struct PodStartupSample {
     pub name: String,
     pub begun: Micros,
     /// The time until it was Ready, or until the wait ended without that.
@@ -228,71 +242,82 @@ pub struct PodStart {
 pub struct TenantRecord {
     /// The number of the hostile tenant's objects that the API accepted.
     pub hostile_objects: usize,
-    pub pod_starts: Vec<PodStart>,
-    /// By machine: the id and start time of its `hactl run`, if that was running.
+    pub pod_starts: Vec<PodStartupSample>,
+    /// For each machine, the pid and start time of its `hactl run` process before the attacks, if it was running.
     pub processes_before: BTreeMap<String, Option<String>>,
     pub processes_after: BTreeMap<String, Option<String>>,
 }
 
-/// What a run set out to do: a law with nothing to judge is good only where nothing was to come of it.
+/// The workloads and nemeses that a run was configured with. A checker that had nothing to check passes only if no
+/// input was expected.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Intended {
+pub struct RunIntent {
     pub workloads: Vec<&'static str>,
     pub nemeses: Vec<&'static str>,
     pub nodes: bool,
 }
 
+/// Everything that was recorded during a chaos run; the input of the checkers.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Record {
-    pub intended: Intended,
+pub struct RunRecord {
+    pub intended: RunIntent,
     #[serde(skip)]
-    pub operations: Vec<Operation>,
-    pub faults: Vec<Fault>,
-    pub seats: Vec<Seat>,
-    pub restores: Vec<Restore>,
-    pub followers: BTreeMap<String, Followed>,
-    pub pods: Vec<PodSeen>,
-    pub rest: Rest,
-    /// How often the engines were looked at while faults went on, and what ran there more than once, in words.
-    pub looks: usize,
-    pub doubles: Vec<String>,
+    pub operations: Vec<RecordedOperation>,
+    pub faults: Vec<RecordedFault>,
+    #[serde(rename = "seats")]
+    pub leadership: Vec<LeadershipSample>,
+    pub restores: Vec<RecordedRestore>,
+    pub followers: BTreeMap<String, WatchHistory>,
+    pub pods: Vec<PodObservation>,
+    #[serde(rename = "rest")]
+    pub final_state: FinalClusterState,
+    /// Number of times that running containers were inspected during the faults.
+    #[serde(rename = "looks")]
+    pub container_inspections: usize,
+    /// Descriptions of the containers that were found running more than once.
+    #[serde(rename = "doubles")]
+    pub duplicate_containers: Vec<String>,
     /// The results of the workload `database` while hactl was disrupted.
     pub applications: Option<ApplicationRecord>,
     /// The observations after a machine was powered off.
     pub failover: Option<FailoverRecord>,
     pub tenants: TenantRecord,
-    /// What the runner itself found broken: a cluster that did not heal, a nemesis' own check.
-    pub found: Vec<String>,
-    /// When faults could begin and when all were undone.
+    /// Violations that the runner or a nemesis found itself, such as a cluster that did not recover.
+    #[serde(rename = "found")]
+    pub violations: Vec<String>,
+    /// Time from which faults could be injected.
     pub faults_from: Micros,
     pub healed: Micros,
     pub ended: Micros,
 }
 
-pub struct History {
+/// Thread-safe recorder of a chaos run, with the run's clock.
+pub struct HistoryRecorder {
     begun: Instant,
-    record: Mutex<Record>,
+    record: Mutex<RunRecord>,
 }
 
-impl Default for History {
+impl Default for HistoryRecorder {
     fn default() -> Self {
         Self { begun: Instant::now(), record: Mutex::default() }
     }
 }
 
-impl History {
+impl HistoryRecorder {
+    /// Returns the time since the run began, in microseconds.
     pub fn now(&self) -> Micros {
         u64::try_from(self.begun.elapsed().as_micros()).unwrap_or(Micros::MAX)
     }
 
-    pub fn record(&self) -> MutexGuard<'_, Record> {
+    /// Locks and returns the recorded data.
+    pub fn record(&self) -> MutexGuard<'_, RunRecord> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A call begins; the number to end it with.
-    pub fn begin(&self, workload: &'static str, client: &str, on: &str, object: &str, call: Call) -> usize {
+    /// Records the start of an operation and returns its index, which is passed to `end`.
+    pub fn begin(&self, workload: &'static str, client: &str, on: &str, object: &str, call: OperationRequest) -> usize {
         let mut record = self.record();
-        let operation = Operation {
+        let operation = RecordedOperation {
             workload,
             client: client.to_owned(),
             on: on.to_owned(),
@@ -300,53 +325,58 @@ impl History {
             call,
             begun: self.now(),
             ended: None,
-            outcome: Outcome::Unknown("the run ended".to_owned()),
+            outcome: OperationOutcome::Unknown("the run ended".to_owned()),
         };
         record.operations.push(operation);
         record.operations.len() - 1
     }
 
-    pub fn end(&self, number: usize, outcome: Outcome) {
+    /// Records the outcome and end time of the operation with index `number`.
+    pub fn end(&self, number: usize, outcome: OperationOutcome) {
         let mut record = self.record();
         let now = self.now();
         let operation = &mut record.operations[number];
         (operation.ended, operation.outcome) = (Some(now), outcome);
     }
 
-    pub fn strike(&self, fault: Fault) -> usize {
+    /// Records an injected fault and returns its index.
+    pub fn record_fault(&self, fault: RecordedFault) -> usize {
         let mut record = self.record();
         record.faults.push(fault);
         record.faults.len() - 1
     }
 
-    /// From now on faults may happen, and this is to come of the run.
-    pub fn intend(&self, from: Micros, intended: Intended) {
+    /// Records the start of the fault phase and the run's configuration.
+    pub fn record_intent(&self, from: Micros, intended: RunIntent) {
         let mut record = self.record();
         (record.faults_from, record.intended) = (from, intended);
     }
 
-    pub fn undone(&self, fault: usize) {
+    /// Records that the fault with the given index was healed.
+    pub fn record_healed(&self, fault: usize) {
         let now = self.now();
         self.record().faults[fault].ended = Some(now);
     }
 
-    /// How often the cluster began anew so far; objects of before are left alone.
+    /// Returns the number of restores from a snapshot so far. Workloads use new objects after each restore.
     pub fn restores(&self) -> usize {
         self.record().restores.len()
     }
 
-    pub fn found(&self, what: String) {
-        self.record().found.push(what);
+    /// Records a violation that was found outside the checkers.
+    pub fn record_violation(&self, what: String) {
+        self.record().violations.push(what);
     }
 
-    /// The earliest end of an acknowledged write that was begun after `since`, if any.
+    /// Returns the earliest end time of an acknowledged write that began at or after `since`.
     pub fn accepted_after(&self, since: Micros) -> Option<Micros> {
         let record = self.record();
-        // Calls stand in the order of their beginnings.
+        // Operations are ordered by their start time.
         let from = record.operations.partition_point(|one| one.begun < since);
         record.operations[from..].iter().filter(|one| one.is_acknowledged_write()).filter_map(|one| one.ended).min()
     }
 
+    /// Returns the number of acknowledged writes so far.
     pub fn acknowledged(&self) -> usize {
         self.record().operations.iter().filter(|one| one.is_acknowledged_write()).count()
     }
@@ -357,11 +387,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_got_no_answer_is_unknown() {
-        let history = History::default();
-        let first = history.begin("w", "c", "m", "o", Call::Write("1".into()));
-        let second = history.begin("w", "c", "m", "o", Call::Read);
-        history.end(second, Outcome::Value(None, 1));
+    fn an_operation_without_a_response_is_unknown() {
+        let history = HistoryRecorder::default();
+        let first = history.begin("w", "c", "m", "o", OperationRequest::Write("1".into()));
+        let second = history.begin("w", "c", "m", "o", OperationRequest::Read);
+        history.end(second, OperationOutcome::Value(None, 1));
         let record = history.record();
         assert!(record.operations[first].is_unknown() && record.operations[first].ended.is_none());
         assert!(record.operations[second].begun >= record.operations[first].begun);

@@ -1,31 +1,31 @@
-//! Faults and workloads against a real cluster, in the spirit of Jepsen: everything is recorded while it happens, and judged
-//! afterwards.
+//! Runs faults and workloads against a real cluster, in the style of Jepsen: everything is recorded as it happens and
+//! checked afterwards.
 //!
 //! ```text
-//! Run ─ target (local, lab, systemd, …)     a cluster, and what its owner can do to its machines
-//!     ├ workloads ── clients ──┐            what clients of the Kubernetes API do
-//!     ├ conductor ── nemeses ──┼─▶ history  what is done to the cluster, several at once, by the seed
-//!     └ observe ───────────────┘      │     who leads, where pods are, what all show at rest
+//! run ─ target (local, lab, systemd, …)     a cluster, and administrative access to its machines
+//!     ├ workloads ── clients ──┐            requests to the Kubernetes API
+//!     ├ scheduler ── nemeses ──┼─▶ history  concurrent faults, chosen by the seed
+//!     └ observe ───────────────┘      │     leadership, pod placement and the final state
 //!                                     ▼
-//!                                   laws ─▶ report (HTML, JSON)
+//!                                 checkers ─▶ report (HTML, JSON)
 //! ```
 //!
-//! Not here: how the cluster works. **Invariant:** a run uses what users have: the API, hactl's verbs, and what the owner
-//! of a machine may do to it; the laws see nothing but the history.
+//! **Invariant:** a run uses only what users have: the API, the hactl commands and administrative access to the
+//! machines. The checkers see only the history.
 
+pub mod benchmarks;
+mod checkers;
 mod clients;
 mod command;
-mod conductor;
-pub mod figures;
+mod context;
 mod history;
-mod laws;
 pub mod nemeses;
 mod observe;
 mod relay;
 mod report;
 pub mod scenarios;
+mod scheduler;
 pub mod stability;
-mod stage;
 mod targets;
 pub mod workloads;
 
@@ -37,48 +37,50 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use clients::{Client, Doors};
-use conductor::Conductor;
-use history::{History, Intended, Record, Revision};
-use nemeses::Row;
-use stage::Stage;
-use targets::{Plan, Target};
-use workloads::Workload;
+use clients::{MasterApiClients, WorkloadClient};
+use context::NemesisContext;
+use history::{HistoryRecorder, ObservedRevision, RunIntent, RunRecord};
+use nemeses::NemesisSpec;
+use scheduler::NemesisScheduler;
+use targets::{ChaosTarget, TargetClusterSpec};
+use workloads::ApiWorkload;
 
-pub use command::Run;
-pub use laws::ALL as LAWS;
-pub use relay::Relay;
+pub use checkers::ALL as CHECKERS;
+pub use command::RunArgs;
+pub use relay::DelayRelayArgs;
 
-use crate::Random;
+use crate::SeededRng;
 
-/// Work goes on for so long before the first fault and after the last is undone.
-const CALM: Duration = Duration::from_secs(3);
-/// After healing, every master must serve within this.
-const WHOLE_WITHIN: Duration = Duration::from_secs(60);
-/// A client ends within this once it is told to.
-const STOP_WITHIN: Duration = Duration::from_secs(60);
-/// Followers have seen the last write within this.
-const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(30);
-/// Everything has come to rest within this: replicas, containers, views.
-const REST_WITHIN: Duration = Duration::from_secs(180);
-/// The beginning is tried for so long.
-const BEGIN_WITHIN: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Time for which the workloads run before the first fault and after the last one is healed.
+const FAULT_FREE_PERIOD: Duration = Duration::from_secs(3);
+/// Timeout for all masters to serve again after the faults are healed.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for a client to stop after it is cancelled.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for the watchers to see the last write.
+const WATCH_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for replicas, containers and the masters' views to converge.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(180);
+/// Timeout for the cluster to accept its first writes.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Tasks that note what they see, until told to stop.
-struct Noting {
+/// A group of client or observer tasks that record into the history until they are cancelled.
+struct RecorderTasks {
     stop: CancellationToken,
     tasks: JoinSet<()>,
 }
 
-impl Noting {
+impl RecorderTasks {
     fn new() -> Self {
         Self { stop: CancellationToken::new(), tasks: JoinSet::new() }
     }
 
+    /// Cancels the tasks and waits for them.
+    ///
     /// # Errors
-    /// When one does not end, or has panicked.
-    async fn end(mut self, what: &str) -> Result<()> {
+    /// Fails if a task panics or does not stop in time.
+    async fn stop_all(mut self, what: &str) -> Result<()> {
         self.stop.cancel();
         let all = async {
             while let Some(ended) = self.tasks.join_next().await {
@@ -86,142 +88,155 @@ impl Noting {
             }
             Ok(())
         };
-        tokio::time::timeout(STOP_WITHIN, all).await.with_context(|| format!("{what} did not end"))?
+        tokio::time::timeout(STOP_TIMEOUT, all).await.with_context(|| format!("{what} did not end"))?
     }
 }
 
-/// A cluster with observers, and a namespace for this run.
-pub struct Session {
-    stage: Stage,
+/// A chaos run in progress: the cluster, its observers and the run's namespace.
+pub struct ChaosSession {
+    context: NemesisContext,
     namespace: String,
-    /// So many times longer clients pause between calls.
+    /// Factor by which the clients' pauses between requests are multiplied.
     pace: u64,
-    observers: Noting,
+    observers: RecorderTasks,
 }
 
-impl Session {
+impl ChaosSession {
+    /// Connects to the cluster, creates the namespace and starts the observers.
+    ///
     /// # Errors
-    /// When the cluster takes no writes.
-    async fn begin(target: Arc<dyn Target>, mut random: Random, seed: u64) -> Result<Self> {
-        let doors = Doors::open(&target.kubeconfig(), &target.masters()).await?;
-        if doors.0.is_empty() {
+    /// Fails if the cluster does not become healthy or accepts no writes.
+    async fn begin(target: Arc<dyn ChaosTarget>, mut random: SeededRng, seed: u64) -> Result<Self> {
+        let master_clients = MasterApiClients::open(&target.kubeconfig(), &target.masters()).await?;
+        if master_clients.0.is_empty() {
             bail!("the target {} has no masters", target.name());
         }
-        let history = Arc::new(History::default());
+        let history = Arc::new(HistoryRecorder::default());
         let namespace = format!("chaos-{seed:x}");
-        let stage = Stage::new(target, history, doors, random.fork());
-        stage.whole(BEGIN_WITHIN).await?;
-        make_namespace(&stage, &namespace).await?;
-        let mut observers = Noting::new();
-        for door in stage.doors.0.iter() {
-            let (door, history, stop) = (door.clone(), stage.history.clone(), observers.stop.clone());
-            observers.tasks.spawn(async move { observe::seats(door, &history, stop).await });
+        let context = NemesisContext::new(target, history, master_clients, random.fork());
+        context.wait_until_healthy(STARTUP_TIMEOUT).await?;
+        create_namespace(&context, &namespace).await?;
+        let mut observers = RecorderTasks::new();
+        for master_client in context.master_clients.0.iter() {
+            let (master_client, history, stop) =
+                (master_client.clone(), context.history.clone(), observers.stop.clone());
+            observers.tasks.spawn(async move { observe::record_leadership(master_client, &history, stop).await });
         }
-        let (doors, history, stop) = (stage.doors.clone(), stage.history.clone(), observers.stop.clone());
+        let (master_clients, history, stop) =
+            (context.master_clients.clone(), context.history.clone(), observers.stop.clone());
         let name = namespace.clone();
-        observers.tasks.spawn(async move { observe::pods(doors, name, &history, stop).await });
-        if !stage.target.nodes().is_empty() {
-            let (target, history, stop) = (stage.target.clone(), stage.history.clone(), observers.stop.clone());
-            observers.tasks.spawn(async move { observe::doubles(target, &history, stop).await });
+        observers.tasks.spawn(async move { observe::record_pods(master_clients, name, &history, stop).await });
+        if !context.target.nodes().is_empty() {
+            let (target, history, stop) = (context.target.clone(), context.history.clone(), observers.stop.clone());
+            observers.tasks.spawn(async move { observe::record_duplicate_containers(target, &history, stop).await });
         }
-        Ok(Self { stage, namespace, pace: 1, observers })
+        Ok(Self { context, namespace, pace: 1, observers })
     }
 
-    fn client(&mut self, workload: &Workload, number: usize, stop: &CancellationToken) -> Client {
-        let (doors, history) = (self.stage.doors.clone(), self.stage.history.clone());
-        let random = self.stage.random.fork();
-        let mut client =
-            Client::new(workload.name, number, self.namespace.clone(), doors, history, random, stop.clone());
+    fn client(&mut self, workload: &ApiWorkload, number: usize, stop: &CancellationToken) -> WorkloadClient {
+        let (master_clients, history) = (self.context.master_clients.clone(), self.context.history.clone());
+        let random = self.context.random.fork();
+        let mut client = WorkloadClient::new(
+            workload.name,
+            number,
+            self.namespace.clone(),
+            master_clients,
+            history,
+            random,
+            stop.clone(),
+        );
         client.pace = self.pace;
         client
     }
 
-    /// Starts the clients of these workloads, and waits until writes are accepted.
-    fn start(&mut self, workloads: &[&'static Workload], last: bool) -> Noting {
-        let mut noting = Noting::new();
-        for workload in workloads.iter().copied().filter(|workload| workload.last == last) {
+    /// Starts the clients of those workloads whose `stops_last` flag equals `last`.
+    fn start(&mut self, workloads: &[&'static ApiWorkload], last: bool) -> RecorderTasks {
+        let mut tasks = RecorderTasks::new();
+        for workload in workloads.iter().copied().filter(|workload| workload.stops_last == last) {
             for number in 0..workload.clients {
-                let mut client = self.client(workload, number, &noting.stop);
-                noting.tasks.spawn(async move { (workload.run)(&mut client).await });
+                let mut client = self.client(workload, number, &tasks.stop);
+                tasks.tasks.spawn(async move { (workload.run)(&mut client).await });
             }
         }
-        noting
+        tasks
     }
 
-    async fn accepted(&self) -> Result<()> {
+    async fn wait_for_first_write(&self) -> Result<()> {
         let since = std::time::Instant::now();
-        while self.stage.history.acknowledged() == 0 {
-            if since.elapsed() > BEGIN_WITHIN {
-                bail!("no write was accepted within {} s, before any fault", BEGIN_WITHIN.as_secs());
+        while self.context.history.acknowledged() == 0 {
+            if since.elapsed() > STARTUP_TIMEOUT {
+                bail!("no write was accepted within {} s, before any fault", STARTUP_TIMEOUT.as_secs());
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// The last reads of every workload, through each master.
-    async fn finish(&mut self, workloads: &[&'static Workload]) {
+    /// Performs the final reads of every workload, through each master.
+    async fn finish(&mut self, workloads: &[&'static ApiWorkload]) {
         let stop = CancellationToken::new();
         for workload in workloads {
-            for master in 0..self.stage.doors.0.len() {
-                let mut client = self.client(workload, 0, &stop).of(master);
+            for master in 0..self.context.master_clients.0.len() {
+                let mut client = self.client(workload, 0, &stop).pinned_to(master);
                 (workload.finish)(&mut client).await;
             }
         }
     }
 
-    /// One more object; followers that have seen it have seen all that was before.
-    async fn mark(&self) -> Result<Revision> {
+    /// Writes a marker object and returns its revision. A watcher that has seen it has seen all earlier writes.
+    async fn write_marker(&self) -> Result<ObservedRevision> {
         let marker = json!({
             "apiVersion": "v1", "kind": "ConfigMap",
             "metadata": { "name": "marker", "namespace": self.namespace, "labels": { workloads::LABEL: "marker" } },
             "data": { "value": "all was written" },
         });
         let path = format!("/api/v1/namespaces/{}/configmaps", self.namespace);
-        let door = &self.stage.doors.0[0];
-        match door.ask(http::Method::POST, &path, Some(&marker)).await {
+        let master_client = &self.context.master_clients.0[0];
+        match master_client.request(http::Method::POST, &path, Some(&marker)).await {
             Ok(made) => Ok(clients::revision(&made)),
-            // The answer to a first try was lost.
-            Err(_) => Ok(clients::revision(&door.get(&format!("{path}/marker")).await?)),
+            // The response to an earlier attempt was lost.
+            Err(_) => Ok(clients::revision(&master_client.get(&format!("{path}/marker")).await?)),
         }
     }
 
-    async fn end(self) -> Result<Stage> {
-        self.observers.end("an observer").await?;
-        Ok(self.stage)
+    async fn end(self) -> Result<NemesisContext> {
+        self.observers.stop_all("an observer").await?;
+        Ok(self.context)
     }
 }
 
-async fn make_namespace(stage: &Stage, name: &str) -> Result<()> {
+async fn create_namespace(context: &NemesisContext, name: &str) -> Result<()> {
     let object = json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } });
     let since = std::time::Instant::now();
     loop {
-        match stage.doors.0[0].ask(http::Method::POST, "/api/v1/namespaces", Some(&object)).await {
+        match context.master_clients.0[0].request(http::Method::POST, "/api/v1/namespaces", Some(&object)).await {
             Ok(_) => return Ok(()),
-            Err(clients::Trouble::Refused(409, _)) => {
-                bail!("the namespace {name} is there already: take another --seed, or delete it")
+            Err(clients::ApiRequestError::Rejected(409, _)) => {
+                bail!("the namespace {name} already exists: use another --seed, or delete it")
             }
-            Err(trouble) if since.elapsed() > BEGIN_WITHIN => return Err(trouble).context("cannot make a namespace"),
-            Err(_) => tokio::time::sleep(LOOK_EVERY).await,
+            Err(error) if since.elapsed() > STARTUP_TIMEOUT => {
+                return Err(error).context("failed to create the namespace");
+            }
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
 
-/// What a run is made of.
-struct Script {
-    workloads: Vec<&'static Workload>,
-    nemeses: Vec<&'static Row>,
-    at_once: usize,
+/// The workloads, nemeses and duration of one chaos run.
+struct RunSpec {
+    workloads: Vec<&'static ApiWorkload>,
+    nemeses: Vec<&'static NemesisSpec>,
+    max_concurrent_faults: usize,
     duration: Duration,
 }
 
-/// What these nemeses need of a cluster that is made for them.
-fn plan(masters: usize, nodes: usize, nemeses: &[&Row]) -> Plan {
-    let has = |name: &str| nemeses.iter().any(|row| row.name == name);
-    let mut plan = Plan { masters, nodes, ..Plan::default() };
+/// Returns the cluster configuration that the given nemeses require.
+fn cluster_spec(masters: usize, nodes: usize, nemeses: &[&NemesisSpec]) -> TargetClusterSpec {
+    let has = |name: &str| nemeses.iter().any(|nemesis| nemesis.name == name);
+    let mut plan = TargetClusterSpec { masters, nodes, ..TargetClusterSpec::default() };
     plan.shim = has("slow-disk") || has("clock");
     plan.small_disks = has("disk-full");
-    plan.own_engines = has("docker");
+    plan.private_docker = has("docker");
     if plan.small_disks {
         plan.settings.push(("disk-reserve".into(), "16MiB".into()));
     }
@@ -231,71 +246,74 @@ fn plan(masters: usize, nodes: usize, nemeses: &[&Row]) -> Plan {
     plan
 }
 
+/// Checks that the target supports all the nemeses.
+///
 /// # Errors
-/// Says which nemesis needs what, and what to do.
-fn check(target: &dyn Target, nemeses: &[&Row]) -> Result<()> {
-    let abilities = target.abilities();
-    for row in nemeses {
-        if let Some(lacks) = row.needs.iter().find(|need| !abilities.contains(need)) {
+/// Names the nemesis, the missing capability and the ways to proceed.
+fn check_capabilities(target: &dyn ChaosTarget, nemeses: &[&NemesisSpec]) -> Result<()> {
+    let abilities = target.capabilities();
+    for nemesis in nemeses {
+        if let Some(lacks) = nemesis.needs.iter().find(|need| !abilities.contains(need)) {
             bail!(
                 "the nemesis {} needs {}, which the target {} does not have; leave it out with --without {}, or take another \
                  --target (lab has everything)",
-                row.name,
-                lacks.words(),
+                nemesis.name,
+                lacks.description(),
                 target.name(),
-                row.name
+                nemesis.name
             );
         }
     }
     Ok(())
 }
 
-/// Carries a script out on a cluster that is up; everything that was seen.
-async fn perform(session: &mut Session, script: &Script, enough: CancellationToken) -> Result<()> {
+/// Runs the workloads and nemeses on a running cluster and records the history.
+async fn run_spec(session: &mut ChaosSession, script: &RunSpec, interrupted: CancellationToken) -> Result<()> {
     let has_hostile_tenant = script.workloads.iter().any(|workload| workload.name == workloads::HOSTILE_TENANT);
     if has_hostile_tenant {
-        let processes = observe::processes(&*session.stage.target).await;
-        session.stage.history.record().tenants.processes_before = processes;
+        let processes = observe::processes(&*session.context.target).await;
+        session.context.history.record().tenants.processes_before = processes;
     }
     let followers = session.start(&script.workloads, true);
     let clients = session.start(&script.workloads, false);
-    session.accepted().await?;
-    tokio::time::sleep(CALM).await;
-    let history = session.stage.history.clone();
+    session.wait_for_first_write().await?;
+    tokio::time::sleep(FAULT_FREE_PERIOD).await;
+    let history = session.context.history.clone();
     let from = history.now();
-    let intended = Intended {
+    let intended = RunIntent {
         workloads: script.workloads.iter().map(|workload| workload.name).collect(),
-        nemeses: script.nemeses.iter().map(|row| row.name).collect(),
-        nodes: !session.stage.target.nodes().is_empty(),
+        nemeses: script.nemeses.iter().map(|nemesis| nemesis.name).collect(),
+        nodes: !session.context.target.nodes().is_empty(),
     };
-    history.intend(from, intended);
-    let mut conductor = Conductor::new(script.nemeses.clone(), script.at_once);
-    if let Err(error) = conductor.conduct(&mut session.stage, script.duration, &enough).await {
-        // What was seen until then is judged all the same.
-        history.found(format!("the faults ended early: {error:#}"));
+    history.record_intent(from, intended);
+    let mut conductor = NemesisScheduler::new(script.nemeses.clone(), script.max_concurrent_faults);
+    if let Err(error) = conductor.run(&mut session.context, script.duration, &interrupted).await {
+        // The history up to this point is still checked.
+        history.record_violation(format!("the faults ended early: {error:#}"));
     }
     let healed = history.now();
     history.record().healed = healed;
-    while let Err(error) = session.stage.whole(WHOLE_WITHIN).await {
-        if conductor::mend(&mut session.stage).await == 0 {
-            history.found(format!("after all faults were undone: {error:#}"));
+    while let Err(error) = session.context.wait_until_healthy(RECOVERY_TIMEOUT).await {
+        if scheduler::replace_quarantined_masters(&mut session.context).await == 0 {
+            history.record_violation(format!("after all faults were undone: {error:#}"));
             break;
         }
     }
-    tokio::time::sleep(CALM).await;
-    clients.end("a client").await?;
+    tokio::time::sleep(FAULT_FREE_PERIOD).await;
+    clients.stop_all("a client").await?;
     session.finish(&script.workloads).await;
-    let seen = async { workloads::caught_up(&history, session.mark().await?, CAUGHT_UP_WITHIN).await };
+    let seen =
+        async { workloads::wait_for_watchers(&history, session.write_marker().await?, WATCH_CATCH_UP_TIMEOUT).await };
     if let Err(error) = seen.await {
-        history.found(format!("{error:#}"));
+        history.record_violation(format!("{error:#}"));
     }
-    followers.end("a follower").await?;
-    match observe::rest(&session.stage, &session.namespace, REST_WITHIN).await {
-        Ok(rest) => history.record().rest = rest,
-        Err(error) => history.found(format!("cannot look at the cluster at rest: {error:#}")),
+    followers.stop_all("a follower").await?;
+    match observe::wait_for_final_state(&session.context, &session.namespace, CONVERGENCE_TIMEOUT).await {
+        Ok(rest) => history.record().final_state = rest,
+        Err(error) => history.record_violation(format!("failed to read the final state of the cluster: {error:#}")),
     }
     if has_hostile_tenant {
-        let processes = observe::processes(&*session.stage.target).await;
+        let processes = observe::processes(&*session.context.target).await;
         history.record().tenants.processes_after = processes;
     }
     let ended = history.now();
@@ -303,7 +321,7 @@ async fn perform(session: &mut Session, script: &Script, enough: CancellationTok
     Ok(())
 }
 
-/// What was recorded, taken out of the session.
-fn take(history: &History) -> Record {
+/// Takes the recorded data out of the history.
+fn take_record(history: &HistoryRecorder) -> RunRecord {
     std::mem::take(&mut *history.record())
 }

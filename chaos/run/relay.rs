@@ -1,5 +1,5 @@
-//! A relay that passes bytes on late: the delay of a long link, where the kernel has none to offer. It runs in a machine's
-//! namespace, as a command of its own, and knows nothing of what it passes on.
+//! A TCP relay that delays traffic, to simulate a slow link on kernels without `netem`. It runs as a separate command
+//! in a machine's network namespace and does not interpret the traffic.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -11,49 +11,51 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::Instant;
 
-/// Set on its own packets, so that they are not redirected to it.
+/// Firewall mark on the relay's own packets, so that they are not redirected back to it.
 pub const MARK: u32 = 0x0c4a;
-/// Bytes under way in one direction of a connection.
-const UNDER_WAY_MAX: usize = 4 << 20;
-const CHUNK: usize = 64 << 10;
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Maximum data in flight in one direction of a connection, in bytes.
+const MAX_IN_FLIGHT_BYTES: usize = 4 << 20;
+const CHUNK_BYTES: usize = 64 << 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Arguments of `chaos relay`, a TCP relay that adds latency.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Relay {
+pub struct DelayRelayArgs {
     #[arg(long)]
     listen: SocketAddr,
     #[arg(long)]
     to: SocketAddr,
     #[arg(long)]
     delay_ms: u64,
-    /// It ends when this file is gone
+    /// Exit when this file is deleted
     #[arg(long = "while")]
     flag: PathBuf,
-    /// And after so long in any case
+    /// Exit after this many seconds at the latest
     #[arg(long)]
     seconds: u64,
 }
 
-impl Relay {
+impl DelayRelayArgs {
+    /// Relays connections until the flag file is deleted or the time limit is reached.
     pub async fn run(self) -> Result<()> {
         let listener =
             TcpListener::bind(self.listen).await.with_context(|| format!("cannot listen on {}", self.listen))?;
         let until = Instant::now() + Duration::from_secs(self.seconds);
-        let mut look = tokio::time::interval(LOOK_EVERY);
+        let mut look = tokio::time::interval(POLL_INTERVAL);
         loop {
             tokio::select! {
                 accepted = listener.accept() => {
                     let (near, _) = accepted?;
                     let relay = self.clone();
-                    // A connection that breaks is the business of those whose it is.
-                    tokio::spawn(async move { drop(relay.pass(near).await) });
+                    // The endpoints of a broken connection handle the failure themselves.
+                    tokio::spawn(async move { drop(relay.relay_connection(near).await) });
                 }
                 _ = look.tick() => if !self.flag.exists() || Instant::now() > until { return Ok(()) },
             }
         }
     }
 
-    async fn pass(&self, near: TcpStream) -> Result<()> {
+    async fn relay_connection(&self, near: TcpStream) -> Result<()> {
         let socket = if self.to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
         mark(&socket)?;
         let far = socket.connect(self.to).await?;
@@ -62,7 +64,7 @@ impl Relay {
         let delay = Duration::from_millis(self.delay_ms);
         let (near_in, near_out) = near.into_split();
         let (far_in, far_out) = far.into_split();
-        tokio::try_join!(late(near_in, far_out, delay), late(far_in, near_out, delay))?;
+        tokio::try_join!(copy_delayed(near_in, far_out, delay), copy_delayed(far_in, near_out, delay))?;
         Ok(())
     }
 }
@@ -75,7 +77,7 @@ fn mark(socket: &TcpSocket) -> Result<()> {
     let set = unsafe {
         libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_MARK, (&raw const mark).cast(), size)
     };
-    // Without the right to mark it can still relay where nothing redirects its packets.
+    // Without permission to set the mark, the relay still works where its packets are not redirected.
     let error = std::io::Error::last_os_error();
     if set != 0 && error.raw_os_error() != Some(libc::EPERM) {
         return Err(error).context("cannot mark a connection");
@@ -83,18 +85,22 @@ fn mark(socket: &TcpSocket) -> Result<()> {
     Ok(())
 }
 
-/// Passes on what comes, each piece so long after it came.
-async fn late(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, delay: Duration) -> Result<()> {
+/// Copies data from `from` to `to`, delaying each chunk by `delay`.
+async fn copy_delayed(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    delay: Duration,
+) -> Result<()> {
     let mut pieces: VecDeque<(Instant, Vec<u8>)> = VecDeque::new();
-    let (mut under_way, mut ended) = (0, false);
-    let mut chunk = vec![0; CHUNK];
+    let (mut in_flight, mut ended) = (0, false);
+    let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         let due = pieces.front().map(|(due, _)| *due);
         tokio::select! {
-            read = from.read(&mut chunk), if !ended && under_way < UNDER_WAY_MAX => {
+            read = from.read(&mut chunk), if !ended && in_flight < MAX_IN_FLIGHT_BYTES => {
                 let length = read?;
                 ended = length == 0;
-                under_way += length;
+                in_flight += length;
                 pieces.push_back((Instant::now() + delay, chunk[..length].to_vec()));
             }
             () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
@@ -102,7 +108,7 @@ async fn late(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin,
                 if piece.is_empty() {
                     return Ok(to.shutdown().await?);
                 }
-                under_way -= piece.len();
+                in_flight -= piece.len();
                 to.write_all(&piece).await?;
             }
         }
@@ -114,15 +120,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn bytes_pass_in_order_and_late() {
+    async fn bytes_arrive_in_order_and_delayed() {
         let dir = tempfile::tempdir().expect("dir");
         let flag = dir.path().join("flag");
         std::fs::write(&flag, "").expect("write");
         let server = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let to = server.local_addr().expect("address");
-        // A free port, given back for the relay to take.
+        // Find a free port and release it for the relay.
         let listen = TcpListener::bind("127.0.0.1:0").await.expect("bind").local_addr().expect("address");
-        let relay = tokio::spawn(Relay { listen, to, delay_ms: 30, flag: flag.clone(), seconds: 60 }.run());
+        let relay = tokio::spawn(DelayRelayArgs { listen, to, delay_ms: 30, flag: flag.clone(), seconds: 60 }.run());
         let echo = tokio::spawn(async move {
             let (mut stream, _) = server.accept().await.expect("accept");
             let (mut read, mut write) = stream.split();

@@ -1,27 +1,28 @@
-//! The table of scenarios: which workloads, which nemeses, how many at once. One row each.
+//! The registry of chaos scenarios. Each names its workloads, its nemeses and its limit on concurrent faults.
 
 use super::nemeses;
 use super::workloads;
 
-pub struct Scenario {
+/// A named combination of cluster size, workloads and nemeses for `chaos run`.
+pub struct ChaosScenario {
     pub name: &'static str,
     pub about: &'static str,
     pub masters: usize,
     pub nodes: usize,
     pub workloads: &'static [&'static str],
-    /// In groups.
+    /// Names of the nemeses, in groups that scenarios share.
     pub nemeses: &'static [&'static [&'static str]],
-    /// How many strike at once.
-    pub at_once: usize,
+    /// Maximum number of concurrent faults.
+    pub max_concurrent_faults: usize,
 }
 
 const STORE: &[&str] = &["registers", "set", "append", "counter", "leases", "services", "followers"];
 const EVERYTHING: &[&str] =
     &["registers", "set", "append", "counter", "leases", "services", "followers", "deployments"];
 
-/// What happens between machines.
+/// Nemeses that disrupt the network between masters.
 const NETWORK: &[&str] = &["halves", "one-way", "deaf", "bridge", "cut-off", "flapping", "loss", "delay"];
-/// What happens on them. The upgrade strikes where a program is given for it.
+/// Nemeses that disrupt processes, disks and clocks. `upgrade` runs only if `--upgrade-to` is given.
 const MACHINES: &[&str] = &[
     "kill",
     "pause",
@@ -42,123 +43,126 @@ const MACHINES: &[&str] = &[
     "kubelet",
     "docker",
 ];
-/// Between masters and nodes.
+/// Nemeses that disrupt the network between masters and nodes.
 const NODES: &[&str] = &["cut-node"];
 
-pub const ALL: &[Scenario] = &[
-    Scenario {
+/// All scenarios of `chaos run`, except the stability scenarios.
+pub const ALL: &[ChaosScenario] = &[
+    ChaosScenario {
         name: "leader-kill",
         about: "masters are killed one at a time, the leader more often than not",
         masters: 3,
         nodes: 0,
         workloads: &["registers", "set", "followers"],
         nemeses: &[&["kill"]],
-        at_once: 1,
+        max_concurrent_faults: 1,
     },
-    Scenario {
+    ChaosScenario {
         name: "calm",
-        about: "no faults: what the cluster does when it is left alone",
+        about: "no faults: the baseline behavior of the cluster",
         masters: 3,
         nodes: 0,
         workloads: STORE,
         nemeses: &[],
-        at_once: 1,
+        max_concurrent_faults: 1,
     },
-    Scenario {
+    ChaosScenario {
         name: "processes",
-        about: "masters are killed, paused, restarted, all at once too, and hand over",
+        about: "masters are killed, paused, restarted (also all at once) and transfer leadership",
         masters: 3,
         nodes: 0,
         workloads: STORE,
         nemeses: &[&["kill", "pause", "restart", "transfer", "blackout", "snapshot"]],
-        at_once: 2,
+        max_concurrent_faults: 2,
     },
-    Scenario {
+    ChaosScenario {
         name: "partitions",
         about: "partitions of all shapes, lost packets and slow links",
         masters: 3,
         nodes: 0,
         workloads: STORE,
         nemeses: &[NETWORK, &["transfer"]],
-        at_once: 2,
+        max_concurrent_faults: 2,
     },
-    Scenario {
+    ChaosScenario {
         name: "disks",
         about: "full, slow and damaged disks, and machines that lose power",
         masters: 3,
         nodes: 0,
         workloads: STORE,
         nemeses: &[&["disk-full", "slow-disk", "damage", "members", "remove", "kill", "blackout"]],
-        at_once: 2,
+        max_concurrent_faults: 2,
     },
-    Scenario {
+    ChaosScenario {
         name: "restore",
-        about: "all masters are lost with their disks, again and again, and the cluster begins anew from a snapshot",
+        about: "all masters are lost with their disks, repeatedly, and the cluster is restored from a snapshot",
         masters: 3,
         nodes: 0,
         workloads: STORE,
         nemeses: &[&["restore", "kill", "snapshot"]],
-        at_once: 1,
+        max_concurrent_faults: 1,
     },
-    Scenario {
+    ChaosScenario {
         name: "time",
-        about: "clocks that jump and certificates that end",
+        about: "clocks that jump and certificates that expire",
         masters: 3,
         nodes: 0,
         workloads: STORE,
         nemeses: &[&["clock", "certificates", "kill", "restart"]],
-        at_once: 2,
+        max_concurrent_faults: 2,
     },
-    Scenario {
+    ChaosScenario {
         name: "nodes",
-        about: "nodes and their engines die while Deployments are scaled and rolled, and leaders with them",
+        about: "nodes, Docker daemons and leaders die while Deployments are scaled and rolled out",
         masters: 3,
         nodes: 2,
         workloads: &["registers", "followers", "deployments"],
         nemeses: &[&["node-kill", "kubelet", "docker", "kill", "transfer"]],
-        at_once: 2,
+        max_concurrent_faults: 2,
     },
-    Scenario {
+    ChaosScenario {
         name: "hostile-tenant",
         about: "no faults: one tenant attacks with what the API lets it create, while another starts pods",
         masters: 3,
         nodes: 2,
         workloads: &["registers", workloads::HOSTILE_TENANT, "bystander"],
         nemeses: &[],
-        at_once: 1,
+        max_concurrent_faults: 1,
     },
-    Scenario {
+    ChaosScenario {
         name: "upgrade",
         about: "a rolling upgrade to the program of --upgrade-to, while masters are killed",
         masters: 3,
         nodes: 0,
         workloads: STORE,
         nemeses: &[&["upgrade", "kill", "transfer"]],
-        at_once: 2,
+        max_concurrent_faults: 2,
     },
-    Scenario {
+    ChaosScenario {
         name: "everything-local",
-        about: "all that can happen to processes, disks, clocks, certificates, nodes and engines of one machine, at once",
+        about: "all faults of processes, disks, clocks, certificates, nodes and Docker, concurrently",
         masters: 3,
         nodes: 2,
         workloads: EVERYTHING,
         nemeses: &[MACHINES],
-        at_once: 3,
+        max_concurrent_faults: 3,
     },
-    Scenario {
+    ChaosScenario {
         name: "everything",
-        about: "all of it, with partitions, lost packets and slow links",
+        about: "all faults, including partitions, lost packets and slow links",
         masters: 3,
         nodes: 2,
         workloads: EVERYTHING,
         nemeses: &[MACHINES, NETWORK, NODES],
-        at_once: 3,
+        max_concurrent_faults: 3,
     },
 ];
 
-impl Scenario {
+impl ChaosScenario {
+    /// Returns the scenario with the given name.
+    ///
     /// # Errors
-    /// Names what is not there.
+    /// Fails if there is no such scenario.
     pub fn find(name: &str) -> anyhow::Result<&'static Self> {
         match ALL.iter().find(|scenario| scenario.name == name) {
             Some(found) => Ok(found),
@@ -166,11 +170,13 @@ impl Scenario {
         }
     }
 
-    pub fn nemeses(&self) -> anyhow::Result<Vec<&'static nemeses::Row>> {
+    /// Looks up the scenario's nemeses. Fails if a name is unknown.
+    pub fn nemeses(&self) -> anyhow::Result<Vec<&'static nemeses::NemesisSpec>> {
         self.nemeses.iter().copied().flatten().map(|name| nemeses::find(name)).collect()
     }
 
-    pub fn workloads(&self) -> anyhow::Result<Vec<&'static workloads::Workload>> {
+    /// Looks up the scenario's workloads. Fails if a name is unknown.
+    pub fn workloads(&self) -> anyhow::Result<Vec<&'static workloads::ApiWorkload>> {
         self.workloads.iter().map(|name| workloads::find(name)).collect()
     }
 }
@@ -180,12 +186,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_row_names_what_there_is() {
+    fn scenarios_name_only_existing_nemeses_and_workloads() {
         for scenario in ALL {
             scenario.nemeses().unwrap_or_else(|error| panic!("{}: {error}", scenario.name));
             scenario.workloads().unwrap_or_else(|error| panic!("{}: {error}", scenario.name));
         }
-        assert!(Scenario::find("leader-kill").is_ok() && Scenario::find("nothing").is_err());
+        assert!(ChaosScenario::find("leader-kill").is_ok() && ChaosScenario::find("nothing").is_err());
     }
 
     #[test]
@@ -197,11 +203,11 @@ mod tests {
 
     #[test]
     fn every_nemesis_is_in_some_scenario() {
-        for row in nemeses::ALL {
+        for nemesis in nemeses::ALL {
             assert!(
-                ALL.iter().any(|scenario| scenario.nemeses.iter().any(|group| group.contains(&row.name))),
+                ALL.iter().any(|scenario| scenario.nemeses.iter().any(|group| group.contains(&nemesis.name))),
                 "{}",
-                row.name
+                nemesis.name
             );
         }
     }

@@ -1,4 +1,4 @@
-//! `chaos sim`: each seed in a process of its own, and fewer faults for a seed that fails.
+//! The `chaos sim` command: runs each seed in its own process, and shrinks the faults of a failing seed.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -8,34 +8,35 @@ use anyhow::{Context as _, Result, bail};
 use futures::StreamExt as _;
 use futures::stream;
 
-use super::mutants::Mutant;
-use super::{Options, Report};
-use crate::duration;
+use super::mutants::InjectedBug;
+use super::{SimulationOptions, SimulationReport};
+use crate::parse_duration;
 
-/// A simulation that takes longer stands still: something goes round and round at one virtual instant.
-const WALL_MAX: Duration = Duration::from_secs(600);
+/// Wall-clock timeout for one simulation. Exceeding it means a busy loop in which virtual time does not advance.
+const WALL_CLOCK_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Numbers of faults; perhaps none.
+/// A possibly empty list of indexes into a simulation's fault schedule.
 #[derive(Clone, Debug)]
-struct Numbers(Vec<usize>);
+struct FaultIndexes(Vec<usize>);
 
-fn numbers(text: &str) -> Result<Numbers, String> {
+fn parse_fault_indexes(text: &str) -> Result<FaultIndexes, String> {
     let numbers = text.split(',').filter(|one| !one.is_empty()).map(str::parse).collect::<Result<_, _>>();
-    numbers.map(Numbers).map_err(|_| "write for example 0,4,7".to_owned())
+    numbers.map(FaultIndexes).map_err(|_| "write for example 0,4,7".to_owned())
 }
 
-fn kind(name: &str) -> Result<String, String> {
+fn parse_fault_name(name: &str) -> Result<String, String> {
     let known = super::faults::ALL.iter().any(|fault| fault.name == name);
     if known { Ok(name.to_owned()) } else { Err("there is no such fault; `chaos list` shows them".to_owned()) }
 }
 
-fn drill(name: &str) -> Result<String, String> {
+fn parse_drill_name(name: &str) -> Result<String, String> {
     let known = super::drills::ALL.iter().any(|drill| drill.name == name);
     if known { Ok(name.to_owned()) } else { Err("there is no such drill; `chaos list` shows them".to_owned()) }
 }
 
+/// Arguments of `chaos sim`.
 #[derive(Debug, clap::Args)]
-pub struct Sim {
+pub struct SimulationArgs {
     /// The first seed [default: a new one, printed]
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u64>,
@@ -44,47 +45,49 @@ pub struct Sim {
     seeds: u64,
     #[arg(long, value_name = "NUMBER", default_value_t = 3)]
     masters: u64,
-    /// Kubelets; 0: only the replicated store
+    /// Number of nodes; 0 simulates only the replicated store
     #[arg(long, value_name = "NUMBER", default_value_t = 3)]
     nodes: u64,
-    /// How long faults happen, in virtual time: `60s`, `10m`
-    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = duration)]
+    /// How long to inject faults, in virtual time, such as `60s` or `10m`
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse_duration)]
     duration: Duration,
-    /// How many times as long as they might be all pauses are [default: what the seed says]
+    /// Multiply all pauses by this factor [default: chosen by the seed]
     #[arg(long, value_name = "NUMBER")]
     pace: Option<u64>,
-    /// How many times as long as by default heartbeats and elections take
+    /// Multiply the heartbeat interval and the election timeouts by this factor
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     timings: u64,
-    /// Draw only faults of these names, as `chaos list` shows them: `kill,halves`
-    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = kind)]
+    /// Choose only from these faults, as named by `chaos list`, such as `kill,halves`
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = parse_fault_name)]
     faults: Vec<String>,
-    /// Only these of a seed's faults, by number: `0,4,7`
-    #[arg(long, value_name = "NUMBERS", value_parser = numbers)]
-    only: Option<Numbers>,
+    /// Inject only these of the seed's faults, by index, such as `0,4,7`
+    #[arg(long, value_name = "NUMBERS", value_parser = parse_fault_indexes)]
+    only: Option<FaultIndexes>,
     /// Run this scripted failure instead of random faults and clients, as `chaos list` shows them
-    #[arg(long, value_name = "NAME", value_parser = drill, conflicts_with = "faults")]
+    #[arg(long, value_name = "NAME", value_parser = parse_drill_name, conflicts_with = "faults")]
     drill: Option<String>,
-    /// Where the trace of what happened goes; `-` prints it
+    /// Write the event trace to this file; `-` prints it
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
-    /// Seeds at a time
+    /// Number of seeds to run in parallel
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     jobs: usize,
-    /// Leave a seed that fails as it is, with all its faults
+    /// Do not reduce a failing seed to a minimal set of faults
     #[arg(long)]
     no_shrink: bool,
-    /// With this bug planted on purpose; an optimized build needs `--features mutants`
+    /// Inject this known bug; an optimized build needs `--features mutants`
     #[arg(long, value_name = "NAME")]
     mutant: Option<String>,
-    /// This process is the simulation: the report goes to its standard output
+    /// Run the simulation in this process and print its report as JSON
     #[arg(long, hide = true)]
     alone: bool,
 }
 
-impl Sim {
+impl SimulationArgs {
+    /// Runs all seeds in child processes and prints their results.
+    ///
     /// # Errors
-    /// When a law is broken, or a simulation cannot be run.
+    /// Fails if an invariant is violated or a simulation cannot be run.
     pub async fn run(self) -> Result<()> {
         let first = self.seed.unwrap_or_else(|| {
             let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
@@ -92,15 +95,15 @@ impl Sim {
         });
         let began = std::time::Instant::now();
         let seeds = stream::iter(first..first + self.seeds);
-        let mut reports = seeds.map(|seed| self.child(seed, self.only())).buffered(self.jobs.max(1));
+        let mut reports = seeds.map(|seed| self.run_child(seed, self.only())).buffered(self.jobs.max(1));
         let (mut virtual_seconds, mut cpu_seconds, mut failed) = (0.0, 0.0, Vec::new());
         while let Some(report) = reports.next().await {
             let report = report?;
             virtual_seconds += report.virtual_seconds;
             cpu_seconds += report.cpu_seconds;
             println!("{}", line(&report));
-            if !report.broken.is_empty() {
-                report.broken.iter().for_each(|broken| println!("    {broken}"));
+            if !report.violations.is_empty() {
+                report.violations.iter().for_each(|broken| println!("    {broken}"));
                 failed.push(report);
             }
         }
@@ -116,12 +119,13 @@ impl Sim {
             let only =
                 if self.no_shrink || self.drill.is_some() { self.only() } else { Some(self.shrink(report).await?) };
             println!("again: cargo run -p chaos -- {}", self.arguments(report.seed, only.as_deref()).join(" "));
-            bail!("{} of {} seeds break a law, the first is {}", failed.len(), self.seeds, report.seed);
+            bail!("{} of {} seeds violate an invariant, the first is {}", failed.len(), self.seeds, report.seed);
         }
         Ok(())
     }
 
-    pub fn is_alone(&self) -> bool {
+    /// Returns whether this process should run the simulation itself instead of spawning children.
+    pub fn is_in_process(&self) -> bool {
         self.alone
     }
 
@@ -129,10 +133,10 @@ impl Sim {
     ///
     /// # Errors
     /// When its trace or report cannot be written.
-    pub fn here(&self) -> Result<()> {
+    pub fn run_in_process(&self) -> Result<()> {
         let seed = self.seed.context("a simulation has a seed")?;
         if let Some(name) = &self.mutant {
-            super::mutants::choose(name)?;
+            super::mutants::activate(name)?;
         }
         if std::env::var_os("RUST_LOG").is_some() {
             tracing_subscriber::fmt()
@@ -142,7 +146,7 @@ impl Sim {
                 .without_time()
                 .init();
         }
-        let report = super::run(&Options {
+        let report = super::run(&SimulationOptions {
             seed,
             masters: self.masters,
             nodes: self.nodes,
@@ -196,8 +200,8 @@ impl Sim {
         arguments
     }
 
-    /// The simulation of one mutant, as its row says, with or without its bug.
-    pub(super) fn of_mutant(mutant: &Mutant, planted: bool) -> Self {
+    /// Returns the arguments of a mutant's simulation, with or without its bug.
+    pub(super) fn for_mutant(mutant: &InjectedBug, planted: bool) -> Self {
         Self {
             seed: Some(mutant.seed),
             seeds: 1,
@@ -217,7 +221,7 @@ impl Sim {
         }
     }
 
-    pub(super) async fn child(&self, seed: u64, only: Option<Vec<usize>>) -> Result<Report> {
+    pub(super) async fn run_child(&self, seed: u64, only: Option<Vec<usize>>) -> Result<SimulationReport> {
         let mut command = tokio::process::Command::new(std::env::current_exe()?);
         command.args(self.arguments(seed, only.as_deref())).arg("--alone");
         if let Some(path) = &self.trace {
@@ -226,9 +230,12 @@ impl Sim {
         // `Command::output` would capture the standard error stream, where the trace and the log go.
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::inherit()).kill_on_drop(true);
         let output = command.spawn()?.wait_with_output();
-        let broken = |what: String| Report { seed, broken: vec![what], ..Report::default() };
-        let Ok(output) = tokio::time::timeout(WALL_MAX, output).await else {
-            return Ok(broken(format!("time goes on: no end after {} s", WALL_MAX.as_secs())));
+        let broken = |what: String| SimulationReport { seed, violations: vec![what], ..SimulationReport::default() };
+        let Ok(output) = tokio::time::timeout(WALL_CLOCK_TIMEOUT, output).await else {
+            return Ok(broken(format!(
+                "virtual time advances: the simulation did not finish in {} s",
+                WALL_CLOCK_TIMEOUT.as_secs()
+            )));
         };
         let output = output?;
         if !output.status.success() {
@@ -237,8 +244,9 @@ impl Sim {
         serde_json::from_slice(&output.stdout).with_context(|| format!("seed {seed} reports something else"))
     }
 
-    /// The fewest faults, by number, with which a seed still fails: halves are left out first, single ones last.
-    async fn shrink(&self, report: &Report) -> Result<Vec<usize>> {
+    /// Returns a minimal set of fault indexes with which a seed still fails. It removes halves first and single faults
+    /// last.
+    async fn shrink(&self, report: &SimulationReport) -> Result<Vec<usize>> {
         let number = |name: &String| name.split(':').next().and_then(|number| number.parse().ok());
         let mut left: Vec<usize> = report.faults.iter().filter_map(number).collect();
         let mut size = left.len().div_ceil(2).max(1);
@@ -247,7 +255,7 @@ impl Sim {
             while at < left.len() {
                 let mut fewer = left.clone();
                 fewer.drain(at..(at + size).min(left.len()));
-                if self.child(report.seed, Some(fewer.clone())).await?.broken.is_empty() {
+                if self.run_child(report.seed, Some(fewer.clone())).await?.violations.is_empty() {
                     at += size;
                 } else {
                     left = fewer;
@@ -269,11 +277,11 @@ impl Sim {
     }
 }
 
-fn line(report: &Report) -> String {
+fn line(report: &SimulationReport) -> String {
     format!(
         "seed {}: {}, {:.0} s in {:.2} s ({:.0} ×), {} faults of {} took effect, {} calls answered, {} unknown, {} messages, digest {}",
         report.seed,
-        if report.broken.is_empty() { "all laws hold" } else { "BROKEN" },
+        if report.violations.is_empty() { "all invariants hold" } else { "BROKEN" },
         report.virtual_seconds,
         report.cpu_seconds,
         report.virtual_seconds / report.cpu_seconds.max(f64::EPSILON),

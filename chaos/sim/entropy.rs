@@ -1,8 +1,9 @@
-//! What no seam closes. The wall clock that kubelets read ([`clock_gettime`]), and the keys of std's hash maps, from which tokio also takes the order in which `select!`
-//! looks at its branches. std asks the symbol `getrandom` for them and lets a program put its own in place, which this does.
+//! Overrides the two sources of nondeterminism that no abstraction covers: the wall clock that kubelets read
+//! ([`clock_gettime`]), and the keys of std's hash maps, which also determine the order in which `select!` polls its
+//! branches. std gets those keys from the symbol `getrandom`, which a program may replace.
 //!
-//! **Invariant:** before [`begin`] the system answers, afterwards the seed alone, for the rest of the process: one process,
-//! one simulation.
+//! **Invariant:** before [`begin`] randomness comes from the system. Afterwards it comes only from the seed, for the
+//! rest of the process, so a process runs one simulation.
 
 use std::cell::Cell;
 use std::sync::OnceLock;
@@ -10,17 +11,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::time::Instant;
 
-/// The state of the generator; 0: not begun.
+/// State of the seeded generator, or 0 before it is seeded.
 static STATE: AtomicU64 = AtomicU64::new(0);
 
-/// From now on this process knows no randomness but `seed`. Threads that asked before keep what they got, so the
-/// simulation runs on a thread that is started afterwards.
+/// Makes all randomness in this process derive from `seed`. Threads keep the hash keys that they already have, so the
+/// simulation must run on a thread that is started afterwards.
 pub fn begin(seed: u64) {
     STATE.store(seed | 1 << 63, Ordering::SeqCst);
 }
 
+/// Replaces the C library's `getrandom`, returning seeded bytes once the simulation has begun.
+///
 /// # Safety
-/// As `getrandom(2)`: `buffer` is valid for `length` bytes.
+/// As for `getrandom(2)`, `buffer` must be valid for `length` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, flags: u32) -> isize {
     if STATE.load(Ordering::SeqCst) == 0 {
@@ -37,23 +40,24 @@ pub unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, flags: u32) -
 }
 
 thread_local! {
-    /// Since when the wall clock of this thread goes with virtual time.
+    /// The instant since which this thread's wall clock follows virtual time.
     static VIRTUAL: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// 2026-01-01, when every simulation begins.
+/// The wall-clock time at which every simulation starts: 2026-01-01, in Unix seconds.
 const BEGIN_SECONDS: i64 = 1_767_225_600;
 
-pub fn begins() -> jiff::Timestamp {
+/// Returns the wall-clock time at which every simulation starts.
+pub fn start_time() -> jiff::Timestamp {
     jiff::Timestamp::from_second(BEGIN_SECONDS).unwrap_or_default()
 }
 
-/// From now on the wall clock of this thread, which must be within its paused runtime, goes with tokio's.
-pub fn begin_time() {
+/// Makes this thread's wall clock follow Tokio's virtual time. It must be called within the paused runtime.
+pub fn use_virtual_wall_clock() {
     VIRTUAL.set(Some(Instant::now()));
 }
 
-/// What this thread has taken of a core so far.
+/// Returns the CPU time that this thread has used, in seconds.
 pub fn cpu_seconds() -> f64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` can be written to.
@@ -68,7 +72,8 @@ unsafe extern "C" fn by_system_call(clock: libc::clockid_t, time: *mut libc::tim
     unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) as libc::c_int }
 }
 
-/// The C library's own, which asks the kernel without a system call: tokio reads a clock at every turn of its loop.
+/// Returns the C library's `clock_gettime`, which avoids a system call. Tokio reads the clock in every iteration of its
+/// loop.
 fn system_clock() -> ClockGettime {
     static FOUND: OnceLock<ClockGettime> = OnceLock::new();
     *FOUND.get_or_init(|| {
@@ -80,15 +85,15 @@ fn system_clock() -> ClockGettime {
     })
 }
 
-/// Kubelets stamp their reports with the wall clock itself.
+/// Replaces the C library's `clock_gettime`, so that the wall-clock timestamps of kubelets follow virtual time.
 ///
 /// # Safety
-/// As `clock_gettime(2)`: `time` can be written to.
+/// As for `clock_gettime(2)`, `time` must be valid for writes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -> libc::c_int {
     let began = if clock == libc::CLOCK_REALTIME { VIRTUAL.try_with(Cell::get).ok().flatten() } else { None };
     let Some(began) = began else {
-        // SAFETY: the caller's promise is that of the function this one stands before.
+        // SAFETY: the caller's guarantee is what the replaced function requires.
         return unsafe { system_clock()(clock, time) };
     };
     let since = began.elapsed();
@@ -103,7 +108,7 @@ pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::
 mod tests {
     use std::hash::{BuildHasher as _, RandomState};
 
-    /// In a process of its own: [`super::begin`] is for ever.
+    /// Runs in a child process, because seeding cannot be undone.
     #[test]
     fn hash_keys_follow_the_seed() {
         if std::env::var_os("CHAOS_ENTROPY").is_some() {

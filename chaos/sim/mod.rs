@@ -1,123 +1,127 @@
-//! The control plane in one thread and in virtual time: real consensus, log, snapshots, recovery and apply over simulated
-//! disks and a simulated network, under faults that one seed decides.
+//! Deterministic simulation of the control plane on one thread in virtual time. The real consensus, log, snapshot,
+//! recovery and apply code runs on simulated disks and a simulated network, under faults that one seed determines.
 //!
 //! ```text
 //!   seed ──▶ schedule ──▶ faults ─┐
-//!        └─▶ workloads ───────────┴─▶ World (machines, disks, net) ──observers──▶ Laws
-//!            … then: heal ─▶ everything converges in time ─▶ everything is judged
+//!        └─▶ workloads ───────────┴─▶ cluster (machines, disks, network) ──observers──▶ checkers
+//!            … then: heal ─▶ the cluster converges in time ─▶ the whole history is checked
 //! ```
 //!
-//! Not here: real processes, sockets and disks (`scenarios`). **Invariant:** one process runs one simulation, and nothing in
-//! it depends on anything but its options: the same seed gives the same trace, byte for byte.
+//! Real processes, sockets and disks are tested by the `run` module.
+//!
+//! **Invariant:** one process runs one simulation, which depends only on its options: the same seed gives the same
+//! trace, byte for byte.
 
+pub(crate) mod checkers;
+mod cluster;
 pub mod command;
-mod control;
+mod control_plane;
 pub mod drills;
 pub mod entropy;
 pub mod faults;
-pub(crate) mod laws;
 pub mod mutants;
-mod net;
+mod network;
 mod nodes;
 mod observe;
 mod stability;
 mod trace;
 pub mod workloads;
-mod world;
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use state::{Command, Op};
+use state::{Command, CommandOp};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::Random;
-use faults::Fault;
-use laws::Laws;
-use trace::Trace;
-use world::World;
+use crate::SeededRng;
+use checkers::SimulationChecker;
+use cluster::SimCluster;
+use faults::SimFault;
+use trace::SimulationTrace;
 
-/// After the faults everything must be well within this: replicas equal, every master serving reads and writes.
-const CONVERGE: Duration = Duration::from_secs(60);
-/// And then, when nobody asks for anything new, every pod runs where it is bound within this.
-const SETTLE: Duration = Duration::from_secs(180);
-const LOOK: Duration = Duration::from_millis(50);
-/// How many times as long as the shortest the pauses of clients and between faults are; a seed has one of these. Some bugs need
-/// a crowd, others a long calm.
+/// Timeout after healing for the replicas to be equal and for every master to serve reads and writes.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout after the workloads stop for every pod to run on the node that it is bound to.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Factors for the pauses of clients and between faults; each seed picks one. Some bugs need high concurrency, and
+/// others long quiet periods.
 const PACES: [u64; 4] = [1, 1, 4, 16];
-/// The mean pause between two beginnings of faults, at the fastest pace.
-const FAULT_EVERY_MS: u64 = 1_500;
-const FAULT_MS_MIN: u64 = 50;
-const FAULT_MS_MAX: u64 = 6_000;
-/// Panics told in full.
-const PANICS_TOLD_MAX: usize = 3;
-/// Some faults wait for a majority; by then they must have ended.
-const FAULTS_END: Duration = Duration::from_secs(120);
+/// Mean time between the starts of two faults at the fastest pace, in milliseconds.
+const MEAN_FAULT_INTERVAL_MS: u64 = 1_500;
+const MIN_FAULT_MS: u64 = 50;
+const MAX_FAULT_MS: u64 = 6_000;
+/// Maximum number of panics that are reported in full.
+const MAX_REPORTED_PANICS: usize = 3;
+/// Timeout after healing for all faults to finish. Some of them wait for a quorum.
+const FAULT_COMPLETION_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The parameters of one simulation. They determine its result completely.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct SimulationOptions {
     pub seed: u64,
     pub masters: u64,
     pub nodes: u64,
-    /// How long faults happen, in virtual time.
+    /// Duration of the fault phase, in virtual time.
     pub duration: Duration,
-    /// One of [`PACES`] rather than the seed's.
+    /// Factor for all pauses, overriding the one that the seed picks.
     pub pace: Option<u64>,
-    /// How many times as long as by default heartbeats and elections take; a cluster's owner may set that.
+    /// Factor for the heartbeat interval and the election timeouts, which an operator can configure too.
     pub timings: u64,
-    /// Only faults of these names are drawn; none: all.
+    /// Names of the faults to choose from. Empty means all.
     pub kinds: Vec<String>,
-    /// Only these of the scheduled faults, by number; none: all.
+    /// Indexes of the scheduled faults to inject. `None` means all.
     pub only: Option<Vec<usize>>,
     /// The name of a drill that runs instead of the random faults and the client workloads.
     pub drill: Option<String>,
-    /// Keep the trace.
+    /// Whether to keep the text of the trace.
     pub trace: bool,
 }
 
-/// What came of one simulation.
+/// The result of one simulation: its statistics and invariant violations.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Report {
+pub struct SimulationReport {
     pub seed: u64,
     pub virtual_seconds: f64,
-    /// Of one core.
+    /// CPU time that the simulation used, in seconds.
     pub cpu_seconds: f64,
-    /// By number: `3:kill`.
+    /// The injected faults, each as its index and name, such as `3:kill`.
     pub faults: Vec<String>,
-    /// Those of them that did anything.
+    /// The injected faults that had an effect.
     pub effective: Vec<String>,
-    /// Writes that were refused because the store was full.
+    /// Number of writes that were rejected because the store was over its quota.
     pub over_quota: u64,
     pub answered: u64,
     pub unknown: u64,
     pub messages: u64,
     pub digest: String,
-    /// Laws that were broken, in words; empty: none.
-    pub broken: Vec<String>,
+    /// Descriptions of the invariant violations. Empty if the simulation passed.
+    #[serde(rename = "broken")]
+    pub violations: Vec<String>,
     #[serde(skip)]
     pub trace: String,
 }
 
-/// A fault that is going to happen.
-struct Planned {
-    fault: &'static Fault,
+/// A simulated fault with its start time, duration and seed.
+struct ScheduledFault {
+    fault: &'static SimFault,
     at: Duration,
-    lasts: Duration,
+    duration: Duration,
     seed: u64,
 }
 
-/// The faults that follow from a seed.
-fn schedule(random: &mut Random, pace: u64, options: &Options) -> Vec<Planned> {
+/// Returns the schedule of faults that a seed determines.
+fn schedule(random: &mut SeededRng, pace: u64, options: &SimulationOptions) -> Vec<ScheduledFault> {
     let kinds = &options.kinds;
-    let of_kind = |fault: &&Fault| kinds.is_empty() || kinds.iter().any(|kind| kind == fault.name);
-    let strikes = |fault: &&Fault| options.nodes > 0 || !fault.on_nodes;
-    let all: Vec<&'static Fault> = faults::ALL.iter().filter(of_kind).filter(strikes).collect();
+    let of_kind = |fault: &&SimFault| kinds.is_empty() || kinds.iter().any(|kind| kind == fault.name);
+    let applies = |fault: &&SimFault| options.nodes > 0 || !fault.on_nodes;
+    let all: Vec<&'static SimFault> = faults::ALL.iter().filter(of_kind).filter(applies).collect();
     let weights: u64 = all.iter().map(|fault| fault.weight).sum();
     let end = options.duration.as_millis() as u64;
     let mut planned = Vec::new();
-    let mut at = random.between(0, FAULT_EVERY_MS * pace);
+    let mut at = random.between(0, MEAN_FAULT_INTERVAL_MS * pace);
     while at < end {
         let mut drawn = random.between(0, weights);
         let fault = all.iter().find(|fault| {
@@ -125,194 +129,209 @@ fn schedule(random: &mut Random, pace: u64, options: &Options) -> Vec<Planned> {
             drawn = drawn.saturating_sub(fault.weight);
             hit
         });
-        // Short ones are likelier: a fault that ends while what it began is under way finds more.
-        let most = random.between(FAULT_MS_MIN, FAULT_MS_MAX);
-        let lasts = random.between(FAULT_MS_MIN, most + 1).min(end - at);
-        let seed = random.draw();
+        // Short faults are more likely: one that ends while its effects are still in progress finds more bugs.
+        let most = random.between(MIN_FAULT_MS, MAX_FAULT_MS);
+        let duration = random.between(MIN_FAULT_MS, most + 1).min(end - at);
+        let seed = random.next_u64();
         if let Some(fault) = fault {
-            planned.push(Planned { fault, at: Duration::from_millis(at), lasts: Duration::from_millis(lasts), seed });
+            planned.push(ScheduledFault {
+                fault,
+                at: Duration::from_millis(at),
+                duration: Duration::from_millis(duration),
+                seed,
+            });
         }
-        at += random.between(0, FAULT_EVERY_MS * 2 * pace);
+        at += random.between(0, MEAN_FAULT_INTERVAL_MS * 2 * pace);
     }
     planned
 }
 
-/// Runs one simulation. Afterwards this process has no other randomness than what is left of the seed.
-pub fn run(options: &Options) -> Report {
+/// Runs one simulation. Afterwards all randomness in this process still derives from the seed.
+pub fn run(options: &SimulationOptions) -> SimulationReport {
     entropy::begin(options.seed);
     let options = options.clone();
-    // A thread that has asked for nothing random yet.
+    // Use a new thread, which has not drawn any random values yet.
     let thread = std::thread::Builder::new().name("simulation".into()).stack_size(64 << 20);
     let thread = thread.spawn(move || {
         consensus::seed_thread(options.seed);
         let panics: Arc<Mutex<Vec<String>>> = Arc::default();
-        let heard = panics.clone();
+        let recorded = panics.clone();
         std::panic::set_hook(Box::new(move |panic| {
-            heard.lock().unwrap_or_else(PoisonError::into_inner).push(panic.to_string());
+            recorded.lock().unwrap_or_else(PoisonError::into_inner).push(panic.to_string());
         }));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         let mut report = runtime.expect("a runtime").block_on(simulate(&options));
         let panics = panics.lock().unwrap_or_else(PoisonError::into_inner);
-        let more = panics.len().saturating_sub(PANICS_TOLD_MAX);
-        report.broken.extend(panics.iter().take(PANICS_TOLD_MAX).map(|panic| format!("nothing panics: {panic}")));
+        let more = panics.len().saturating_sub(MAX_REPORTED_PANICS);
+        report
+            .violations
+            .extend(panics.iter().take(MAX_REPORTED_PANICS).map(|panic| format!("nothing panics: {panic}")));
         if more > 0 {
-            report.broken.push(format!("nothing panics: {more} times more"));
+            report.violations.push(format!("nothing panics: {more} times more"));
         }
         report
     });
     thread.expect("a thread").join().unwrap_or_default()
 }
 
-async fn simulate(options: &Options) -> Report {
+async fn simulate(options: &SimulationOptions) -> SimulationReport {
     let began = entropy::cpu_seconds();
-    entropy::begin_time();
-    let trace = Arc::new(Trace::new(options.trace));
-    let laws = Laws::new(trace.clone());
-    let mut random = Random::new(options.seed);
+    entropy::use_virtual_wall_clock();
+    let trace = Arc::new(SimulationTrace::new(options.trace));
+    let checker = SimulationChecker::new(trace.clone());
+    let mut random = SeededRng::new(options.seed);
     let drawn = random.pick(&PACES).copied().unwrap_or(1);
     let pace = options.pace.unwrap_or(drawn);
     let planned = schedule(&mut random.fork(), pace, options);
-    let world = World::new(random.fork(), pace, options.timings.max(1), trace.clone(), laws.clone());
-    let mut happened = Happened::default();
+    let cluster = SimCluster::new(random.fork(), pace, options.timings.max(1), trace.clone(), checker.clone());
+    let mut fault_log = InjectedFaultLog::default();
     tokio::select! {
         biased;
-        () = laws.over.cancelled() => {}
-        () = play(&world, random, planned, options, &mut happened) => {}
+        () = checker.violated.cancelled() => {}
+        () = run_phases(&cluster, random, planned, options, &mut fault_log) => {}
     }
-    world.nodes.clean_up();
-    let broken = laws.judge();
-    let (answered, unknown) = laws.answered();
+    cluster.nodes.clean_up();
+    let broken = checker.check_history();
+    let (answered, unknown) = checker.operation_counts();
     let virtual_seconds = trace.now().as_secs_f64();
     let (text, digest, messages) = trace.end();
-    Report {
+    SimulationReport {
         seed: options.seed,
         virtual_seconds,
         cpu_seconds: entropy::cpu_seconds() - began,
-        faults: happened.all,
-        effective: happened.effective,
-        over_quota: world.over_quota(),
+        faults: fault_log.all,
+        effective: fault_log.effective,
+        over_quota: cluster.over_quota(),
         answered,
         unknown,
         messages,
         digest: format!("{digest:016x}"),
-        broken,
+        violations: broken,
         trace: text,
     }
 }
 
-/// The faults that happened, and those of them that did anything.
+/// The faults that a simulation injected, and those of them that had an effect.
 #[derive(Default)]
-struct Happened {
+struct InjectedFaultLog {
     all: Vec<String>,
     effective: Vec<String>,
 }
 
-/// From the making of the cluster to its rest.
-async fn play(
-    world: &Arc<World>,
-    mut random: Random,
-    planned: Vec<Planned>,
-    options: &Options,
-    happened: &mut Happened,
+/// Runs the simulation from the creation of the cluster until it has converged after the faults.
+async fn run_phases(
+    cluster: &Arc<SimCluster>,
+    mut random: SeededRng,
+    planned: Vec<ScheduledFault>,
+    options: &SimulationOptions,
+    fault_log: &mut InjectedFaultLog,
 ) {
     let drill = drills::ALL.iter().find(|drill| options.drill.as_deref() == Some(drill.name));
-    world.form(options.masters, drill.is_some()).await;
-    world.add_nodes(options.nodes).await;
+    cluster.bootstrap(options.masters, drill.is_some()).await;
+    cluster.add_nodes(options.nodes).await;
     if options.nodes > 0
-        && let Err(why) = workloads::steady::deploy(world).await
+        && let Err(reason) = workloads::steady::deploy(cluster).await
     {
-        return world.laws.broken("the cluster becomes what was asked for", why);
+        return cluster.checker.report_violation("the cluster becomes what was asked for", reason);
     }
 
     let mut workloads = JoinSet::new();
     for workload in workloads::ALL.iter().filter(|_| drill.is_none()) {
-        workloads.spawn((workload.run)(world.clone(), random.fork()));
+        workloads.spawn((workload.run)(cluster.clone(), random.fork()));
     }
-    workloads.spawn(observe::roam(world.clone()));
+    workloads.spawn(observe::roam(cluster.clone()));
     // It keeps checking while the cluster settles, and ends with the simulation.
-    tokio::spawn(observe::engines(world.clone()));
+    tokio::spawn(observe::check_containers(cluster.clone()));
 
     if let Some(drill) = drill {
         let ran = async {
-            newest_rules_hold(world).await?;
-            drill.run(world, random.fork()).await
+            wait_for_version_upgrade(cluster).await?;
+            drill.run(cluster, random.fork()).await
         };
-        if let Err(why) = ran.await {
-            return world.laws.broken(drill.name, why);
+        if let Err(reason) = ran.await {
+            return cluster.checker.report_violation(drill.name, reason);
         }
-        world.heal().await;
+        cluster.heal().await;
     } else {
-        faults(world, planned, options, happened).await;
+        inject_faults(cluster, planned, options, fault_log).await;
     }
-    if let Err(why) = converge(world).await {
-        world.laws.broken("a healed cluster converges", why);
+    if let Err(reason) = converge(cluster).await {
+        cluster.checker.report_violation("a healed cluster converges", reason);
     }
-    world.quiet.cancel();
-    if tokio::time::timeout(CONVERGE, workloads.join_all()).await.is_err() {
-        world.laws.broken("calls end", "a client still waits after everything was healed".into());
+    cluster.stop_workloads.cancel();
+    if tokio::time::timeout(CONVERGENCE_TIMEOUT, workloads.join_all()).await.is_err() {
+        cluster.checker.report_violation("calls end", "a client still waits after everything was healed".into());
     }
-    if let Err(why) = newest_rules_hold(world).await {
-        world.laws.broken("rules that all know hold", why);
+    if let Err(reason) = wait_for_version_upgrade(cluster).await {
+        cluster.checker.report_violation("the state version is raised when all masters support it", reason);
     }
-    if let Err(why) = nothing_left_to_do(world).await {
-        world.laws.broken("the cluster becomes what was asked for", why);
+    if let Err(reason) = wait_until_quiescent(cluster).await {
+        cluster.checker.report_violation("the cluster becomes what was asked for", reason);
     }
-    if let Err(why) = rest(world).await {
-        world.laws.broken("replicas become equal", why);
+    if let Err(reason) = check_final_state(cluster).await {
+        cluster.checker.report_violation("replicas become equal", reason);
     }
 }
 
-/// Lets the planned faults happen.
-async fn faults(world: &Arc<World>, planned: Vec<Planned>, options: &Options, happened: &mut Happened) {
+/// Injects the scheduled faults, and then heals the cluster.
+async fn inject_faults(
+    cluster: &Arc<SimCluster>,
+    planned: Vec<ScheduledFault>,
+    options: &SimulationOptions,
+    fault_log: &mut InjectedFaultLog,
+) {
     let began = Instant::now();
-    let mut under_way = JoinSet::new();
-    for (number, Planned { fault, at, lasts, seed }) in planned.into_iter().enumerate() {
+    let mut in_flight = JoinSet::new();
+    for (number, ScheduledFault { fault, at, duration, seed }) in planned.into_iter().enumerate() {
         if options.only.as_ref().is_some_and(|only| !only.contains(&number)) {
             continue;
         }
-        happened.all.push(format!("{number}:{}", fault.name));
-        let world = world.clone();
-        under_way.spawn(async move {
+        fault_log.all.push(format!("{number}:{}", fault.name));
+        let cluster = cluster.clone();
+        in_flight.spawn(async move {
             tokio::time::sleep_until(began + at).await;
-            world.trace.say(format_args!("fault {number} {} for {} ms", fault.name, lasts.as_millis()));
-            let effect = (fault.run)(world.clone(), Random::new(seed), lasts).await;
+            cluster.trace.log(format_args!("fault {number} {} for {} ms", fault.name, duration.as_millis()));
+            let effect = (fault.run)(cluster.clone(), SeededRng::new(seed), duration).await;
             let without = if effect { "" } else { ", without effect" };
-            world.trace.say(format_args!("fault {number} {} ends{without}", fault.name));
+            cluster.trace.log(format_args!("fault {number} {} ends{without}", fault.name));
             effect.then_some((number, fault.name))
         });
     }
     tokio::time::sleep_until(began + options.duration).await;
-    world.heal().await;
-    let Ok(ended) = tokio::time::timeout(FAULTS_END, under_way.join_all()).await else {
-        world.laws.broken("a healed cluster converges", "a change of members is not made though all are well".into());
+    cluster.heal().await;
+    let Ok(ended) = tokio::time::timeout(FAULT_COMPLETION_TIMEOUT, in_flight.join_all()).await else {
+        cluster.checker.report_violation(
+            "a healed cluster converges",
+            "a membership change hangs although all masters are healthy".into(),
+        );
         return;
     };
     let mut effective: Vec<(usize, &str)> = ended.into_iter().flatten().collect();
     effective.sort_unstable();
-    happened.effective = effective.iter().map(|(number, name)| format!("{number}:{name}")).collect();
+    fault_log.effective = effective.iter().map(|(number, name)| format!("{number}:{name}")).collect();
 }
 
-/// Waits until every master serves, takes a write and reads it back.
-async fn converge(world: &Arc<World>) -> Result<(), String> {
-    let until = Instant::now() + CONVERGE;
-    let mut why = String::new();
+/// Waits until every master serves, accepts a write and reads it back.
+async fn converge(cluster: &Arc<SimCluster>) -> Result<(), String> {
+    let until = Instant::now() + CONVERGENCE_TIMEOUT;
+    let mut reason = String::new();
     while Instant::now() < until {
-        match tokio::time::timeout_at(until, is_well(world)).await {
+        match tokio::time::timeout_at(until, check_masters_healthy(cluster)).await {
             Ok(Ok(())) => {
-                world.trace.say("converged");
+                cluster.trace.log("converged");
                 return Ok(());
             }
-            Ok(Err(not)) => why = not,
+            Ok(Err(not)) => reason = not,
             Err(_) => {}
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Err(format!("not within {} s: {why}", CONVERGE.as_secs()))
+    Err(format!("not within {} s: {reason}", CONVERGENCE_TIMEOUT.as_secs()))
 }
 
-async fn is_well(world: &Arc<World>) -> Result<(), String> {
-    let processes = world.processes();
-    if let Some(id) = world.ids().into_iter().find(|id| !processes.iter().any(|(running, _)| running == id)) {
+async fn check_masters_healthy(cluster: &Arc<SimCluster>) -> Result<(), String> {
+    let processes = cluster.processes();
+    if let Some(id) = cluster.master_ids().into_iter().find(|id| !processes.iter().any(|(running, _)| running == id)) {
         return Err(format!("m{id} does not run"));
     }
     for (id, process) in processes {
@@ -320,80 +339,82 @@ async fn is_well(world: &Arc<World>) -> Result<(), String> {
             return Err(format!("m{id} does not serve"));
         }
         let name = format!("after-{id}");
-        let value = format!("well-{}", world.random().draw());
+        let value = format!("well-{}", cluster.random().next_u64());
         let written = process.replica.propose(workloads::put(&name, &value)).await;
         written.map_err(|error| format!("m{id} takes no write: {error}"))?;
-        let root = process.replica.read().await.map_err(|error| format!("m{id} takes no read: {error}"))?;
-        let held = root.get(&workloads::key(&name)).map(|record| workloads::value(record));
-        if held.as_deref() != Some(&value) {
-            return Err(format!("m{id} wrote {value} and read {held:?}"));
+        let state = process.replica.read().await.map_err(|error| format!("m{id} takes no read: {error}"))?;
+        let actual = state.get(&workloads::key(&name)).map(|record| workloads::value(record));
+        if actual.as_deref() != Some(&value) {
+            return Err(format!("m{id} wrote {value} and read {actual:?}"));
         }
     }
     Ok(())
 }
 
-/// Waits until the state follows the newest version that every master knows.
-async fn newest_rules_hold(world: &Arc<World>) -> Result<(), String> {
-    let known = || world.processes().iter().map(|(_, process)| process.version).min();
-    let held = || world.processes().first().map(|(_, process)| process.replica.root().version());
+/// Waits until the state is at the newest version that all masters support.
+async fn wait_for_version_upgrade(cluster: &Arc<SimCluster>) -> Result<(), String> {
+    let known = || cluster.processes().iter().map(|(_, process)| process.version).min();
+    let actual = || cluster.processes().first().map(|(_, process)| process.replica.local_state().version());
     let reached = async {
-        while held() != known() {
-            tokio::time::sleep(LOOK).await;
+        while actual() != known() {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    let reached = tokio::time::timeout(CONVERGE, reached).await;
-    reached.map_err(|_| format!("version {:?} after {} s, all know {:?}", held(), CONVERGE.as_secs(), known()))
+    let reached = tokio::time::timeout(CONVERGENCE_TIMEOUT, reached).await;
+    reached.map_err(|_| {
+        format!("version {:?} after {} s, all know {:?}", actual(), CONVERGENCE_TIMEOUT.as_secs(), known())
+    })
 }
 
-/// Waits until every node runs what it shall, and no law of a quiet cluster is broken.
-async fn nothing_left_to_do(world: &Arc<World>) -> Result<(), String> {
-    if world.nodes.ids().is_empty() {
+/// Waits until every node runs the pods bound to it and the invariants of a quiescent cluster hold.
+async fn wait_until_quiescent(cluster: &Arc<SimCluster>) -> Result<(), String> {
+    if cluster.nodes.ids().is_empty() {
         return Ok(());
     }
-    let until = Instant::now() + SETTLE;
+    let until = Instant::now() + SETTLE_TIMEOUT;
     loop {
-        let why = match world.processes().into_iter().next() {
+        let reason = match cluster.processes().into_iter().next() {
             None => "nobody runs".to_owned(),
             Some((_, process)) => {
-                let root = process.replica.root();
-                match ::control::invariants::check_quiescent(&root).first() {
+                let state = process.replica.local_state();
+                match ::control::invariants::check_quiescent(&state).first() {
                     Some(broken) => broken.to_string(),
-                    None => match world.nodes_are_well(&root).await {
+                    None => match cluster.check_nodes_converged(&state).await {
                         Ok(()) => return Ok(()),
-                        Err(why) => why,
+                        Err(reason) => reason,
                     },
                 }
             }
         };
         if Instant::now() >= until {
-            return Err(format!("not within {} s: {why}", SETTLE.as_secs()));
+            return Err(format!("not within {} s: {reason}", SETTLE_TIMEOUT.as_secs()));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Waits until nothing moves any more and all are equal; then looks at the invariants.
-async fn rest(world: &Arc<World>) -> Result<(), String> {
-    // One entry that all must reach.
-    let (_, first) = world.processes().into_iter().next().ok_or("nobody runs")?;
-    let last = Command { ops: vec![Op::delete(workloads::key("after-1"))], ..Command::default() };
+/// Waits until all replicas have applied the same log, and then checks their invariants.
+async fn check_final_state(cluster: &Arc<SimCluster>) -> Result<(), String> {
+    // Propose one entry that all replicas must reach.
+    let (_, first) = cluster.processes().into_iter().next().ok_or("nobody runs")?;
+    let last = Command { ops: vec![CommandOp::delete(workloads::key("after-1"))], ..Command::default() };
     first.replica.propose(last).await.map_err(|error| error.to_string())?;
-    let target = first.replica.root().applied().index;
-    for (id, process) in world.processes() {
+    let target = first.replica.local_state().applied().index;
+    for (id, process) in cluster.processes() {
         let reached = async {
-            while process.replica.root().applied().index < target {
-                tokio::time::sleep(LOOK).await;
+            while process.replica.local_state().applied().index < target {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let reached = tokio::time::timeout(CONVERGE, reached).await;
+        let reached = tokio::time::timeout(CONVERGENCE_TIMEOUT, reached).await;
         reached.map_err(|_| format!("m{id} does not reach entry {target}"))?;
-        world.laws.state(&process.replica.root());
-        for broken in ::control::invariants::check(&process.replica.root()) {
-            world.laws.broken(broken.law, format!("m{id}: {}", broken.what));
+        cluster.checker.record_state(&process.replica.local_state());
+        for broken in ::control::invariants::check(&process.replica.local_state()) {
+            cluster.checker.report_violation(broken.invariant, format!("m{id}: {}", broken.details));
         }
     }
-    // Followers have nothing left to wait for but their turn.
-    tokio::time::sleep(LOOK).await;
+    // Let the watchers run once more, so that they see the last changes.
+    tokio::time::sleep(POLL_INTERVAL).await;
     Ok(())
 }
 
@@ -402,9 +423,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_strikes_nodes_is_drawn_where_there_are_some() {
+    fn node_faults_are_scheduled_only_if_there_are_nodes() {
         let drawn = |nodes| {
-            let options = Options {
+            let options = SimulationOptions {
                 seed: 1,
                 masters: 3,
                 nodes,
@@ -416,7 +437,7 @@ mod tests {
                 drill: None,
                 trace: false,
             };
-            let planned = schedule(&mut Random::new(1), 1, &options);
+            let planned = schedule(&mut SeededRng::new(1), 1, &options);
             let mut names: Vec<&str> = planned.iter().map(|planned| planned.fault.name).collect();
             names.sort_unstable();
             names.dedup();

@@ -1,4 +1,5 @@
-//! Bugs planted on purpose, each with a seed that catches it. Where they are compiled in, `state::mutants` says.
+//! Mutation tests: deliberately injected bugs, each with a seed that detects it. `state::mutants` decides in which
+//! builds they exist.
 
 use std::time::Duration;
 
@@ -6,134 +7,136 @@ use anyhow::{Result, bail};
 use futures::StreamExt as _;
 use futures::stream;
 
-use super::command::Sim;
+use super::command::SimulationArgs;
 
-const NONE: &str =
-    "this build has no bugs planted; take one for development, or an optimized one with --features mutants";
+const NO_MUTANTS_MESSAGE: &str =
+    "this build has no injected bugs; use a development build, or an optimized one with --features mutants";
 
-pub struct Mutant {
+/// A deliberately injected bug, with the parameters of a simulation that detects it.
+pub struct InjectedBug {
     pub name: &'static str,
     pub about: &'static str,
     pub seed: u64,
     pub masters: u64,
     pub nodes: u64,
     pub duration: Duration,
-    /// The faults that show it best; none: all.
+    /// Names of the faults that expose the bug best. Empty means all.
     pub faults: &'static [&'static str],
 }
 
-const fn mutant(name: &'static str, about: &'static str, seed: u64) -> Mutant {
-    Mutant { name, about, seed, masters: 3, nodes: 0, duration: Duration::from_secs(30), faults: &[] }
+const fn mutant(name: &'static str, about: &'static str, seed: u64) -> InjectedBug {
+    InjectedBug { name, about, seed, masters: 3, nodes: 0, duration: Duration::from_secs(30), faults: &[] }
 }
 
-const fn shown_by(
+const fn exposed_by(
     faults: &'static [&'static str],
     seconds: u64,
     name: &'static str,
     about: &'static str,
     seed: u64,
-) -> Mutant {
-    Mutant { faults, duration: Duration::from_secs(seconds), ..mutant(name, about, seed) }
+) -> InjectedBug {
+    InjectedBug { faults, duration: Duration::from_secs(seconds), ..mutant(name, about, seed) }
 }
 
-/// Rows that name their faults stay right when other faults are added.
-pub const ALL: &[Mutant] = &[
-    shown_by(&["power", "power-all"], 10, "unsynced-ack", "a write is acknowledged before it is synced", 5),
-    shown_by(
+/// All injected bugs. An entry that names its faults keeps working when other faults are added.
+pub const ALL: &[InjectedBug] = &[
+    exposed_by(&["power", "power-all"], 10, "unsynced-ack", "a write is acknowledged before it is synced", 5),
+    exposed_by(
         &["isolate-leader", "halves"],
         10,
         "stale-read",
-        "a leader answers reads without asking whether it still leads",
+        "a leader serves reads without confirming its leadership",
         1,
     ),
-    shown_by(&["kill", "halves"], 10, "lost-event", "a watcher steps over what did not fit into its batch", 1),
-    shown_by(&["isolate-leader", "power-all", "restart-all"], 20, "forgotten-vote", "a vote is not written down", 4),
-    shown_by(&["deposed"], 60, "kept-tail", "what a new leader replaced is not removed from the log", 33),
-    shown_by(
+    exposed_by(&["kill", "halves"], 10, "lost-event", "a watcher skips the events that did not fit into its batch", 1),
+    exposed_by(&["isolate-leader", "power-all", "restart-all"], 20, "forgotten-vote", "a vote is not persisted", 4),
+    exposed_by(&["deposed"], 60, "kept-tail", "what a new leader replaced is not removed from the log", 33),
+    exposed_by(
         &["kill-leader", "slow-disk", "delay", "power", "transfer"],
         60,
         "fresh-proposal",
-        "a proposal that is made again has another id",
+        "a retried proposal gets a new id",
         55,
     ),
-    shown_by(
+    exposed_by(
         &["reseed", "snapshot", "power"],
         20,
         "torn-snapshot",
         "a snapshot counts as complete before it is synced",
         1,
     ),
-    shown_by(
+    exposed_by(
         &["restart-all", "kill", "power-all"],
         20,
         "reused-revision",
         "the revisions of the last deletions are free again after a restart",
         6,
     ),
-    shown_by(
+    exposed_by(
         &["relieve", "replace", "transfer", "kill-leader"],
         10,
         "hasty-raise",
-        "newer rules are used before all masters know them",
+        "the state version is raised before all masters support it",
         32,
     ),
-    Mutant {
+    InjectedBug {
         nodes: 1,
-        ..shown_by(
+        ..exposed_by(
             &["lapse"],
             30,
             "doubled-pod",
-            "a plan is made again before it is known what became of the one before",
+            "an object is reconciled again before the previous writes have completed",
             37,
         )
     },
-    Mutant {
+    InjectedBug {
         masters: 1,
         nodes: 2,
-        ..shown_by(&["cut-node"], 40, "hasty-fence", "a pod is replaced before its grant has ended", 1)
+        ..exposed_by(&["cut-node"], 40, "hasty-fence", "a pod is replaced before its fencing lease has expired", 1)
     },
-    Mutant {
+    InjectedBug {
         masters: 1,
         nodes: 2,
-        ..shown_by(&["cut-node"], 20, "silence-is-death", "the pods of a silent kubelet count as dead", 1)
+        ..exposed_by(&["cut-node"], 20, "silence-is-death", "the pods of a silent kubelet count as dead", 1)
     },
 ];
 
-/// Plants one in this process.
+/// Activates the named bug in this process.
 ///
 /// # Errors
-/// When there is none of that name, or none at all in this build.
-pub fn choose(name: &str) -> Result<()> {
+/// Fails if there is no such bug, or if this build has no injected bugs.
+pub fn activate(name: &str) -> Result<()> {
     if !ALL.iter().any(|mutant| mutant.name == name) {
         bail!("there is no mutant `{name}`; `chaos list` shows them");
     }
     if !state::mutants::choose(name) {
-        bail!("{NONE}");
+        bail!("{NO_MUTANTS_MESSAGE}");
     }
     Ok(())
 }
 
+/// Arguments of `chaos mutants`.
 #[derive(Debug, clap::Args)]
-pub struct Mutants {
-    /// Only these [default: all]
+pub struct MutationTestArgs {
+    /// Names of the bugs to inject [default: all]
     #[arg(value_name = "NAME")]
     names: Vec<String>,
-    /// Seeds tried, from a mutant's own on, before it counts as missed
+    /// Number of seeds to try, starting at the bug's own, before it counts as missed
     #[arg(long, value_name = "NUMBER", default_value_t = 40)]
     seeds: u64,
-    /// Mutants at a time
+    /// Number of bugs to test in parallel
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     jobs: usize,
 }
 
-impl Mutants {
-    /// Runs every mutant until some seed catches it.
+impl MutationTestArgs {
+    /// Simulates each injected bug until a seed detects it.
     ///
     /// # Errors
-    /// When one is not caught.
+    /// Fails if a bug is not detected.
     pub async fn run(self) -> Result<()> {
         if !state::mutants::ARE_PLANTED {
-            bail!("{NONE}");
+            bail!("{NO_MUTANTS_MESSAGE}");
         }
         if let Some(name) = self.names.iter().find(|name| !ALL.iter().any(|mutant| mutant.name == **name)) {
             bail!("there is no mutant `{name}`; `chaos list` shows them");
@@ -141,12 +144,13 @@ impl Mutants {
         let chosen =
             ALL.iter().filter(|mutant| self.names.is_empty() || self.names.iter().any(|name| name == mutant.name));
         let seeds = self.seeds;
-        let hunts = stream::iter(chosen).map(|mutant| async move { (mutant, hunt(mutant, seeds).await) });
+        let hunts =
+            stream::iter(chosen).map(|mutant| async move { (mutant, find_detecting_seed(mutant, seeds).await) });
         let mut hunts = hunts.buffered(self.jobs.max(1));
         let mut missed = Vec::new();
         while let Some((mutant, caught)) = hunts.next().await {
             match caught? {
-                Some((seed, law)) => println!("{:<16} caught by seed {seed}: {law}", mutant.name),
+                Some((seed, violation)) => println!("{:<16} caught by seed {seed}: {violation}", mutant.name),
                 None => {
                     let last = mutant.seed + self.seeds.max(1) - 1;
                     println!("{:<16} MISSED by seeds {} to {last}", mutant.name, mutant.seed);
@@ -161,16 +165,17 @@ impl Mutants {
     }
 }
 
-/// The first seed that catches it, and the first law that it breaks; without the bug the seed must break none.
-async fn hunt(mutant: &Mutant, seeds: u64) -> Result<Option<(u64, String)>> {
-    let (with, without) = (Sim::of_mutant(mutant, true), Sim::of_mutant(mutant, false));
+/// Returns the first seed that detects the bug, with the first violation. Fails if that seed also fails without the
+/// bug.
+async fn find_detecting_seed(mutant: &InjectedBug, seeds: u64) -> Result<Option<(u64, String)>> {
+    let (with, without) = (SimulationArgs::for_mutant(mutant, true), SimulationArgs::for_mutant(mutant, false));
     for seed in mutant.seed..mutant.seed + seeds {
-        let report = with.child(seed, None).await?;
-        let Some(law) = report.broken.into_iter().next() else { continue };
-        if let Some(broken) = without.child(seed, None).await?.broken.into_iter().next() {
+        let report = with.run_child(seed, None).await?;
+        let Some(violation) = report.violations.into_iter().next() else { continue };
+        if let Some(broken) = without.run_child(seed, None).await?.violations.into_iter().next() {
             bail!("seed {seed} proves nothing about {}: without it {broken}", mutant.name);
         }
-        return Ok(Some((seed, law)));
+        return Ok(Some((seed, violation)));
     }
     Ok(None)
 }

@@ -1,71 +1,72 @@
-//! What watches every process from inside: who leads, what each revision looks like, and every change in order. Each row
-//! of what is seen goes to the laws.
+//! Observers inside every simulated master process. They pass leadership, the state at each revision and every change
+//! to the checkers.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use replica::watch::Filter;
-use state::Event;
+use replica::watch::WatchFilter;
+use state::ChangeEvent;
 
-use super::laws::Seen;
+use super::checkers::SimWatchEvent;
+use super::cluster::{SimCluster, SimMasterProcess};
 use super::stability;
 use super::workloads::{configs, value};
-use super::world::{Process, World};
 
-/// What the workloads write.
+/// API group of the objects that workloads write directly to the store.
 pub const GROUP: &str = "";
+/// Resource name of the objects that workloads write directly to the store.
 pub const RESOURCE: &str = "things";
-/// How long the roaming follower stays with one master.
-const STAY: Duration = Duration::from_secs(2);
+/// How long the roaming watcher stays with one master.
+const ROAM_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What is kept of a value.
+/// Number of characters of each value that are recorded.
 const VALUE_CHARS: usize = 64;
-/// How often the engines are looked at.
-const ENGINES_EVERY: Duration = Duration::from_millis(250);
+/// Interval between inspections of the container runtimes.
+const CONTAINER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Looks at what runs on all nodes together, until the simulation ends.
-pub async fn engines(world: Arc<World>) {
-    while !world.nodes.ids().is_empty() {
-        if let Some(twice) = world.nodes.runs_twice() {
-            world.laws.broken("a pod's containers run once", twice);
+/// Periodically checks the containers that run on all nodes, until the simulation ends.
+pub async fn check_containers(cluster: Arc<SimCluster>) {
+    while !cluster.nodes.ids().is_empty() {
+        if let Some(twice) = cluster.nodes.find_duplicate_container() {
+            cluster.checker.report_violation("a pod's containers run once", twice);
             return;
         }
         // The state comes first: a container may have been stopped for a deletion that was committed at this very instant.
-        for (_, process) in world.processes() {
-            report_instability(&world, world.stability.check_state(&process.replica.root()));
+        for (_, process) in cluster.processes() {
+            report_instability(&cluster, cluster.stability.check_state(&process.replica.local_state()));
         }
-        let running = Vec::from_iter(world.nodes.ids().into_iter().flat_map(|id| world.nodes.running_on(id)));
-        report_instability(&world, world.stability.check_containers(&running));
-        tokio::time::sleep(ENGINES_EVERY).await;
+        let running = Vec::from_iter(cluster.nodes.ids().into_iter().flat_map(|id| cluster.nodes.running_on(id)));
+        report_instability(&cluster, cluster.stability.check_containers(&running));
+        tokio::time::sleep(CONTAINER_POLL_INTERVAL).await;
     }
 }
 
-fn report_instability(world: &World, violations: Vec<String>) {
-    violations.into_iter().for_each(|violation| world.laws.broken(stability::INVARIANT, violation));
+fn report_instability(cluster: &SimCluster, violations: Vec<String>) {
+    violations.into_iter().for_each(|violation| cluster.checker.report_violation(stability::INVARIANT, violation));
 }
 
-/// Starts the observers of one process; they end with it.
-pub fn process(world: Arc<World>, id: u64, process: Process) {
-    let gone = process.gone.clone();
+/// Starts the observers of one master process. They stop when it ends.
+pub fn spawn_observers(cluster: Arc<SimCluster>, id: u64, process: SimMasterProcess) {
+    let shutdown = process.shutdown.clone();
     let follower = format!("m{id}");
     let of_configs = format!("{}{follower}", configs::SCOPE);
     tokio::spawn(async move {
         tokio::select! {
-            () = gone.cancelled() => {}
-            () = leadership(&world, id, &process) => {}
-            () = states(&world, &process) => {}
-            () = follow(&world, &follower, &process, RESOURCE) => {}
-            () = follow(&world, &of_configs, &process, configs::RESOURCE) => {}
-            why = process.consensus.failed() => world.failed(id, &why),
+            () = shutdown.cancelled() => {}
+            () = observe_leadership(&cluster, id, &process) => {}
+            () = observe_states(&cluster, &process) => {}
+            () = follow(&cluster, &follower, &process, RESOURCE) => {}
+            () = follow(&cluster, &of_configs, &process, configs::RESOURCE) => {}
+            reason = process.consensus.failed() => cluster.handle_fatal_error(id, &reason),
         }
     });
 }
 
-async fn leadership(world: &World, id: u64, process: &Process) {
+async fn observe_leadership(cluster: &SimCluster, id: u64, process: &SimMasterProcess) {
     let mut leadership = process.replica.leadership();
     loop {
         let now = leadership.borrow_and_update().clone();
-        world.trace.say(format_args!(
+        cluster.trace.log(format_args!(
             "m{id} sees leader {} term {}{}{}",
             now.leader.map_or("none".into(), |leader| format!("m{leader}")),
             now.term,
@@ -73,7 +74,7 @@ async fn leadership(world: &World, id: u64, process: &Process) {
             if now.serving { "" } else { ", does not serve" },
         ));
         if let Some(term) = now.leading {
-            world.laws.leads(term, id);
+            cluster.checker.record_leader(term, id);
         }
         if leadership.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -81,82 +82,83 @@ async fn leadership(world: &World, id: u64, process: &Process) {
     }
 }
 
-/// Compares the state of every revision that shows here with that of the others.
-async fn states(world: &World, process: &Process) {
+/// Checks every state that this process publishes against the other masters' states and the invariants.
+async fn observe_states(cluster: &SimCluster, process: &SimMasterProcess) {
     let mut applied = process.replica.applied();
-    let mut position = process.replica.root().revision();
-    let mut version = process.replica.root().version();
+    let mut position = process.replica.local_state().revision();
+    let mut version = process.replica.local_state().version();
     loop {
         applied.borrow_and_update();
-        let root = process.replica.root();
-        world.laws.state(&root);
-        report_instability(world, world.stability.check_state(&root));
-        if version >= state::bounds::VERSION {
-            for broken in ::control::invariants::check_history(&root, position) {
-                world.laws.broken(broken.law, broken.what);
+        let state = process.replica.local_state();
+        cluster.checker.record_state(&state);
+        report_instability(cluster, cluster.stability.check_state(&state));
+        if version >= state::namespace_quota::VERSION {
+            for broken in ::control::invariants::check_history(&state, position) {
+                cluster.checker.report_violation(broken.invariant, broken.details);
             }
         }
-        version = root.version();
-        // A history that was compacted before it was seen here was seen by others.
-        for event in root.events_after(position).into_iter().flatten() {
+        version = state.version();
+        // Events that were compacted before this process saw them were checked by other processes.
+        for event in state.events_after(position).into_iter().flatten() {
             for broken in ::control::invariants::check_event(event) {
-                world.laws.broken(broken.law, broken.what);
+                cluster.checker.report_violation(broken.invariant, broken.details);
             }
         }
-        position = root.revision();
-        drop(root);
+        position = state.revision();
+        drop(state);
         if applied.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 }
 
-/// Follows all changes of a resource through one process, from where this follower was before.
-async fn follow(world: &World, follower: &str, process: &Process, resource: &str) {
-    let mut watcher = process.replica.watch(Filter::resource(GROUP, resource), world.laws.position(follower));
+/// Watches a resource through one process, resuming from the watcher's previous position.
+async fn follow(cluster: &SimCluster, follower: &str, process: &SimMasterProcess, resource: &str) {
+    let mut watcher =
+        process.replica.watch(WatchFilter::resource(GROUP, resource), cluster.checker.watch_position(follower));
     loop {
         match watcher.next().await {
             Ok(batch) => {
-                let seen = batch.events.iter().filter_map(|event| seen(event)).collect();
-                world.laws.followed(follower, seen, batch.revision);
+                let seen = batch.events.iter().filter_map(|event| to_observed_change(event)).collect();
+                cluster.checker.record_watch_events(follower, seen, batch.revision);
             }
             Err(_) => {
-                let compacted = process.replica.root().compacted();
-                world.laws.skipped(follower, compacted);
-                watcher = process.replica.watch(Filter::resource(GROUP, resource), compacted);
+                let compacted = process.replica.local_state().compacted();
+                cluster.checker.record_watch_gap(follower, compacted);
+                watcher = process.replica.watch(WatchFilter::resource(GROUP, resource), compacted);
             }
         }
     }
 }
 
-/// One follower that goes from master to master.
-pub async fn roam(world: Arc<World>) {
-    let mut random = world.random();
-    while !world.quiet.is_cancelled() {
-        let processes = world.processes();
+/// Runs a watcher that moves from master to master.
+pub async fn roam(cluster: Arc<SimCluster>) {
+    let mut random = cluster.random();
+    while !cluster.stop_workloads.is_cancelled() {
+        let processes = cluster.processes();
         let Some((_, process)) = random.pick(&processes) else {
-            tokio::time::sleep(STAY).await;
+            tokio::time::sleep(ROAM_INTERVAL).await;
             continue;
         };
         tokio::select! {
-            () = process.gone.cancelled() => {}
-            () = world.quiet.cancelled() => {}
-            () = follow(&world, "roamer", process, RESOURCE) => {}
-            () = tokio::time::sleep(STAY) => {}
+            () = process.shutdown.cancelled() => {}
+            () = cluster.stop_workloads.cancelled() => {}
+            () = follow(&cluster, "roamer", process, RESOURCE) => {}
+            () = tokio::time::sleep(ROAM_INTERVAL) => {}
         }
     }
 }
 
-/// None: no workload that is judged made it.
-fn seen(event: &Event) -> Option<Seen> {
+/// Converts a watch event for the checkers. Returns `None` if the object does not belong to a checked workload.
+fn to_observed_change(event: &ChangeEvent) -> Option<SimWatchEvent> {
     let name = &event.key.name;
     let (name, value) = if event.key.resource == configs::RESOURCE {
-        let value = event.new.as_ref().map(|record| configs::value(&::control::record::parse(record)));
-        (configs::is_one(name).then(|| format!("{}{name}", configs::SCOPE))?, value)
+        let value = event.new.as_ref().map(|record| configs::value(&::control::object::record::parse(record)));
+        (configs::is_workload_config_map(name).then(|| format!("{}{name}", configs::SCOPE))?, value)
     } else {
-        // Its beginning tells it from all others.
+        // The start of a value is enough to identify it.
         (name.clone(), event.new.as_ref().map(|record| value(record).chars().take(VALUE_CHARS).collect()))
     };
     let broken = ::control::invariants::check_event(event).iter().map(ToString::to_string).collect();
-    Some(Seen { revision: event.revision, name, value, broken })
+    Some(SimWatchEvent { revision: event.revision, name, value, violations: broken })
 }

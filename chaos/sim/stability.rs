@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use control::{emit, grants, json, nodelife, record};
-use kubelet::runtime::{Container, label};
-use state::{Event, Key, Record, State};
+use control::node::{fencing_lease, node_health};
+use control::object::{emit, json, record};
+use kubelet::runtime::{RuntimeContainer, label};
+use state::{ChangeEvent, Key, Record, State};
 use tokio::time::Instant;
 
 use super::workloads::steady;
@@ -35,18 +36,18 @@ pub enum FaultTarget {
     Clock,
 }
 
-/// Checks the invariant against every change of the state and the containers that really run.
+/// Checks the static stability invariant against every state change and the containers that really run.
 #[derive(Default)]
-pub struct StabilityChecker(Mutex<Inner>);
+pub struct StabilityChecker(Mutex<StabilityCheckerState>);
 
 #[derive(Default)]
-struct Inner {
-    /// The newest state that any master has shown.
+struct StabilityCheckerState {
+    /// The newest state that any master has published.
     state: Arc<State>,
-    /// By pod uid.
+    /// The protected and recovering pods, by uid.
     pods: BTreeMap<String, TrackedPod>,
     faults: BTreeMap<FaultTarget, FaultHistory>,
-    /// By node name.
+    /// The time since which each node has been not Ready, by node name.
     not_ready_since: BTreeMap<String, Instant>,
 }
 
@@ -64,12 +65,12 @@ struct FaultHistory {
 }
 
 /// Suspends the protection of the pods that a fault hits, until it is dropped.
-pub struct Exemption<'a> {
+pub struct StabilityExemptionGuard<'a> {
     checker: &'a StabilityChecker,
     target: FaultTarget,
 }
 
-impl Drop for Exemption<'_> {
+impl Drop for StabilityExemptionGuard<'_> {
     fn drop(&mut self) {
         let mut inner = self.checker.lock();
         let history = inner.faults.entry(self.target.clone()).or_default();
@@ -79,24 +80,24 @@ impl Drop for Exemption<'_> {
 }
 
 impl StabilityChecker {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, StabilityCheckerState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Declares a fault that may harm pods. Call it before the fault takes effect.
-    pub fn exempt(&self, target: FaultTarget) -> Exemption<'_> {
+    pub fn exempt(&self, target: FaultTarget) -> StabilityExemptionGuard<'_> {
         let mut inner = self.lock();
         inner.pods.retain(|uid, pod| !targets(uid, &pod.node).contains(&target));
         inner.faults.entry(target.clone()).or_default().active += 1;
-        Exemption { checker: self, target }
+        StabilityExemptionGuard { checker: self, target }
     }
 
-    /// The newest state that any master has shown.
+    /// Returns the newest state that any master has published.
     pub fn state(&self) -> Arc<State> {
         self.lock().state.clone()
     }
 
-    /// The number of pods that are protected now.
+    /// Returns the number of pods that are currently protected.
     pub fn protected_pods(&self) -> usize {
         self.lock().pods.values().filter(|pod| pod.protected_from <= Instant::now()).count()
     }
@@ -117,7 +118,7 @@ impl StabilityChecker {
     }
 
     /// Checks the containers that run on all nodes, begins to protect healthy pods, and returns the violations.
-    pub fn check_containers(&self, running: &[Container]) -> Vec<String> {
+    pub fn check_containers(&self, running: &[RuntimeContainer]) -> Vec<String> {
         let mut by_pod: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
         for container in running {
             by_pod.entry(container.label(label::POD_UID)).or_default().insert(container.id.clone());
@@ -136,7 +137,7 @@ impl StabilityChecker {
     }
 }
 
-/// The faults that may harm this pod.
+/// Returns the fault targets that may harm this pod.
 fn targets(uid: &str, node: &str) -> [FaultTarget; 2] {
     [FaultTarget::Pod(uid.to_owned()), FaultTarget::Machine(node.to_owned())]
 }
@@ -147,7 +148,7 @@ impl TrackedPod {
     }
 }
 
-impl Inner {
+impl StabilityCheckerState {
     /// Returns `None` if the running pod with this uid is fenced, unhealthy or under a fault.
     fn track(&self, uid: &str, container_ids: BTreeSet<String>) -> Option<TrackedPod> {
         let key = self.state.by_uid(uid)?;
@@ -156,8 +157,8 @@ impl Inner {
         let faults = Vec::from_iter(targets(uid, &pod.header.node).iter().filter_map(|one| self.faults.get(one)));
         // Without a fault of the machine, "unreachable" is a false verdict and no reason to leave a pod unprotected.
         let is_recovering =
-            faults.iter().any(|fault| fault.active > 0 || nodelife::unreachable_since_ms(node).is_some());
-        (grants::duration(pod).is_none() && !is_recovering).then(|| TrackedPod {
+            faults.iter().any(|fault| fault.active > 0 || node_health::unreachable_since_ms(node).is_some());
+        (fencing_lease::duration(pod).is_none() && !is_recovering).then(|| TrackedPod {
             key: key.clone(),
             node: pod.header.node.clone(),
             container_ids,
@@ -165,7 +166,7 @@ impl Inner {
         })
     }
 
-    fn check_event(&mut self, event: &Event) -> Option<String> {
+    fn check_event(&mut self, event: &ChangeEvent) -> Option<String> {
         if event.key.resource == "nodes" {
             if event.new.as_deref().is_some_and(|node| !emit::is_ready(node)) {
                 self.not_ready_since.entry(event.key.name.clone()).or_insert_with(Instant::now);
@@ -211,29 +212,30 @@ fn is_evicted(pod: &Record) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use kubelet::runtime::hollow::Hollow;
-    use kubelet::runtime::{Runtime as _, Spec};
-    use state::{Command, EntryId, Header, Op, Put};
+    use kubelet::runtime::hollow::HollowRuntime;
+    use kubelet::runtime::{ContainerConfig, ContainerRuntime as _};
+    use state::{Command, CommandOp, PutOp, RaftEntryId, RecordHeader};
 
     use super::*;
 
-    /// A checker that knows one Ready pod on node n1, and the running containers of that pod.
-    async fn one_pod() -> (StabilityChecker, Vec<Container>) {
+    /// Returns a checker that knows one Ready pod on node n1, and the running containers of that pod.
+    async fn one_pod() -> (StabilityChecker, Vec<RuntimeContainer>) {
         let put = |key: Key, node: &str| {
-            let mut header = Header { uid: key.name.clone(), node: node.to_owned(), ..Header::default() };
+            let mut header = RecordHeader { uid: key.name.clone(), node: node.to_owned(), ..RecordHeader::default() };
             header.fields = [("ready".to_owned(), "true".to_owned())].into_iter().collect();
-            Op::put(Put { key, header, ..Put::default() })
+            CommandOp::put(PutOp { key, header, ..PutOp::default() })
         };
         let pod = Key::new("", "pods", "default", "a");
         let ops = vec![put(Key::node("n1"), ""), put(Key::namespace("default"), ""), put(pod, "n1")];
         let mut state = State::default();
-        state.apply(EntryId { term: 1, index: 1 }, &Command { ops, ..Command::default() });
-        let engine = Hollow::new("cluster", "n1");
+        state.apply(RaftEntryId { term: 1, index: 1 }, &Command { ops, ..Command::default() });
+        let engine = HollowRuntime::new("cluster", "n1");
         engine.publish("image");
         engine.pull("image", None, &mut |_, _| {}).await.expect("it is published");
         for name in ["sandbox", "app"] {
             let labels = [(label::POD_UID.to_owned(), "a".to_owned())].into();
-            let spec = Spec { name: name.into(), image: "image".into(), labels, ..Spec::default() };
+            let spec =
+                ContainerConfig { name: name.into(), image: "image".into(), labels, ..ContainerConfig::default() };
             engine.start(&engine.create(&spec).await.expect("its image is here")).await.expect("it was created");
         }
         let checker = StabilityChecker::default();

@@ -1,5 +1,5 @@
-//! What happened, in virtual time: one line per event, and a digest of every message. The same seed must give the same
-//! bytes.
+//! The trace of a simulation in virtual time: one line per event, and a digest that also covers every message. The same
+//! seed must give the same bytes.
 
 use std::fmt::{Display, Write as _};
 use std::sync::{Mutex, PoisonError};
@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-pub struct Trace {
+/// Records the events and messages of a simulation, to show that it is deterministic and to debug it.
+pub struct SimulationTrace {
     began: Instant,
-    inner: Mutex<Inner>,
+    inner: Mutex<TraceBuffer>,
 }
 
-struct Inner {
+struct TraceBuffer {
     keep: bool,
     text: String,
     /// FNV-1a of all lines and messages so far.
@@ -20,7 +21,7 @@ struct Inner {
     messages: u64,
 }
 
-impl Inner {
+impl TraceBuffer {
     fn mix(&mut self, bytes: &[u8]) {
         for byte in bytes {
             self.digest = (self.digest ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
@@ -28,19 +29,20 @@ impl Inner {
     }
 }
 
-impl Trace {
-    /// `keep` the lines, not only their digest.
+impl SimulationTrace {
+    /// Starts a trace. With `keep` it stores the lines, and otherwise only their digest.
     pub fn new(keep: bool) -> Self {
-        let inner = Inner { keep, text: String::new(), digest: 0xcbf2_9ce4_8422_2325, messages: 0 };
+        let inner = TraceBuffer { keep, text: String::new(), digest: 0xcbf2_9ce4_8422_2325, messages: 0 };
         Self { began: Instant::now(), inner: Mutex::new(inner) }
     }
 
-    /// Virtual time since the beginning.
+    /// Returns the virtual time since the simulation started.
     pub fn now(&self) -> Duration {
         self.began.elapsed()
     }
 
-    pub fn say(&self, what: impl Display) {
+    /// Adds a line to the trace, with the current virtual time.
+    pub fn log(&self, what: impl Display) {
         let line = format!("{:>9.3} {what}\n", self.now().as_secs_f64());
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         inner.mix(line.as_bytes());
@@ -49,7 +51,7 @@ impl Trace {
         }
     }
 
-    /// A message that is sent.
+    /// Adds a sent message to the digest.
     pub fn message(&self, from: u64, to: u64, kind: &str, bytes: usize) {
         let now = self.now().as_micros() as u64;
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
@@ -60,7 +62,7 @@ impl Trace {
         inner.mix(kind.as_bytes());
     }
 
-    /// All lines that were kept, and the digest of everything.
+    /// Finishes the trace and returns its text, its digest and the number of messages.
     pub fn end(&self) -> (String, u64, u64) {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         let last = format!("{} messages, digest {:016x}\n", inner.messages, inner.digest);

@@ -1,17 +1,17 @@
-//! The simulation as a test: fixed seeds in which every fault takes effect, that a seed means one thing, and that what is planted
-//! on purpose is found.
+//! Simulation tests: fixed seeds in which every fault takes effect, determinism of a seed, and detection of injected
+//! bugs.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use chaos::sim::{Report, drills, faults};
+use chaos::sim::{SimulationReport, drills, faults};
 
-/// Simulations at a time.
+/// Number of simulations that run in parallel.
 const JOBS: usize = 2;
 
-/// Fixed runs: together they meet every fault, a store that fills up, five masters, and many nodes.
+/// Fixed runs that together cover every fault, a full store, five masters and many nodes.
 const RUNS: &[&str] = &[
     "--seed 3938 --duration 20s --pace 1",
     "--seed 11523 --duration 20s --pace 1",
@@ -25,38 +25,39 @@ const RUNS: &[&str] = &[
     "--seed 1 --duration 10s --pace 1 --nodes 1 --masters 5",
     "--seed 1 --duration 4s --pace 1 --nodes 24",
 ];
-/// Short, and yet with a machine that loses power, a change of members and a fault of a node.
+/// A short run that still includes a power failure, a membership change and a node fault.
 const TRACED: &str = "--seed 2725 --duration 6s --pace 1";
 
 fn chaos<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Output {
     Command::new(env!("CARGO_BIN_EXE_chaos")).args(arguments).output().expect("chaos runs")
 }
 
-/// One simulation, which keeps every law.
+/// Runs one simulation and asserts that it violates no invariant.
 #[track_caller]
-fn holds(run: &str, more: &[&str]) -> Report {
+fn assert_passes(run: &str, more: &[&str]) -> SimulationReport {
     let output = chaos(["sim", "--alone"].into_iter().chain(run.split(' ')).chain(more.iter().copied()));
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    let report: Report = serde_json::from_str(&out).unwrap_or_else(|error| panic!("{run}: {error}\n{out}\n{err}"));
-    assert!(report.broken.is_empty(), "{run} {more:?}: {:?}", report.broken);
+    let report: SimulationReport =
+        serde_json::from_str(&out).unwrap_or_else(|error| panic!("{run}: {error}\n{out}\n{err}"));
+    assert!(report.violations.is_empty(), "{run} {more:?}: {:?}", report.violations);
     report
 }
 
-/// The names of the faults that did anything.
-fn effective(report: &Report) -> BTreeSet<&str> {
+/// Returns the names of the faults that had an effect.
+fn effective(report: &SimulationReport) -> BTreeSet<&str> {
     report.effective.iter().filter_map(|fault| Some(fault.split_once(':')?.1)).collect()
 }
 
 #[test]
-fn fixed_seeds_keep_every_law_and_meet_every_fault() {
+fn fixed_seeds_pass_and_cover_every_fault() {
     let next = AtomicUsize::new(0);
-    let some = || -> Vec<Report> {
+    let some = || -> Vec<SimulationReport> {
         let runs = std::iter::from_fn(|| RUNS.get(next.fetch_add(1, Ordering::Relaxed)));
-        runs.map(|run| holds(run, &[])).collect()
+        runs.map(|run| assert_passes(run, &[])).collect()
     };
-    let reports: Vec<Report> = std::thread::scope(|scope| {
+    let reports: Vec<SimulationReport> = std::thread::scope(|scope| {
         let jobs: Vec<_> = (0..JOBS).map(|_| scope.spawn(some)).collect();
-        jobs.into_iter().flat_map(|job| job.join().expect("a run keeps every law")).collect()
+        jobs.into_iter().flat_map(|job| job.join().expect("a run violates no invariant")).collect()
     });
     let met: BTreeSet<&str> = reports.iter().flat_map(effective).collect();
     let unmet: Vec<&str> = faults::ALL.iter().map(|fault| fault.name).filter(|name| !met.contains(name)).collect();
@@ -67,13 +68,13 @@ fn fixed_seeds_keep_every_law_and_meet_every_fault() {
 #[test]
 fn every_drill_meets_its_deadlines() {
     for drill in drills::ALL {
-        holds("--seed 1", &["--drill", drill.name]);
+        assert_passes("--seed 1", &["--drill", drill.name]);
     }
 }
 
-fn traced(run: &str, to: &Path) -> (Vec<u8>, Report) {
+fn traced(run: &str, to: &Path) -> (Vec<u8>, SimulationReport) {
     let to = to.join("trace");
-    let report = holds(run, &["--trace", to.to_str().expect("text")]);
+    let report = assert_passes(run, &["--trace", to.to_str().expect("text")]);
     (std::fs::read(to).expect("a trace"), report)
 }
 
@@ -94,13 +95,13 @@ fn a_seed_gives_the_same_trace_byte_for_byte() {
     assert!(text.lines().any(is_swap), "the API writes");
     assert!(first == traced(TRACED, dir.path()).0, "two traces of one seed");
     let other = TRACED.replace("--seed 2725", "--seed 2726");
-    assert!(first != traced(&other, dir.path()).0, "another seed is another story");
+    assert!(first != traced(&other, dir.path()).0, "another seed gives another trace");
 }
 
-/// All of them, each with the seed that is written down for it, which breaks no law without the bug.
-/// A checker that never failed proves nothing.
+/// Each injected bug is detected by its recorded seed, which passes without the bug. A checker that has never failed
+/// proves nothing.
 #[test]
-fn planted_bugs_are_caught() {
+fn injected_bugs_are_detected() {
     let output = chaos("mutants --seeds 1 --jobs 2".split(' '));
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{out}\n{err}");

@@ -1,139 +1,155 @@
-//! What the API server is given: the store, the way to nodes, health, metrics, and the seam of time and randomness.
+//! The configuration of the API server and the traits through which it reaches the rest of a master: node streams,
+//! health, token keys and the audit log.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use control::authz::User;
+use control::auth::authorizer::UserIdentity;
 use futures::stream::BoxStream;
 use replica::Replica;
 use serde_json::Value;
 use state::State;
 use tokio_util::sync::CancellationToken;
 
-use crate::link::{Link, Session};
-use crate::usage::Usages;
+use crate::metrics_api::usage::UsageSource;
+use crate::streams::pod_stream::{PodStream, PodStreamRequest};
 
-/// Everything [`crate::service`] needs. Nothing in this crate reads a clock or draws a random number except through it.
+/// The dependencies and settings of the API server. This crate gets the wall clock and randomness only from here.
 #[derive(Clone)]
 pub struct Config {
+    /// The replicated store that serves all reads and writes.
     pub replica: Replica,
-    /// What admission depends on: the service addresses, the tolerations.
-    pub settings: Arc<control::Settings>,
-    /// The way to the kubelets, for logs, exec, attach and connections to ports.
-    pub streams: Arc<dyn Streams>,
-    /// What nodes and pods use now, for `metrics.k8s.io`.
-    pub usages: Arc<dyn Usages>,
-    /// Signs and checks the tokens of ServiceAccounts; absent where there are none.
-    pub tokens: Option<Arc<dyn TokenKeys>>,
-    /// Where the audit log goes; absent where none is kept.
-    pub audit: Option<Arc<dyn Audit>>,
-    /// The reasons behind `/readyz` and `/healthz`.
-    pub health: Arc<dyn Health>,
+    /// Cluster settings that admission needs, such as the service CIDR and the default tolerations.
+    pub settings: Arc<control::ControlSettings>,
+    /// Opens streams to kubelets for logs, exec, attach and port forwarding.
+    pub streams: Arc<dyn NodeStreams>,
+    /// Provides the current resource usage of nodes and pods for `metrics.k8s.io`.
+    pub usages: Arc<dyn UsageSource>,
+    /// Signs and verifies ServiceAccount tokens. `None` disables token authentication.
+    pub tokens: Option<Arc<dyn ServiceAccountTokenKeys>>,
+    /// Receives audit events. `None` disables audit logging.
+    pub audit: Option<Arc<dyn AuditBackend>>,
+    /// Provides the checks behind `/livez`, `/healthz` and `/readyz`.
+    pub health: Arc<dyn HealthChecker>,
     /// Renders `/metrics`; absent in tests.
     pub metrics: Option<metrics_exporter_prometheus::PrometheusHandle>,
-    /// What one request, one user and all together may take.
-    pub limits: crate::Limits,
+    /// Limits on the size of a request and on concurrent requests, per user and in total.
+    pub limits: crate::ApiServerLimits,
     /// The wall clock.
     pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
     /// Seeds the generator of uids, names and proposal ids: 64 random bits in a master, a constant in a simulation.
     pub seed: u64,
-    /// The version of hactl, shown behind `v1.36.0+hactl-`.
+    /// The hactl version that `/version` reports after `v1.36.0+hactl-`.
     pub version: String,
     /// The commit hactl was built from; may be empty.
     pub commit: String,
-    /// Ends every watch with a clean end of stream.
+    /// When cancelled, every open watch ends with a clean end of stream.
     pub shutdown: CancellationToken,
 }
 
-/// One line of `/readyz?verbose`: a name like `leader`, and what is wrong (`Ok` when nothing is).
+/// The result of one named health check, shown as one line of `/readyz?verbose`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Check {
+pub struct HealthCheckResult {
+    /// The name of the health check, such as `leader`.
     pub name: &'static str,
+    /// `Ok` if the health check passed, otherwise the reason why it failed.
     pub result: Result<(), String>,
 }
 
-/// What this master knows of its own health, in checks with reasons.
-pub trait Health: Send + Sync + 'static {
-    /// The process works at all (`/livez`, `/healthz`).
-    fn live(&self) -> Vec<Check>;
-    /// It can serve requests now (`/readyz`).
-    fn ready(&self) -> Vec<Check>;
-    /// While nobody leads: which masters were heard when, and what to do. Empty while somebody does.
-    fn without_leader(&self) -> String {
+/// Provides the liveness and readiness checks of a master.
+pub trait HealthChecker: Send + Sync + 'static {
+    /// Runs the liveness checks behind `/livez` and `/healthz`.
+    fn liveness(&self) -> Vec<HealthCheckResult>;
+    /// Runs the readiness checks behind `/readyz`, which pass if the master can serve requests now.
+    fn readiness(&self) -> Vec<HealthCheckResult>;
+    /// Explains why the cluster has no leader: when each master was last reachable, and what the operator can do. Empty
+    /// while there is a leader.
+    fn no_leader_diagnosis(&self) -> String {
         String::new()
     }
 }
 
-/// The cluster's keys for the tokens of ServiceAccounts, as a state has them. What a token says is not their business.
+/// Signs and verifies ServiceAccount tokens with the keys in the cluster state. It does not interpret the claims.
 #[async_trait::async_trait]
-pub trait TokenKeys: Send + Sync + 'static {
-    /// The token that says these claims and ends at `until`, in seconds since 1970.
+pub trait ServiceAccountTokenKeys: Send + Sync + 'static {
+    /// Signs `claims` and returns the token. `until` is the token's expiry, in seconds since the Unix epoch.
     ///
     /// # Errors
     /// When there is no key yet, or this server cannot use it.
     async fn sign(&self, claims: &[u8], until: i64) -> Result<String, String>;
-    /// What a token says that one of the keys signed; none if none did.
-    fn verify(&self, token: &str, root: &State) -> Option<Vec<u8>>;
-    /// The public keys as a JSON Web Key Set, and the name of their algorithm.
-    fn public(&self, root: &State) -> (Value, &'static str);
+    /// Returns the claims of a token that was signed by one of the cluster's keys, or `None` for any other token.
+    fn verify(&self, token: &str, state: &State) -> Option<Vec<u8>>;
+    /// Returns the public keys as a JSON Web Key Set, and the name of the signing algorithm.
+    fn public_keys(&self, state: &State) -> (Value, &'static str);
 }
 
-/// Takes the lines of the audit log.
-pub trait Audit: Send + Sync + 'static {
-    /// One Event, without its end of line. Never waits.
-    fn note(&self, line: String);
+/// The destination of the API server's audit events.
+pub trait AuditBackend: Send + Sync + 'static {
+    /// Writes one audit event, given as a JSON line without a line terminator. Must not block.
+    fn write_event(&self, line: String);
 
-    /// Takes the Event of a failed request without credentials. Anyone can cause these, so a log may drop some.
-    fn note_anonymous_failure(&self, line: String) {
-        self.note(line);
+    /// Writes the audit event of a failed request without credentials. Anyone can cause these, so a backend may drop
+    /// some.
+    fn write_anonymous_failure(&self, line: String) {
+        self.write_event(line);
     }
 }
 
-/// The pod whose stream is asked for, as the store has it, so that the far end can tell a replaced pod. Without a name: the
-/// node itself.
+/// Identifies the pod that a stream is opened to. The UID lets the kubelet detect a pod that was replaced. An empty
+/// name means the node itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PodRef {
+pub struct StreamTargetPod {
+    /// The namespace of the pod.
     pub namespace: String,
+    /// The name of the pod, or empty if the stream goes to the node itself.
     pub name: String,
+    /// The UID of the pod as stored in the cluster state.
     pub uid: String,
+    /// The name of the node that runs the pod.
     pub node: String,
 }
 
-/// The query of `pods/log`.
+/// The query parameters of a `pods/log` request, as in Kubernetes' `PodLogOptions`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LogOptions {
-    /// Never empty: the server resolves the default container.
+pub struct PodLogOptions {
+    /// The container whose log is read. Never empty, because the API server resolves the default container.
     pub container: String,
+    /// Whether to keep the log stream open and send new lines as they are written.
     pub follow: bool,
+    /// Whether to read the log of the previous, terminated instance of the container.
     pub previous: bool,
+    /// Whether to prefix each log line with an RFC 3339 timestamp.
     pub timestamps: bool,
+    /// The number of lines to return from the end of the log. `None` returns all lines.
     pub tail_lines: Option<u64>,
+    /// Maximum number of log bytes to return.
     pub limit_bytes: Option<u64>,
-    /// Only lines at or after this instant.
+    /// If set, only log lines written at or after this time are returned.
     pub since: Option<jiff::Timestamp>,
-    /// `Stdout` or `Stderr`; empty means both.
+    /// The output stream to read: `Stdout`, `Stderr`, or empty for both.
     pub stream: String,
 }
 
-/// Raw log bytes. An error ends the response abruptly, so that a client sees that something is missing.
-pub type LogStream = BoxStream<'static, Result<Bytes, StreamError>>;
+/// The raw bytes of a container log. An error aborts the response, so that the client can tell that the log is
+/// incomplete.
+pub type PodLogStream = BoxStream<'static, Result<Bytes, NodeStreamError>>;
 
-/// Why a node's stream could not be had or ended early.
+/// The reason why a stream to a node could not be opened or ended early.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum StreamError {
+pub enum NodeStreamError {
     /// The container does not exist, or has not started yet (400).
     #[error("{0}")]
     BadRequest(String),
     /// The node does not know the pod or container (404).
     #[error("{0}")]
     NotFound(String),
-    /// It cannot be had now: asking again may help, and clients do so by themselves (503).
+    /// The stream is temporarily unavailable; clients retry automatically (503).
     #[error("{0}")]
     Unavailable(String),
-    /// The master that holds the node's session lets this user not (403).
+    /// The master that holds the node's session denied the user access (403).
     #[error("{0}")]
     Forbidden(String),
-    /// The node is not there, as a kubelet that cannot be reached: asking again at once does not help (500).
+    /// The node's kubelet cannot be reached, and an immediate retry will not help (500).
     #[error("{0}")]
     Unreachable(String),
     /// The node failed (500).
@@ -141,17 +157,34 @@ pub enum StreamError {
     Internal(String),
 }
 
-/// The way to a node's containers through whichever master holds its session.
+/// Opens streams to the containers of a node, through whichever master holds the node's session.
 #[async_trait::async_trait]
-pub trait Streams: Send + Sync + 'static {
-    /// `user` was authorized here, and is again wherever the request is passed on to.
-    async fn logs(&self, user: &User, pod: PodRef, options: LogOptions) -> Result<LogStream, StreamError>;
+pub trait NodeStreams: Send + Sync + 'static {
+    /// Opens the log of a container. `user` is already authorized, and is authorized again by any master that the
+    /// request is relayed to.
+    ///
+    /// # Errors
+    /// Fails if the node is unreachable or rejects the request.
+    async fn logs(
+        &self,
+        user: &UserIdentity,
+        pod: StreamTargetPod,
+        options: PodLogOptions,
+    ) -> Result<PodLogStream, NodeStreamError>;
 
-    /// Returns once the node has begun: the command runs, the connection to the port stands.
-    async fn open(&self, user: &User, pod: PodRef, session: Session) -> Result<Link, StreamError>;
+    /// Opens an exec, attach or port stream. Returns once the node has started the command or connected to the port.
+    ///
+    /// # Errors
+    /// Fails if the node is unreachable or rejects the request.
+    async fn open(
+        &self,
+        user: &UserIdentity,
+        pod: StreamTargetPod,
+        session: PodStreamRequest,
+    ) -> Result<PodStream, NodeStreamError>;
 }
 
-/// The processor as Go names it.
+/// Returns the CPU architecture under its Go name (`GOARCH`), such as `amd64`.
 pub(crate) fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

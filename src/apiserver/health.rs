@@ -1,4 +1,4 @@
-//! `/healthz`, `/livez`, `/readyz` with their reasons, `/version` and `/metrics`.
+//! Handlers for `/healthz`, `/livez`, `/readyz`, `/version` and `/metrics`.
 
 use std::fmt::Write as _;
 
@@ -7,25 +7,26 @@ use http::{StatusCode, header};
 use serde_json::json;
 use state::State;
 
-use crate::config::Check;
-use crate::query::Query;
-use crate::server::Server;
+use crate::config::HealthCheckResult;
+use crate::request::query::QueryParams;
+use crate::server::ApiServer;
 
-/// What this server calls itself: clients choose their behaviour by it.
-pub const MAJOR: &str = "1";
-pub const MINOR: &str = "36";
+/// The Kubernetes major version that `/version` reports. Clients adapt their behaviour to it.
+pub const KUBERNETES_MAJOR: &str = "1";
+/// The Kubernetes minor version that `/version` reports.
+pub const KUBERNETES_MINOR: &str = "36";
 
-/// The answer, if the path is one of these.
-pub fn answer(server: &Server, path: &str, query: &Query) -> Option<Response> {
-    let (root, check) = match path.trim_matches('/').split_once('/') {
-        Some((root, check)) => (root, Some(check)),
+/// Serves the health, version and metrics endpoints. Returns `None` for any other path.
+pub fn serve(server: &ApiServer, path: &str, query: &QueryParams) -> Option<Response> {
+    let (endpoint, check) = match path.trim_matches('/').split_once('/') {
+        Some((endpoint, check)) => (endpoint, Some(check)),
         None => (path.trim_matches('/'), None),
     };
-    match (root, check) {
+    match (endpoint, check) {
         ("version", None) => Some(version(server)),
         ("metrics", None) => Some(match &server.config.metrics {
             Some(handle) => {
-                measure_store(&server.config.replica.root());
+                update_store_metrics(&server.config.replica.local_state());
                 let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
                 metrics::gauge!("hactl_tasks").set(tasks as f64);
                 if let Some(bytes) = resident_bytes() {
@@ -35,35 +36,35 @@ pub fn answer(server: &Server, path: &str, query: &Query) -> Option<Response> {
             }
             None => StatusCode::NOT_FOUND.into_response(),
         }),
-        ("healthz" | "livez", check) => checks(root, server.config.health.live(), check, query),
-        ("readyz", check) => checks(root, server.config.health.ready(), check, query),
+        ("healthz" | "livez", check) => render_checks(endpoint, server.config.health.liveness(), check, query),
+        ("readyz", check) => render_checks(endpoint, server.config.health.readiness(), check, query),
         _ => None,
     }
 }
 
-/// What the store holds; looked at only when asked for.
-fn measure_store(root: &State) {
-    metrics::gauge!("hactl_store_revision").set(root.revision() as f64);
-    metrics::gauge!("hactl_store_compacted_revision").set(root.compacted() as f64);
-    metrics::gauge!("hactl_store_objects").set(root.len() as f64);
-    metrics::gauge!("hactl_store_bytes").set(root.bytes() as f64);
-    metrics::gauge!("hactl_bound_used", "setting" => "store-quota").set(root.bytes() as f64);
-    metrics::gauge!("hactl_store_history_bytes").set(root.history_bytes() as f64);
+/// Updates the gauges of the store's size and revisions. Called only when `/metrics` is scraped.
+fn update_store_metrics(state: &State) {
+    metrics::gauge!("hactl_store_revision").set(state.revision() as f64);
+    metrics::gauge!("hactl_store_compacted_revision").set(state.compacted() as f64);
+    metrics::gauge!("hactl_store_objects").set(state.len() as f64);
+    metrics::gauge!("hactl_store_bytes").set(state.bytes() as f64);
+    metrics::gauge!("hactl_bound_used", "setting" => "store-quota").set(state.bytes() as f64);
+    metrics::gauge!("hactl_store_history_bytes").set(state.history_bytes() as f64);
 }
 
-/// Of this process, where the system tells.
+/// Returns the resident memory of this process in bytes, or `None` if `/proc` does not report it.
 fn resident_bytes() -> Option<u64> {
     let text = std::fs::read_to_string("/proc/self/status").ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     Some(line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()? << 10)
 }
 
-fn version(server: &Server) -> Response {
+fn version(server: &ApiServer) -> Response {
     let config = &server.config;
     let body = json!({
-        "major": MAJOR,
-        "minor": MINOR,
-        "gitVersion": format!("v{MAJOR}.{MINOR}.0+hactl-{}", config.version),
+        "major": KUBERNETES_MAJOR,
+        "minor": KUBERNETES_MINOR,
+        "gitVersion": format!("v{KUBERNETES_MAJOR}.{KUBERNETES_MINOR}.0+hactl-{}", config.version),
         "gitCommit": config.commit,
         "gitTreeState": "clean",
         "buildDate": "1970-01-01T00:00:00Z",
@@ -74,11 +75,16 @@ fn version(server: &Server) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], body.to_string()).into_response()
 }
 
-/// Text as Kubernetes prints it: `[+]ping ok`, `[-]leader failed: reason`.
-fn checks(root: &str, checks: Vec<Check>, only: Option<&str>, query: &Query) -> Option<Response> {
+/// Renders health checks in Kubernetes' text format: `[+]ping ok`, `[-]leader failed: reason`.
+fn render_checks(
+    endpoint: &str,
+    checks: Vec<HealthCheckResult>,
+    only: Option<&str>,
+    query: &QueryParams,
+) -> Option<Response> {
     let excluded: Vec<&str> = query.all("exclude").collect();
-    let ping = Check { name: "ping", result: Ok(()) };
-    let mut all: Vec<Check> = std::iter::once(ping).chain(checks).collect();
+    let ping = HealthCheckResult { name: "ping", result: Ok(()) };
+    let mut all: Vec<HealthCheckResult> = std::iter::once(ping).chain(checks).collect();
     if let Some(only) = only {
         all.retain(|check| check.name == only);
         if all.is_empty() {
@@ -92,15 +98,15 @@ fn checks(root: &str, checks: Vec<Check>, only: Option<&str>, query: &Query) -> 
         let _ = match &check.result {
             _ if excluded.contains(&check.name) => writeln!(text, "[+]{} excluded: ok", check.name),
             Ok(()) => writeln!(text, "[+]{} ok", check.name),
-            Err(why) => {
+            Err(reason) => {
                 failed = true;
-                writeln!(text, "[-]{} failed: {why}", check.name)
+                writeln!(text, "[-]{} failed: {reason}", check.name)
             }
         };
     }
     let (status, body) = match (failed, query.flag("verbose")) {
-        (true, _) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{text}{root} check failed\n")),
-        (false, true) => (StatusCode::OK, format!("{text}{root} check passed\n")),
+        (true, _) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{text}{endpoint} check failed\n")),
+        (false, true) => (StatusCode::OK, format!("{text}{endpoint} check passed\n")),
         (false, false) => (StatusCode::OK, "ok".to_owned()),
     };
     Some((status, [(header::CONTENT_TYPE, "text/plain; charset=utf-8")], body).into_response())

@@ -1,75 +1,60 @@
-//! The Kubernetes HTTP contract over a replica: routing, content types, discovery, OpenAPI, verbs, watch.
+//! The Kubernetes HTTP API on top of a replica: routing, content negotiation, discovery, OpenAPI, verbs and watch.
 //!
-//! [`service`] gives a router that answers as an API server of Kubernetes v1.36. It expects whom the client's certificate
-//! names as the request extension [`control::authz::User`]; who terminated TLS and how is not its business. Without one it
-//! looks for the token of a ServiceAccount. It knows no Raft, no Docker and no session: the store is a [`replica::Replica`],
-//! what reaches into a node is a [`Streams`], and what nodes use tells a [`Usages`].
+//! [`service`] returns a router that behaves like the API server of Kubernetes v1.36. The caller terminates TLS and
+//! passes the user of the client certificate as the request extension [`control::auth::authorizer::User`]. Without that extension,
+//! the request is authenticated by its bearer token. This crate does not depend on Raft, Docker or kubelet sessions:
+//! the store is a [`replica::Replica`], streams to nodes go through [`NodeStreams`], and resource usage comes from a
+//! [`UsageSource`].
 //!
 //! ```text
 //! request ─ route ─ authn ─ authorize ─┬─ path: health, discovery, OpenAPI
-//!                                      ├─ reviews: who may do what, who is whose
-//!                                      └─ verbs ─┬─ get, list, watch: bytes of records, copied
-//!                                                ├─ exec, attach, portforward: another protocol on the connection (streams)
+//!                                      ├─ reviews: access reviews and token reviews
+//!                                      └─ verbs ─┬─ get, list, watch: copy the stored bytes
+//!                                                ├─ exec, attach, portforward: upgrade the connection (streams)
 //!                                                └─ decode, default, mutate, default, validate, propose (write.rs)
 //! ```
 //!
-//! **Invariant:** verbs are generic over the table of kinds; there is no handler per kind.
+//! **Invariant:** verbs are generic over the kind registry; there is no handler per kind.
 
-pub mod audit;
-mod authn;
-mod body;
+pub mod codec;
 mod config;
 mod discovery;
+pub mod filters;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 mod health;
-mod impersonate;
-mod json;
-mod limits;
-mod link;
-mod measure;
-mod negotiate;
-mod openapi;
-pub mod protobuf;
-mod query;
-pub mod rate;
-mod read;
-mod reply;
-mod respond;
+mod metrics_api;
+mod request;
+mod response;
 mod reviews;
-mod route;
-mod rows;
-mod served;
 mod server;
-mod shape;
-mod spdy;
-mod stale_reads;
-mod status;
 mod streams;
-mod swagger;
-mod traffic;
-mod usage;
 mod verbs;
-mod warnings;
-mod watch;
 mod workers;
-mod write;
-pub mod yaml;
 
 use std::sync::Arc;
 
-pub use authn::OnAuthenticated;
-pub use config::{Audit, Check, Config, Health, LogOptions, LogStream, PodRef, StreamError, Streams, TokenKeys};
-pub use limits::{Full, Limits, Pool, Seat, share, until_sent};
-pub use link::{Asked, Input, Inputs, Link, Output, Outputs, Session, Stdio};
-pub use respond::Finite;
+pub use config::{
+    AuditBackend, Config, HealthCheckResult, HealthChecker, NodeStreamError, NodeStreams, PodLogOptions, PodLogStream,
+    ServiceAccountTokenKeys, StreamTargetPod,
+};
+pub use filters::authn::AuthenticationCallback;
+pub use filters::limits::{
+    ApiServerLimits, ConcurrencyLimitReached, InflightPermit, PermitPool, hold_until_sent, user_limit_key,
+};
+pub use metrics_api::usage::{CpuMemoryUsage, NodeUsageSample, PodUsageSample, ResourceUsageQuery, UsageSource};
+pub use response::encode::FiniteResponse;
 pub use server::record_panic;
-pub use streams::Connection;
-pub use usage::{NodeUsage, PodUsage, UsageQuery, Usages, Used};
+pub use streams::ClientConnectionHandle;
+pub use streams::pod_stream::{
+    PodInputSink, PodOutputStream, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest,
+    ProxyRequestAttributes, RemoteCommandStdio,
+};
 
-/// The whole API as one router. A request without the extension `control::authz::User` and without a token is anonymous.
+/// Builds the router that serves the whole API. A request with neither the `control::auth::authorizer::User` extension nor a
+/// bearer token is anonymous.
 pub fn service(config: Config) -> axum::Router {
-    let server = Arc::new(server::Server::new(config));
+    let server = Arc::new(server::ApiServer::new(config));
     axum::Router::new().fallback(move |request: axum::extract::Request| {
         let server = server.clone();
         async move { server.handle(request).await }

@@ -23,17 +23,18 @@ use state::Record;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::status::{Failure, Result};
+use crate::response::status::{Result, StatusError};
 
-/// Work on more input than this runs on the pool.
-pub const INLINE_BYTES_MAX: usize = 32 << 10;
-/// The input of one user's large requests in progress. Parsed JSON takes up to 50 times the size of its text.
-pub const USER_BYTES_MAX: usize = 4 << 20;
-/// The input of all large requests in progress.
-const TOTAL_BYTES_MAX: usize = 4 * USER_BYTES_MAX;
-/// The pool has one worker for each core, within these bounds.
-const WORKERS_MIN: usize = 2;
-const WORKERS_MAX: usize = 16;
+/// Maximum input size that is processed on the async thread, in bytes. Larger work runs on the worker pool.
+pub const MAX_INLINE_BYTES: usize = 32 << 10;
+/// Maximum total input of one user's large requests in progress, in bytes. Parsed JSON takes up to 50 times the size of
+/// its text.
+pub const MAX_USER_BYTES: usize = 4 << 20;
+/// Maximum total input of all large requests in progress, in bytes.
+const MAX_TOTAL_BYTES: usize = 4 * MAX_USER_BYTES;
+/// The pool has one worker per CPU core, but at least `MIN_WORKERS` and at most `MAX_WORKERS`.
+const MIN_WORKERS: usize = 2;
+const MAX_WORKERS: usize = 16;
 /// A request that cannot start within this time is rejected with 429.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -42,82 +43,87 @@ pub fn record_bytes(record: &Record) -> usize {
     record.body.len() + record.managed_fields.len()
 }
 
-/// The pool of one API server.
+/// Limits the threads and input bytes that large API requests use, per user and in total.
 pub struct WorkerPool {
-    total: Capacity,
+    total: WorkerCapacity,
     workers_per_user: usize,
-    users: Mutex<HashMap<String, Weak<Capacity>>>,
+    users: Mutex<HashMap<String, Weak<WorkerCapacity>>>,
 }
 
-struct Capacity {
+struct WorkerCapacity {
     workers: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
 }
 
-impl Capacity {
+impl WorkerCapacity {
     fn new(workers: usize, bytes: usize) -> Self {
         Self { workers: Arc::new(Semaphore::new(workers)), bytes: Arc::new(Semaphore::new(bytes)) }
     }
 }
 
-/// A part of one user's capacity and of the total capacity, returned on drop.
-struct Permit {
+/// A permit for part of one user's worker capacity and of the total capacity, released on drop.
+struct WorkerPermit {
     _permits: [Option<OwnedSemaphorePermit>; 2],
-    _user: Arc<Capacity>,
+    _user: Arc<WorkerCapacity>,
 }
 
 impl Default for WorkerPool {
     fn default() -> Self {
-        let cores = std::thread::available_parallelism().map_or(WORKERS_MIN, usize::from);
-        Self::new(cores.clamp(WORKERS_MIN, WORKERS_MAX))
+        let cores = std::thread::available_parallelism().map_or(MIN_WORKERS, usize::from);
+        Self::new(cores.clamp(MIN_WORKERS, MAX_WORKERS))
     }
 }
 
 impl WorkerPool {
     fn new(workers: usize) -> Self {
-        Self { total: Capacity::new(workers, TOTAL_BYTES_MAX), workers_per_user: workers / 2, users: Mutex::default() }
+        Self {
+            total: WorkerCapacity::new(workers, MAX_TOTAL_BYTES),
+            workers_per_user: workers / 2,
+            users: Mutex::default(),
+        }
     }
 
-    fn capacity_of(&self, user: &str) -> Arc<Capacity> {
+    fn capacity_of(&self, user: &str) -> Arc<WorkerCapacity> {
         let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(capacity) = users.get(user).and_then(Weak::upgrade) {
             return capacity;
         }
         users.retain(|_, capacity| capacity.strong_count() > 0);
-        let capacity = Arc::new(Capacity::new(self.workers_per_user, USER_BYTES_MAX));
+        let capacity = Arc::new(WorkerCapacity::new(self.workers_per_user, MAX_USER_BYTES));
         users.insert(user.to_owned(), Arc::downgrade(&capacity));
         capacity
     }
 
-    async fn acquire(&self, user: &str, resource: fn(&Capacity) -> &Arc<Semaphore>, amount: u32) -> Permit {
+    async fn acquire(&self, user: &str, resource: fn(&WorkerCapacity) -> &Arc<Semaphore>, amount: u32) -> WorkerPermit {
         let user = self.capacity_of(user);
         // Acquiring fails only on a closed semaphore, and these are never closed.
         let own = resource(&user).clone().acquire_many_owned(amount).await.ok();
         let shared = resource(&self.total).clone().acquire_many_owned(amount).await.ok();
-        Permit { _permits: [own, shared], _user: user }
+        WorkerPermit { _permits: [own, shared], _user: user }
     }
 }
 
-/// One request's handle on the pool. Clones share their state.
+/// One request's handle on the worker pool for large requests. Clones share their state.
 #[derive(Clone)]
-pub struct Work(Arc<WorkState>);
+pub struct WorkerHandle(Arc<WorkerHandleState>);
 
-struct WorkState {
+struct WorkerHandleState {
     pool: Arc<WorkerPool>,
     user: String,
-    /// Whether [`Work::drive`] polls the request on the pool.
+    /// Whether [`WorkerHandle::drive`] polls the request on the pool.
     is_large: AtomicBool,
-    bytes: Mutex<Option<Permit>>,
+    bytes: Mutex<Option<WorkerPermit>>,
 }
 
-impl Work {
-    /// `user` is the key by which the pool is shared fairly.
+impl WorkerHandle {
+    /// Creates the handle for one request. `user` is the key by which the pool is shared fairly.
     pub fn new(pool: Arc<WorkerPool>, user: &str) -> Self {
         let (is_large, bytes) = (AtomicBool::new(false), Mutex::default());
-        Self(Arc::new(WorkState { pool, user: user.to_owned(), is_large, bytes }))
+        Self(Arc::new(WorkerHandleState { pool, user: user.to_owned(), is_large, bytes }))
     }
 
-    /// Runs a request: in place at first, and on the pool once it has called [`Work::reserve`] with a large size.
+    /// Runs a request: in place at first, and on the pool once it has called [`WorkerHandle::reserve`] with a large
+    /// size.
     pub async fn drive<T>(&self, request: impl Future<Output = T>) -> T {
         let mut request = std::pin::pin!(request);
         loop {
@@ -141,14 +147,14 @@ impl Work {
     /// The request must not wait for its client or for a pod afterwards. Only the first large size counts.
     ///
     /// # Errors
-    /// 429 when earlier large requests do not make room within [`QUEUE_TIMEOUT`].
+    /// 429 when earlier large requests do not free enough capacity within [`QUEUE_TIMEOUT`].
     pub async fn reserve(&self, bytes: usize) -> Result<()> {
-        if bytes <= INLINE_BYTES_MAX || self.is_large() {
+        if bytes <= MAX_INLINE_BYTES || self.is_large() {
             return Ok(());
         }
-        let permit = self.0.pool.acquire(&self.0.user, |capacity| &capacity.bytes, bytes.min(USER_BYTES_MAX) as u32);
+        let permit = self.0.pool.acquire(&self.0.user, |capacity| &capacity.bytes, bytes.min(MAX_USER_BYTES) as u32);
         let permit = tokio::time::timeout(QUEUE_TIMEOUT, permit).await.map_err(|_| {
-            Failure::too_many_requests("too many large requests are in progress, please try again later")
+            StatusError::too_many_requests("too many large requests are in progress, please try again later")
         })?;
         self.set_bytes(Some(permit));
         self.0.is_large.store(true, Ordering::Relaxed);
@@ -160,7 +166,7 @@ impl Work {
     /// The caller must keep polling the future or drop it, because a worker is granted to it while it waits.
     pub async fn run<T>(&self, bytes: usize, step: impl FnOnce() -> T) -> T {
         // A large request is on a worker already, and would wait for itself.
-        if bytes <= INLINE_BYTES_MAX || self.is_large() {
+        if bytes <= MAX_INLINE_BYTES || self.is_large() {
             return step();
         }
         let _worker = self.worker().await;
@@ -171,11 +177,11 @@ impl Work {
         self.0.is_large.load(Ordering::Relaxed)
     }
 
-    fn set_bytes(&self, permit: Option<Permit>) {
+    fn set_bytes(&self, permit: Option<WorkerPermit>) {
         *self.0.bytes.lock().unwrap_or_else(PoisonError::into_inner) = permit;
     }
 
-    async fn worker(&self) -> Permit {
+    async fn worker(&self) -> WorkerPermit {
         self.0.pool.acquire(&self.0.user, |capacity| &capacity.workers, 1).await
     }
 }
@@ -209,14 +215,14 @@ mod tests {
 
     use super::*;
 
-    const LARGE: usize = INLINE_BYTES_MAX + 1;
+    const LARGE: usize = MAX_INLINE_BYTES + 1;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_busy_user_blocks_neither_the_runtime_nor_other_users() {
         let pool = Arc::new(WorkerPool::new(2));
         let (started, has_started) = oneshot::channel();
         let (release, released) = std::sync::mpsc::channel::<()>();
-        let work = Work::new(pool.clone(), "busy");
+        let work = WorkerHandle::new(pool.clone(), "busy");
         let busy = tokio::spawn(async move {
             let inner = work.clone();
             let request = async move {
@@ -229,12 +235,12 @@ mod tests {
         });
         has_started.await.expect("started");
 
-        let other = Work::new(pool.clone(), "other");
+        let other = WorkerHandle::new(pool.clone(), "other");
         let other = tokio::spawn(async move { other.run(LARGE, || 1).await });
         assert_eq!(tokio::time::timeout(QUEUE_TIMEOUT, other).await.expect("in time").expect("no panic"), 1);
-        let again = Work::new(pool, "busy");
+        let again = WorkerHandle::new(pool, "busy");
         assert!(again.run(LARGE, || ()).now_or_never().is_none(), "the user's half is taken");
-        assert!(again.run(INLINE_BYTES_MAX, || ()).now_or_never().is_some(), "small work never waits");
+        assert!(again.run(MAX_INLINE_BYTES, || ()).now_or_never().is_some(), "small work never waits");
         release.send(()).expect("the request waits");
         busy.await.expect("no panic");
     }
@@ -242,7 +248,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn bytes_in_progress_are_limited_per_user() {
         let pool = Arc::new(WorkerPool::new(2));
-        let [first, second, other] = ["a", "a", "b"].map(|user| Work::new(pool.clone(), user));
+        let [first, second, other] = ["a", "a", "b"].map(|user| WorkerHandle::new(pool.clone(), user));
         assert!(first.reserve(usize::MAX).await.is_ok());
         assert_eq!(second.reserve(LARGE).await.err().map(|failure| failure.code), Some(429));
         assert!(other.reserve(LARGE).await.is_ok());
@@ -252,7 +258,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_panic_returns_its_worker() {
-        let work = Work::new(Arc::new(WorkerPool::new(2)), "a");
+        let work = WorkerHandle::new(Arc::new(WorkerPool::new(2)), "a");
         let failing = work.clone();
         assert!(tokio::spawn(async move { failing.run::<()>(LARGE, || panic!("on purpose")).await }).await.is_err());
         assert_eq!(work.0.pool.total.workers.available_permits(), 2);

@@ -1,8 +1,9 @@
 //! The address that a master advertises: its default, its validation, and following a change of the machine's address.
 //!
-//! A master follows by itself only if it is still on the same machine, and its address was the first one of an interface that
-//! now has another. A cloned VM, a floating address and an interface that comes up late therefore never move a master. In the other
-//! cases `cluster status` names `hactl cluster set-address`.
+//! A master adopts a new address automatically only if it is still on the same machine, and its address was the first
+//! one of an interface that now has another. A cloned VM, a floating address or an interface that comes up late
+//! therefore never changes a master's address. In the other cases `cluster status` suggests `hactl cluster
+//! set-address`.
 //!
 //! **Invariant:** `hactl.json` holds the advertised address. A running process reads it again, so that command needs no restart.
 
@@ -11,20 +12,20 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use kubelet::interfaces::{Interfaces, source_towards};
+use kubelet::node::interfaces::{InterfaceAddresses, source_towards};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::credentials::FILE;
-use super::installation::{Installation, write_private};
-use super::settings::Settings;
+use super::credentials::ADMIN_KUBECONFIG;
+use super::installation::{MachineInstallation, write_private};
+use super::settings::ResolvedSettings;
 
 /// The file in the data dir that holds the [`AddressRecord`].
 const RECORD_FILE: &str = "address.json";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A new address is followed once this many polls in a row have found it.
+/// Number of consecutive polls that must find a new machine address before the master advertises it.
 const STABLE_POLLS: u32 = 3;
-/// An address that is not on the machine is dialled at every so many polls.
+/// Number of polls between connection probes of an advertised address that is not on the machine.
 const POLLS_PER_PROBE: u32 = 10;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const DEFAULT_API_PORT: u16 = 6443;
@@ -32,8 +33,8 @@ const DEFAULT_API_PORT: u16 = 6443;
 /// Splits `host`, `host:port`, an IPv6 address or `[address]:port`. An IPv6 host is returned in brackets.
 ///
 /// # Errors
-/// When the text is none of these.
-pub fn split(text: &str) -> Result<(String, Option<u16>)> {
+/// Fails if the text has none of these forms.
+pub fn split_host_port(text: &str) -> Result<(String, Option<u16>)> {
     if let Ok(address) = text.trim_start_matches('[').trim_end_matches(']').parse::<std::net::Ipv6Addr>() {
         return Ok((format!("[{address}]"), None));
     }
@@ -50,9 +51,9 @@ pub fn split(text: &str) -> Result<(String, Option<u16>)> {
 /// Returns the address of a master as `host:port`, with the API's default port unless it has one.
 ///
 /// # Errors
-/// Those of [`split`].
+/// Fails if [`split_host_port`] rejects the text.
 pub fn master_address(text: &str) -> Result<String> {
-    let (host, port) = split(text.trim_start_matches("https://").trim_end_matches('/'))?;
+    let (host, port) = split_host_port(text.trim_start_matches("https://").trim_end_matches('/'))?;
     Ok(format!("{host}:{}", port.unwrap_or(DEFAULT_API_PORT)))
 }
 
@@ -60,22 +61,30 @@ pub fn master_address(text: &str) -> Result<String> {
 /// behind a port mapping. The default is the address towards `master`, or else that of the default route.
 ///
 /// # Errors
-/// When the address cannot lead to this machine, or the machine has none.
-pub fn addresses(advertise: Option<&str>, master: Option<&str>, settings: &Settings) -> Result<(String, String)> {
-    let interfaces = Interfaces::read().context("failed to read this machine's addresses")?;
+/// Fails if the address cannot reach this machine, or the machine has no usable address.
+pub fn advertised_addresses(
+    advertise: Option<&str>,
+    master: Option<&str>,
+    settings: &ResolvedSettings,
+) -> Result<(String, String)> {
+    let interfaces = InterfaceAddresses::read().context("failed to read this machine's addresses")?;
     let listen = |name: &str| settings.parsed::<SocketAddr>(name).with_context(|| format!("{name} is not set"));
     let (listen_api, listen_peer) = (listen("listen-api")?, listen("listen-peer")?);
     let (host, port) = match advertise {
-        Some(text) => split(text).context("--advertise cannot be used")?,
+        Some(text) => split_host_port(text).context("--advertise cannot be used")?,
         None => (default_address(&interfaces, master, settings.parsed("node-ip"))?.to_string(), None),
     };
     if let Ok(address) = master::host(&host).parse() {
-        check(&interfaces, address, listen_api.is_ipv6() && listen_peer.is_ipv6())?;
+        validate_advertised_ip(&interfaces, address, listen_api.is_ipv6() && listen_peer.is_ipv6())?;
     }
     Ok((format!("{host}:{}", port.unwrap_or(listen_api.port())), format!("{host}:{}", listen_peer.port())))
 }
 
-fn default_address(interfaces: &Interfaces, master: Option<&str>, node_ip: Option<Ipv4Addr>) -> Result<Ipv4Addr> {
+fn default_address(
+    interfaces: &InterfaceAddresses,
+    master: Option<&str>,
+    node_ip: Option<Ipv4Addr>,
+) -> Result<Ipv4Addr> {
     // The join itself reports a name that does not resolve.
     let resolved = master.and_then(|master| master.to_socket_addrs().ok()).into_iter().flatten();
     let towards_master = resolved.filter_map(|master| match master.ip() {
@@ -89,7 +98,7 @@ fn default_address(interfaces: &Interfaces, master: Option<&str>, node_ip: Optio
     )
 }
 
-fn check(interfaces: &Interfaces, address: IpAddr, listens_on_ipv6: bool) -> Result<()> {
+fn validate_advertised_ip(interfaces: &InterfaceAddresses, address: IpAddr, listens_on_ipv6: bool) -> Result<()> {
     if address.is_unspecified() || address.is_multicast() {
         bail!(
             "--advertise {address} is not the address of one machine; give the address that others reach this one at"
@@ -106,7 +115,7 @@ fn check(interfaces: &Interfaces, address: IpAddr, listens_on_ipv6: bool) -> Res
                     "--advertise {address} is not an address of this machine, which has {own} on that link. For the address of a \
                      load balancer, use --tls-san"
                 ),
-                // NAT may lead it here.
+                // The address may reach this machine through NAT.
                 None => Ok(()),
             }
         }
@@ -114,8 +123,9 @@ fn check(interfaces: &Interfaces, address: IpAddr, listens_on_ipv6: bool) -> Res
     }
 }
 
-/// Returns the address at which this machine reaches its own master whatever that advertises, unless its port is not fixed.
-pub fn local_api(settings: &Settings) -> Option<String> {
+/// Returns the local address of this machine's API server, which works regardless of the advertised address. Returns
+/// `None` if the port is not fixed.
+pub fn local_api(settings: &ResolvedSettings) -> Option<String> {
     let mut listen = settings.parsed::<SocketAddr>("listen-api").filter(|listen| listen.port() != 0)?;
     if listen.ip().is_unspecified() {
         listen.set_ip(Ipv4Addr::LOCALHOST.into());
@@ -123,22 +133,24 @@ pub fn local_api(settings: &Settings) -> Option<String> {
     Some(listen.to_string())
 }
 
-/// Returns the value of [`kubelet::Config::pinned_masters`]. `local_api` is that of [`local_api`].
-pub fn pinned_masters(installation: &Installation, local_api: Option<&str>) -> Vec<String> {
+/// Returns the master addresses that the kubelet must never forget: the local master (`local_api`) and the first master
+/// recorded at join.
+pub fn pinned_masters(installation: &MachineInstallation, local_api: Option<&str>) -> Vec<String> {
     let own = local_api.filter(|_| installation.master.is_some()).map(str::to_owned);
     own.into_iter().chain(installation.node.as_ref().and_then(|node| node.masters.first().cloned())).collect()
 }
 
-/// The place where a master has last seen its advertised address.
+/// Contents of `address.json`: the machine and interface on which a master last saw its advertised address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct AddressRecord {
-    /// The [`kubelet::machine_id`].
+    /// The machine ID, as returned by `kubelet::machine_id`.
     machine: String,
     /// The advertised host, if it was an address of the machine.
     address: Option<Ipv4Addr>,
-    /// The interface whose first address it was.
+    /// The network interface that had the advertised address as its first address.
     interface: Option<String>,
-    /// Whether it was a /32. Otherwise a /32 that remains on the interface is a floating address, and no replacement.
+    /// Whether the advertised address was a /32. If it was not, a /32 that remains on the interface is a floating
+    /// address and not a replacement.
     #[serde(default)]
     has_no_subnet: bool,
     /// When the advertised address last changed, in seconds since 1970.
@@ -146,7 +158,8 @@ struct AddressRecord {
 }
 
 impl AddressRecord {
-    /// A missing or damaged record is an empty one, with which no address is followed.
+    /// Reads `address.json`. A missing or corrupt file yields an empty record, which disables automatic address
+    /// changes.
     fn load(data_dir: &Path) -> Self {
         let bytes = std::fs::read(data_dir.join(RECORD_FILE)).ok();
         bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
@@ -157,7 +170,7 @@ impl AddressRecord {
     }
 }
 
-/// Whether this data dir is that of a master that has last had its address on another machine.
+/// Returns whether the data directory belongs to a master that last ran on another machine, as after cloning a VM.
 pub fn is_copied_master(data_dir: &Path) -> bool {
     let recorded = AddressRecord::load(data_dir).machine;
     !recorded.is_empty() && kubelet::machine_id(data_dir).is_ok_and(|own| own != recorded)
@@ -166,18 +179,17 @@ pub fn is_copied_master(data_dir: &Path) -> bool {
 /// Makes `advertised` (API and peer port) the addresses of this machine's master, in `hactl.json` and in its kubeconfig.
 ///
 /// # Errors
-/// When this machine is no master, or a file cannot be written.
+/// Fails if this machine is not a master, or a file cannot be written.
 pub fn set_advertised(data_dir: &Path, (api, peer): (String, String)) -> Result<()> {
-    let mut installation = Installation::load(data_dir)?;
-    let role =
-        installation.master.as_mut().context("this machine is no master; a node follows its address by itself")?;
+    let mut installation = MachineInstallation::load(data_dir)?;
+    let role = installation.master.as_mut().context("this machine is not a master; nodes detect address changes")?;
     let previous = std::mem::replace(&mut role.advertise_api, api.clone());
     role.advertise_peer = peer;
     for known in installation.node.iter_mut().flat_map(|node| &mut node.masters).filter(|known| **known == previous) {
         known.clone_from(&api);
     }
     // `hactl.json` comes last, so that an interrupted change is repeated.
-    let kubeconfig = data_dir.join(FILE);
+    let kubeconfig = data_dir.join(ADMIN_KUBECONFIG);
     match std::fs::read_to_string(&kubeconfig) {
         Ok(text) => {
             let [previous, current] = [&previous, &api].map(|address| format!("\"https://{address}\""));
@@ -190,32 +202,39 @@ pub fn set_advertised(data_dir: &Path, (api, peer): (String, String)) -> Result<
     installation.save(data_dir)
 }
 
-/// The state of an advertised IPv4 address.
+/// Whether a master's advertised IPv4 address is still assigned to its machine.
 #[derive(Debug, PartialEq, Eq)]
-enum Presence {
-    /// It is on the machine; the interface is given if it is that interface's first address.
+enum AddressPresence {
+    /// The address is on the machine. Holds the interface name if it is that interface's first address.
     Present(Option<String>),
     ReplacedBy(Ipv4Addr),
-    /// It is not on the machine, and ought to be.
+    /// The address should be on the machine but is not.
     Missing,
-    /// It has never been on the machine, and can be its public address.
+    /// The address has never been on the machine and may be its public address behind NAT.
     BehindNat,
 }
 
-fn presence(address: Ipv4Addr, record: &AddressRecord, machine: &str, interfaces: &Interfaces) -> Presence {
+fn address_presence(
+    address: Ipv4Addr,
+    record: &AddressRecord,
+    machine: &str,
+    interfaces: &InterfaceAddresses,
+) -> AddressPresence {
     if let Some(interface) = interfaces.name_of(address) {
-        return Presence::Present((interfaces.primary(interface) == Some(address)).then(|| interface.to_owned()));
+        return AddressPresence::Present(
+            (interfaces.primary(interface) == Some(address)).then(|| interface.to_owned()),
+        );
     }
     if record.address != Some(address) {
-        return if interfaces.may_be_nat(address) { Presence::BehindNat } else { Presence::Missing };
+        return if interfaces.may_be_nat(address) { AddressPresence::BehindNat } else { AddressPresence::Missing };
     }
     let interface = record.interface.as_ref().filter(|_| record.machine == machine);
     let primary = interface.and_then(|interface| interfaces.primary(interface));
     let replacement = primary.filter(|new| record.has_no_subnet || !interfaces.has_no_subnet(*new));
-    replacement.map_or(Presence::Missing, Presence::ReplacedBy)
+    replacement.map_or(AddressPresence::Missing, AddressPresence::ReplacedBy)
 }
 
-/// Passes changes of addresses on to the roles of a running process.
+/// Polls for address changes and publishes them to the master and the kubelet of the running process.
 pub struct AddressWatcher {
     data_dir: PathBuf,
     local_api: Option<String>,
@@ -225,15 +244,15 @@ pub struct AddressWatcher {
     replacement: Option<(Ipv4Addr, u32)>,
     /// The number of polls in a row that have not found the advertised address.
     missing_polls: u32,
-    /// For [`master::Config::address`].
-    pub master: watch::Sender<master::AddressState>,
-    /// For [`kubelet::Config::pinned_masters`].
+    /// Publishes the master's advertised addresses and any problem with them to the master role.
+    pub master: watch::Sender<master::AdvertisedAddressState>,
+    /// Publishes the master addresses that the kubelet must never forget.
     pub pinned_masters: watch::Sender<Vec<String>>,
 }
 
 impl AddressWatcher {
     /// Creates a watcher for a process that starts with this installation and these settings.
-    pub fn new(data_dir: &Path, installation: &Installation, settings: &Settings) -> Self {
+    pub fn new(data_dir: &Path, installation: &MachineInstallation, settings: &ResolvedSettings) -> Self {
         let local_api = local_api(settings);
         Self {
             data_dir: data_dir.to_owned(),
@@ -246,7 +265,7 @@ impl AddressWatcher {
         }
     }
 
-    /// Runs until it is dropped.
+    /// Polls for address changes until the future is dropped.
     pub async fn run(mut self) {
         let mut last_error = None;
         loop {
@@ -264,15 +283,15 @@ impl AddressWatcher {
         }
     }
 
-    /// Blocks.
+    /// Checks the addresses once and publishes any change. Performs blocking IO.
     fn poll(&mut self) -> Result<()> {
-        let installation = Installation::load(&self.data_dir)?;
+        let installation = MachineInstallation::load(&self.data_dir)?;
         let pinned = pinned_masters(&installation, self.local_api.as_deref());
         self.pinned_masters.send_if_modified(|known| std::mem::replace(known, pinned) != *known);
         let Some(role) = installation.master else { return Ok(()) };
         let record = AddressRecord::load(&self.data_dir);
         let advertised = (role.advertise_api, role.advertise_peer);
-        let state = master::AddressState {
+        let state = master::AdvertisedAddressState {
             problem: self.check_master(&advertised, &record)?,
             advertised: Some(advertised).filter(|advertised| Some(advertised) != self.initial.as_ref()),
             changed_at: record.changed_at,
@@ -281,22 +300,23 @@ impl AddressWatcher {
         Ok(())
     }
 
-    /// Follows a new address, or returns the problem with the current one.
+    /// Switches the master to a new machine address if there is one; otherwise returns the problem with the current
+    /// address, if any.
     fn check_master(&mut self, (api, peer): &(String, String), record: &AddressRecord) -> Result<Option<String>> {
         let (replacement, missing_polls) = (self.replacement.take(), std::mem::take(&mut self.missing_polls));
         let Some(address) = master::host(api).parse::<Ipv4Addr>().ok().filter(|address| !address.is_loopback()) else {
             return Ok(None);
         };
-        let (machine, interfaces) = (kubelet::machine_id(&self.data_dir)?, Interfaces::read()?);
-        match presence(address, record, &machine, &interfaces) {
-            Presence::Present(interface) => {
+        let (machine, interfaces) = (kubelet::machine_id(&self.data_dir)?, InterfaceAddresses::read()?);
+        match address_presence(address, record, &machine, &interfaces) {
+            AddressPresence::Present(interface) => {
                 let (has_no_subnet, changed_at) = (interfaces.has_no_subnet(address), record.changed_at);
                 let current = AddressRecord { machine, address: Some(address), interface, has_no_subnet, changed_at };
                 if current != *record {
                     current.save(&self.data_dir)?;
                 }
             }
-            Presence::ReplacedBy(new) => {
+            AddressPresence::ReplacedBy(new) => {
                 let polls = replacement.filter(|(known, _)| *known == new).map_or(0, |(_, polls)| polls) + 1;
                 self.replacement = Some((new, polls));
                 if polls >= STABLE_POLLS {
@@ -309,17 +329,17 @@ impl AddressWatcher {
                     );
                 }
             }
-            Presence::Missing => {
+            AddressPresence::Missing => {
                 self.missing_polls = missing_polls.wrapping_add(1);
                 return Ok(self.missing_problem(api, missing_polls, &interfaces));
             }
-            Presence::BehindNat => {}
+            AddressPresence::BehindNat => {}
         }
         Ok(None)
     }
 
     /// Returns the problem with an API address that is not on the machine, unless a port mapping makes it work.
-    fn missing_problem(&self, api: &str, polls: u32, interfaces: &Interfaces) -> Option<String> {
+    fn missing_problem(&self, api: &str, polls: u32, interfaces: &InterfaceAddresses) -> Option<String> {
         let known = self.master.borrow().problem.clone();
         if polls % POLLS_PER_PROBE != STABLE_POLLS {
             return known;
@@ -344,8 +364,8 @@ impl AddressWatcher {
 mod tests {
     use super::*;
 
-    fn interfaces(all: &[(&str, &str)]) -> Interfaces {
-        Interfaces(
+    fn interfaces(all: &[(&str, &str)]) -> InterfaceAddresses {
+        InterfaceAddresses(
             all.iter().map(|(name, network)| ((*name).to_owned(), network.parse().expect("a network"))).collect(),
         )
     }
@@ -377,7 +397,11 @@ mod tests {
             ("0.0.0.0", false),
             ("fd00::1", false),
         ] {
-            assert_eq!(check(&machine, address.parse().expect(address), false).is_ok(), is_accepted, "{address}");
+            assert_eq!(
+                validate_advertised_ip(&machine, address.parse().expect(address), false).is_ok(),
+                is_accepted,
+                "{address}"
+            );
         }
     }
 
@@ -391,17 +415,33 @@ mod tests {
             ..AddressRecord::default()
         };
         let renumbered = interfaces(&[("eth0", "10.0.0.6/24")]);
-        assert_eq!(presence(old, &record(Some("eth0")), "m", &renumbered), Presence::ReplacedBy(new));
-        assert_eq!(presence(old, &record(Some("eth0")), "clone", &renumbered), Presence::Missing);
-        assert_eq!(presence(old, &record(Some("eth1")), "m", &renumbered), Presence::Missing, "it comes up late");
+        assert_eq!(address_presence(old, &record(Some("eth0")), "m", &renumbered), AddressPresence::ReplacedBy(new));
+        assert_eq!(address_presence(old, &record(Some("eth0")), "clone", &renumbered), AddressPresence::Missing);
+        assert_eq!(
+            address_presence(old, &record(Some("eth1")), "m", &renumbered),
+            AddressPresence::Missing,
+            "it comes up late"
+        );
         let link_local = interfaces(&[("eth0", "169.254.0.6/16")]);
-        assert_eq!(presence(old, &record(Some("eth0")), "m", &link_local), Presence::Missing, "DHCP has failed");
+        assert_eq!(
+            address_presence(old, &record(Some("eth0")), "m", &link_local),
+            AddressPresence::Missing,
+            "DHCP has failed"
+        );
         let only_virtual = interfaces(&[("eth0", "10.0.0.9/32")]);
-        assert_eq!(presence(old, &record(Some("eth0")), "m", &only_virtual), Presence::Missing, "the lease has ended");
+        assert_eq!(
+            address_presence(old, &record(Some("eth0")), "m", &only_virtual),
+            AddressPresence::Missing,
+            "the lease has ended"
+        );
         let floating = interfaces(&[("eth0", "10.0.0.6/24"), ("eth0", "10.0.0.5/24")]);
-        assert_eq!(presence(old, &AddressRecord::default(), "m", &floating), Presence::Present(None));
-        assert_eq!(presence(old, &record(None), "m", &renumbered), Presence::Missing, "it has floated away");
+        assert_eq!(address_presence(old, &AddressRecord::default(), "m", &floating), AddressPresence::Present(None));
+        assert_eq!(
+            address_presence(old, &record(None), "m", &renumbered),
+            AddressPresence::Missing,
+            "it has floated away"
+        );
         let public = Ipv4Addr::new(203, 0, 113, 1);
-        assert_eq!(presence(public, &AddressRecord::default(), "m", &renumbered), Presence::BehindNat);
+        assert_eq!(address_presence(public, &AddressRecord::default(), "m", &renumbered), AddressPresence::BehindNat);
     }
 }

@@ -8,7 +8,7 @@ use hyper_util::rt::TokioExecutor;
 use kube::client::retry::RetryPolicy;
 use kube::client::{Body, ConfigExt};
 use kube::config::{KubeConfigOptions, Kubeconfig};
-use rpc::http_proxy::{Connector, Proxy, ProxyRules};
+use rpc::http_proxy::{HttpProxyConnector, HttpProxyRules, HttpProxyServer};
 use tower::retry::RetryLayer;
 use tower::{BoxError, ServiceBuilder};
 
@@ -17,27 +17,27 @@ const PROXY_URL: &str = "the kubeconfig's proxy-url";
 /// Returns the `proxy-url` of the cluster of `context`, or of the current context. It wins over the environment.
 ///
 /// # Errors
-/// When it is malformed.
-pub fn configured_proxy(kubeconfig: &Kubeconfig, context: Option<&str>) -> Result<Option<Proxy>> {
+/// Fails if the proxy URL is malformed.
+pub fn configured_proxy(kubeconfig: &Kubeconfig, context: Option<&str>) -> Result<Option<HttpProxyServer>> {
     let url = || {
         let name = context.or(kubeconfig.current_context.as_deref())?;
         let context = kubeconfig.contexts.iter().find(|known| known.name == name)?.context.as_ref()?;
         let cluster = kubeconfig.clusters.iter().find(|known| known.name == context.cluster)?.cluster.as_ref()?;
         cluster.proxy_url.as_deref().filter(|url| !url.is_empty())
     };
-    Ok(url().map(|url| Proxy::parse(url, PROXY_URL)).transpose()?)
+    Ok(url().map(|url| HttpProxyServer::parse(url, PROXY_URL)).transpose()?)
 }
 
 /// Loads a context. In the result, `proxy_url` is the proxy that the kubeconfig or else `environment` selects for its server.
 ///
 /// # Errors
-/// When the context is incomplete or the proxy's URL is malformed.
+/// Fails if the context is incomplete or the proxy URL is malformed.
 pub async fn config(
     mut kubeconfig: Kubeconfig,
     options: &KubeConfigOptions,
-    environment: ProxyRules,
+    environment: HttpProxyRules,
 ) -> Result<kube::Config> {
-    let rules = configured_proxy(&kubeconfig, options.context.as_deref())?.map_or(environment, ProxyRules::always);
+    let rules = configured_proxy(&kubeconfig, options.context.as_deref())?.map_or(environment, HttpProxyRules::always);
     for cluster in kubeconfig.clusters.iter_mut().filter_map(|named| named.cluster.as_mut()) {
         // The placeholder keeps kube from parsing `HTTPS_PROXY` by itself.
         cluster.proxy_url = Some("http://placeholder".to_owned());
@@ -51,14 +51,15 @@ pub async fn config(
 /// Creates a client for `config`. Watches, logs, exec and port-forward use its proxy too.
 ///
 /// # Errors
-/// When the credentials cannot be used.
+/// Fails if the credentials cannot be used.
 pub fn client(mut config: kube::Config) -> Result<kube::Client> {
     const TLS_FAILED: &str = "cannot set up TLS with the kubeconfig's certificates";
     let Some(url) = config.proxy_url.take() else { return kube::Client::try_from(config).context(TLS_FAILED) };
-    let (proxy, environment) = (Proxy::parse(&url.to_string(), PROXY_URL)?, ProxyRules::from_env());
-    // With the environment's rules, an error also names `NO_PROXY` as a cure.
+    let (proxy, environment) = (HttpProxyServer::parse(&url.to_string(), PROXY_URL)?, HttpProxyRules::from_env());
+    // With the environment's rules, an error also suggests `NO_PROXY` as a fix.
     let is_from_environment = environment.proxy_for(&config.cluster_url) == Ok(Some(&proxy));
-    let connector = Connector::new(if is_from_environment { environment } else { ProxyRules::always(proxy) });
+    let connector =
+        HttpProxyConnector::new(if is_from_environment { environment } else { HttpProxyRules::always(proxy) });
     if let Some(authorization) = connector.request_authorization(&config.cluster_url) {
         config.headers.push((http::header::PROXY_AUTHORIZATION, authorization));
     }

@@ -1,7 +1,8 @@
-//! Removes what hactl keeps in a data dir, and nothing else. Every command that empties a data dir uses this module.
+//! Removes hactl's files from a data directory, and nothing else. Every command that empties a data directory uses this
+//! module.
 //!
-//! **Invariant:** an entry is removed only if its name is listed here. The data of claims (`volumes/`) is removed only on
-//! request, and files that hactl did not create are never removed.
+//! **Invariant:** an entry is removed only if its name is listed here. PersistentVolume data (`volumes/`) is removed
+//! only on request, and files that hactl did not create are never removed.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -11,7 +12,8 @@ use anyhow::{Context, Result, bail};
 
 /// Directories that hold private keys. They are removed first, and also where they are symbolic links.
 const KEY_DIRECTORIES: [&str; 3] = ["pki", "kubelet", "proxy"];
-/// The files that hactl creates in those directories. Through a symbolic link, only these are removed.
+/// The files that hactl creates in the key directories. If such a directory is a symbolic link, only these files are
+/// removed from its target.
 const KEY_FILES: [&str; 21] = [
     "pki/seal.key",
     "pki/issuers.sealed",
@@ -62,34 +64,35 @@ const OTHER_ENTRIES: [&str; 21] = [
     // Last, so that an interrupted `hactl cluster leave` can be repeated.
     "hactl.json",
 ];
-/// Exists while a snapshot is restored into the data dir of a machine that is already part of the cluster.
+/// Marker file that exists while a snapshot is being restored into the data directory of a machine that is already part
+/// of the cluster.
 pub const RESTORE_MARKER: &str = "restoring";
-/// Left beside files that hactl did not create, so that a later join accepts the directory although it is not empty.
+/// Marker file left next to files that hactl did not create, so that a later join accepts the non-empty data directory.
 pub const FORMER_DATA_DIR_MARKER: &str = "former-data-dir";
-/// Exists at the root of many file systems, and so in a data dir that is a mount point.
+/// Directory at the root of many file systems, and therefore in a data directory that is a mount point.
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// The entries of a data dir, by who created them. `volumes`, `lost+found` and a `kubelet` that holds only the
 /// user's seccomp profiles are in neither list.
 #[derive(Debug, Default)]
-pub struct Entries {
-    /// Created by hactl, in the order in which they are to be removed.
+pub struct DataDirEntries {
+    /// Names of the entries that hactl created, in removal order.
     pub owned: Vec<String>,
-    /// Created by someone else.
+    /// Names of the entries that hactl did not create.
     pub unknown: Vec<String>,
 }
 
 /// The paths that [`empty_data_dir`] did not remove.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct KeptPaths {
-    /// The directory with the data of local claims, if it holds any.
+    /// The directory with the data of local PersistentVolumes, if it holds any.
     pub volumes: Option<PathBuf>,
     /// Entries that hactl did not create, and the targets of symbolic links that it removed.
     pub others: Vec<PathBuf>,
 }
 
 impl KeptPaths {
-    /// Tells the user what was kept, and where.
+    /// Prints the paths that were not removed.
     pub fn print(&self) {
         if let Some(volumes) = &self.volumes {
             println!(
@@ -103,7 +106,7 @@ impl KeptPaths {
     }
 }
 
-/// The position of an entry in the order of removal; `None` if hactl does not create it.
+/// Returns the position of a data directory entry in the removal order, or `None` if hactl does not create the entry.
 fn removal_order(name: &str) -> Option<usize> {
     if name.starts_with("replaced-") || name.starts_with(".bench-") {
         return Some(0);
@@ -115,13 +118,13 @@ fn removal_order(name: &str) -> Option<usize> {
     })
 }
 
-/// Lists a data dir.
+/// Lists the entries of a data directory, split by whether hactl created them.
 ///
 /// # Errors
-/// When it cannot be read.
-pub fn entries(data_dir: &Path) -> Result<Entries> {
+/// Fails if the directory cannot be read.
+pub fn list_entries(data_dir: &Path) -> Result<DataDirEntries> {
     let volumes = kubelet::provisioned_volumes(data_dir);
-    let mut entries = Entries::default();
+    let mut entries = DataDirEntries::default();
     for path in children(data_dir)?.into_iter().filter(|path| *path != volumes) {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if name == "kubelet" && path.is_dir() && children(&path)? == [data_dir.join(SECCOMP_PROFILES)] {
@@ -136,11 +139,11 @@ pub fn entries(data_dir: &Path) -> Result<Entries> {
     Ok(entries)
 }
 
-/// Rejects a place for the user's files that is in one of hactl's entries of a data dir, that is of `data_dir` or of any
+/// Checks that a path for the user's files is not inside an entry that hactl owns, in `data_dir` or in any other
 /// directory that holds an installation.
 ///
 /// # Errors
-/// Names that entry.
+/// Fails with the name of the entry that contains the path.
 pub fn reject_owned_path(path: &Path, data_dir: Option<&Path>) -> Result<()> {
     let path = std::path::absolute(path)?;
     let resolved = path.ancestors().find_map(|ancestor| {
@@ -160,11 +163,11 @@ pub fn reject_owned_path(path: &Path, data_dir: Option<&Path>) -> Result<()> {
     Ok(())
 }
 
-/// Removes one of [`Entries::owned`], except the user's files in it. Of a symbolic link to a directory it removes the link
-/// and hactl's key files, and returns the target.
+/// Removes one of [`DataDirEntries::owned`], except the user's files in it. For a symbolic link to a directory, removes
+/// the link and hactl's key files, and returns the link's target.
 ///
 /// # Errors
-/// When something cannot be removed.
+/// Fails if a file cannot be removed.
 pub fn remove_entry(data_dir: &Path, name: &str) -> Result<Option<PathBuf>> {
     let (path, profiles) = (data_dir.join(name), data_dir.join(SECCOMP_PROFILES));
     if path.is_symlink() && path.is_dir() {
@@ -184,11 +187,11 @@ pub fn remove_entry(data_dir: &Path, name: &str) -> Result<Option<PathBuf>> {
     Ok(None)
 }
 
-/// Removes hactl's files from a data dir, which may be a mount point or a symbolic link, and then the directory itself if
-/// it is an empty ordinary one. No process may run on it.
+/// Removes hactl's files from a data directory, which may be a mount point or a symbolic link. Also removes the
+/// directory itself if it is an ordinary one and ends up empty. No process may be using it.
 ///
 /// # Errors
-/// When something cannot be unmounted or removed. The call can be repeated.
+/// Fails if something cannot be unmounted or removed. The call can be retried.
 pub fn empty_data_dir(data_dir: &Path, delete_volumes: bool) -> Result<KeptPaths> {
     let mut kept = KeptPaths::default();
     if !data_dir.exists() {
@@ -206,7 +209,7 @@ pub fn empty_data_dir(data_dir: &Path, delete_volumes: bool) -> Result<KeptPaths
         }
         remove_if_empty(&volumes)?;
     }
-    let Entries { owned, unknown } = entries(data_dir)?;
+    let DataDirEntries { owned, unknown } = list_entries(data_dir)?;
     for name in owned {
         kept.others.extend(remove_entry(data_dir, &name)?);
     }
@@ -223,11 +226,11 @@ pub fn empty_data_dir(data_dir: &Path, delete_volumes: bool) -> Result<KeptPaths
 /// Removes a file, a symbolic link or a directory tree. A mount point is emptied. It is no error if nothing is there.
 ///
 /// # Errors
-/// When something cannot be removed, or is mounted below `path`.
+/// Fails if a file cannot be removed, or a file system is mounted below `path`.
 pub fn remove(path: &Path) -> Result<()> {
     if path.is_dir() && !path.is_symlink() {
         for child in children(path)? {
-            kubelet::tree::remove(&child).with_context(|| format!("cannot remove {}", child.display()))?;
+            kubelet::util::tree::remove(&child).with_context(|| format!("cannot remove {}", child.display()))?;
         }
         return remove_if_empty(path);
     }
@@ -240,7 +243,7 @@ pub fn remove(path: &Path) -> Result<()> {
 /// Removes a directory, unless it holds something, is a mount point or is a symbolic link.
 ///
 /// # Errors
-/// When the removal fails for another reason.
+/// Fails if the removal fails for another reason.
 pub fn remove_if_empty(dir: &Path) -> Result<()> {
     use ErrorKind::{DirectoryNotEmpty, NotADirectory, NotFound, ResourceBusy};
     match fs::remove_dir(dir) {
@@ -249,10 +252,10 @@ pub fn remove_if_empty(dir: &Path) -> Result<()> {
     }
 }
 
-/// The paths in a directory, sorted, without `lost+found`.
+/// Returns the sorted paths in a directory, without `lost+found`.
 ///
 /// # Errors
-/// When it cannot be read.
+/// Fails if the directory cannot be read.
 pub fn children(dir: &Path) -> Result<Vec<PathBuf>> {
     let listed = fs::read_dir(dir).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
     let mut paths: Vec<PathBuf> = listed.with_context(|| format!("cannot read {}", dir.display()))?;
@@ -276,8 +279,8 @@ mod tests {
 
     #[test]
     fn keys_are_removed_through_symbolic_links_and_user_data_is_kept() {
-        let root = tempfile::tempdir().expect("dir");
-        let [real, link, keys] = ["real", "link", "keys"].map(|name| root.path().join(name));
+        let temp_dir = tempfile::tempdir().expect("dir");
+        let [real, link, keys] = ["real", "link", "keys"].map(|name| temp_dir.path().join(name));
         write(&real, &["hactl.json", "hactl.new", "kubelet/key", "replaced-2/pki/seal.key", "admin.kubeconfig.new"]);
         write(&real, &["volumes/pvc-1/orders", "backups/all.snapshot", "lost+found/1"]);
         write(&keys, &["seal.key", "website.key"]);
@@ -297,21 +300,21 @@ mod tests {
     }
 
     #[test]
-    fn seccomp_profiles_are_kept_and_are_no_leftovers() {
+    fn seccomp_profiles_are_kept_and_not_listed_as_entries() {
         let dir = tempfile::tempdir().expect("dir");
         write(dir.path(), &["hactl.json", "kubelet/key", "kubelet/seccomp/audit.json"]);
         let profiles = dir.path().join(SECCOMP_PROFILES);
         assert_eq!(empty_data_dir(dir.path(), true).expect("emptied").others, [profiles.as_path()]);
         assert!(profiles.join("audit.json").exists() && !dir.path().join("kubelet/key").exists());
-        let left = entries(dir.path()).expect("listed");
+        let left = list_entries(dir.path()).expect("listed");
         assert!(left.owned.is_empty() && left.unknown.is_empty(), "{left:?}");
     }
 
     #[test]
     fn paths_in_entries_of_hactl_are_rejected() {
-        let root = tempfile::tempdir().expect("dir");
-        let at = |name: &str| root.path().join(name);
-        write(root.path(), &["data/hactl.json", "data/snapshots/1"]);
+        let temp_dir = tempfile::tempdir().expect("dir");
+        let at = |name: &str| temp_dir.path().join(name);
+        write(temp_dir.path(), &["data/hactl.json", "data/snapshots/1"]);
         symlink(at("data/snapshots"), at("link")).expect("link");
         for path in ["data/snapshots", "data/state/new/all.snapshot", "link/all.snapshot"] {
             assert!(reject_owned_path(&at(path), None).is_err(), "{path}");
@@ -324,8 +327,8 @@ mod tests {
 
     #[test]
     fn a_data_dir_without_user_data_is_removed() {
-        let root = tempfile::tempdir().expect("dir");
-        let data_dir = root.path().join("data");
+        let temp_dir = tempfile::tempdir().expect("dir");
+        let data_dir = temp_dir.path().join("data");
         write(&data_dir, &["hactl.json", "pki/node.key"]);
         fs::create_dir(data_dir.join("volumes")).expect("directory");
         assert_eq!(empty_data_dir(&data_dir, false).expect("emptied"), KeptPaths::default());

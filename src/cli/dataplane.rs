@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 
-/// Serve a node's DNS, API forwarder and Ingress; `hactl run` starts it by itself
+/// Serve a node's DNS, API forwarder and Ingress; started automatically by `hactl run`
 #[derive(Debug, clap::Args)]
-pub struct Dataplane {
+pub struct DataplaneArgs {
     /// The node's data dir
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
@@ -15,13 +15,13 @@ pub struct Dataplane {
     kill: bool,
 }
 
-impl Dataplane {
+impl DataplaneArgs {
     /// Runs until the process is replaced or stopped.
     pub async fn run(self) -> Result<()> {
         if self.kill {
             return Ok(proxy::dataplane::kill(&self.data_dir).await?);
         }
-        tokio::spawn(crate::memory::give_back_code());
+        tokio::spawn(crate::memory::release_code_pages());
         Ok(proxy::dataplane::run(self.data_dir).await?)
     }
 }

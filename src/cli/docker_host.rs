@@ -13,28 +13,28 @@ use kubelet::runtime::docker::DEFAULT_HOST;
 use serde_json::Value;
 
 use super::progress::note;
-use super::settings::{Flags, Settings};
+use super::settings::{ResolvedSettings, SettingFlags};
 
 const SETTING: &str = "docker-host";
 
-/// An engine that the environment selects.
+/// A Docker Engine endpoint selected by an environment variable or a Docker context.
 #[derive(Debug, PartialEq, Eq)]
-struct Selection {
+struct DockerHostSelection {
     host: String,
-    /// The variable or context that selects it, for messages.
+    /// The environment variable or Docker context that selected the engine, for error messages.
     origin: String,
 }
 
 /// Sets `docker-host` for a new node from the environment, unless the user has set it.
 ///
 /// # Errors
-/// When the selected engine is not a local socket, or the Docker context cannot be read.
-pub fn select(flags: &mut Flags) -> Result<()> {
+/// Fails if the selected engine is not a local socket, or the Docker context cannot be read.
+pub fn select(flags: &mut SettingFlags) -> Result<()> {
     let settings = flags.resolve(&BTreeMap::new())?;
     if !settings.is_default(SETTING) {
         return local_socket(settings.text(SETTING).unwrap_or_default(), "the setting docker-host").map(drop);
     }
-    if let Some(Selection { host, origin }) = from_environment(&variable)? {
+    if let Some(DockerHostSelection { host, origin }) = from_environment(&variable)? {
         let host = local_socket(&host, &origin)?;
         note(format!("using the Docker Engine at {host}, selected by {origin}"));
         flags.set(SETTING, host);
@@ -42,26 +42,26 @@ pub fn select(flags: &mut Flags) -> Result<()> {
     Ok(())
 }
 
-/// Returns the engine that the environment selects, or the default one.
+/// Returns the Docker Engine address that the environment selects, or the default one.
 ///
 /// # Errors
-/// As for [`select`].
+/// Fails if the selected engine is not a local socket, or the Docker context cannot be read.
 pub fn current() -> Result<String> {
     from_environment(&variable)?.map_or(Ok(DEFAULT_HOST.to_owned()), |found| local_socket(&found.host, &found.origin))
 }
 
 /// Returns a warning if the environment selects another engine than the one that an existing node uses.
-pub fn mismatch(settings: &Settings) -> Option<String> {
+pub fn mismatch_warning(settings: &ResolvedSettings) -> Option<String> {
     let used = settings.text(SETTING).unwrap_or_default();
     let file = |host: &str| Path::new(host.strip_prefix("unix://").unwrap_or(host)).canonicalize().ok();
     let problem = match from_environment(&variable) {
         Ok(None) => return None,
-        Ok(Some(Selection { host, .. }))
+        Ok(Some(DockerHostSelection { host, .. }))
             if host == used || file(&host).is_some_and(|path| Some(path) == file(used)) =>
         {
             return None;
         }
-        Ok(Some(Selection { host, origin })) => format!("{origin} selects the Docker Engine at {host}"),
+        Ok(Some(DockerHostSelection { host, origin })) => format!("{origin} selects the Docker Engine at {host}"),
         Err(error) => format!("{error:#}"),
     };
     Some(format!(
@@ -73,9 +73,9 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-fn from_environment(variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<Selection>> {
+fn from_environment(variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<DockerHostSelection>> {
     if let Some(host) = variable("DOCKER_HOST") {
-        return Ok(Some(Selection { host, origin: "DOCKER_HOST".to_owned() }));
+        return Ok(Some(DockerHostSelection { host, origin: "DOCKER_HOST".to_owned() }));
     }
     let home = || variable("HOME").map_or_else(|| PathBuf::from("/root"), PathBuf::from);
     let config_dir = variable("DOCKER_CONFIG").map_or_else(|| home().join(".docker"), PathBuf::from);
@@ -88,13 +88,16 @@ fn from_environment(variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<
     for entry in std::fs::read_dir(config_dir.join("contexts/meta")).into_iter().flatten().flatten() {
         let meta = read_json(&entry.path().join("meta.json"))?;
         if let Some(host) = meta["Endpoints"]["docker"]["Host"].as_str().filter(|_| meta["Name"] == name.as_str()) {
-            return Ok(Some(Selection { host: host.to_owned(), origin: format!("the Docker context {name:?}") }));
+            return Ok(Some(DockerHostSelection {
+                host: host.to_owned(),
+                origin: format!("the Docker context {name:?}"),
+            }));
         }
     }
     bail!("the Docker context {name:?} does not exist in {}; select an engine with --docker-host", config_dir.display())
 }
 
-/// Returns null for a file that is missing or empty.
+/// Parses a JSON file. Returns null if the file is missing or empty.
 fn read_json(path: &Path) -> Result<Value> {
     let failed = || format!("cannot read {}; repair it, or select an engine with --docker-host", path.display());
     match std::fs::read(path) {
@@ -105,7 +108,7 @@ fn read_json(path: &Path) -> Result<Value> {
     }
 }
 
-/// Returns the address as `unix://` and an absolute path.
+/// Normalizes a Docker host to `unix://` plus an absolute path, and rejects hosts that are not Unix sockets.
 fn local_socket(host: &str, origin: &str) -> Result<String> {
     match host.strip_prefix("unix://").or(host.starts_with('/').then_some(host)) {
         Some("") => Ok(DEFAULT_HOST.to_owned()),

@@ -1,5 +1,5 @@
-//! `<data-dir>/hactl.json`: what `init` or `join` made of this machine. Written last, so that a data dir without it is not
-//! half a cluster but none.
+//! `<data-dir>/hactl.json`: the cluster membership and roles that `init` or `join` set up for this machine. The file is
+//! written last, so a data directory without it does not belong to any cluster.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -14,13 +14,15 @@ use serde::{Deserialize, Serialize};
 use super::cleanup;
 
 const FILE: &str = "hactl.json";
-pub const NONCE: &str = "join.nonce";
-/// There while a data dir is being prepared.
-const DRAFT: &str = "draft";
+/// File in the data directory that holds the nonce by which the masters recognize a retried join.
+pub const JOIN_NONCE_FILE: &str = "join.nonce";
+/// Marker file that exists while a data directory is being prepared.
+const DRAFT_MARKER: &str = "draft";
 
+/// Contents of `hactl.json`: the cluster that this machine belongs to, its roles, and its recorded settings.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Installation {
+pub struct MachineInstallation {
     pub cluster_id: String,
     pub epoch: u64,
     pub name: String,
@@ -33,48 +35,58 @@ pub struct Installation {
     pub settings: BTreeMap<String, String>,
 }
 
+/// The master role of a machine, as recorded in `hactl.json`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MasterRole {
     pub member_id: u64,
-    /// `host:port` that users and nodes, and that the other masters, reach it at.
+    /// Address (`host:port`) at which users and nodes reach this master's API.
     pub advertise_api: String,
+    /// Address (`host:port`) at which the other masters reach this master.
     pub advertise_peer: String,
 }
 
+/// The node role of a machine, as recorded in `hactl.json`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NodeRole {
     pub name: String,
     pub uid: String,
-    /// API addresses of the masters known when the node joined; it learns of later ones by itself.
+    /// API addresses of the masters at the time the node joined. The node discovers later masters automatically.
     pub masters: Vec<String>,
 }
 
-impl Installation {
+impl MachineInstallation {
+    /// Checks that `dir` holds no installation.
+    ///
     /// # Errors
-    /// When `dir` belongs to a cluster already.
+    /// Fails if `dir` already belongs to a cluster.
     pub fn reject_existing(dir: &Path) -> Result<()> {
         if Self::exists(dir) {
-            let present = Self::load(dir)?;
+            let current = Self::load(dir)?;
             bail!(
                 "{} already belongs to cluster {} as `{}`; `hactl cluster leave` undoes that and keeps volume data, or give another --data-dir",
                 dir.display(),
-                present.cluster_id,
-                present.name
+                current.cluster_id,
+                current.name
             );
         }
         Ok(())
     }
 
+    /// Returns whether `data_dir` contains `hactl.json`.
     pub fn exists(data_dir: &Path) -> bool {
         data_dir.join(FILE).exists()
     }
 
+    /// Reads `hactl.json` from `data_dir`.
+    ///
+    /// # Errors
+    /// Fails if the file is missing, unreadable or corrupt.
     pub fn load(data_dir: &Path) -> Result<Self> {
         let path = data_dir.join(FILE);
         let text = match std::fs::read(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => bail!(
-                "{} holds no machine of a cluster; run `hactl cluster init` or `hactl cluster join` first, or give --data-dir",
+                "{} does not belong to a cluster; run `hactl cluster init` or `hactl cluster join` first, or give --data-dir",
                 data_dir.display()
             ),
             Err(error) => return Err(error).with_context(|| format!("cannot read {}; are you root?", path.display())),
@@ -88,68 +100,78 @@ impl Installation {
         })
     }
 
+    /// Writes `hactl.json` to `data_dir` atomically.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
     pub fn save(&self, data_dir: &Path) -> Result<()> {
         write_private(&data_dir.join(FILE), &serde_json::to_vec_pretty(self)?)
     }
 }
 
-/// A data dir being prepared. Unless it is kept, what was made in it is removed: nothing half made stays behind. If the
-/// process ends too soon for that, the next one to prepare it does so.
-pub struct Draft {
-    /// Nobody else prepares it meanwhile.
+/// Guard for a data directory that `init` or `join` is preparing. Unless committed, it removes the created files on
+/// drop. If the process is killed first, the next `init` or `join` removes them.
+pub struct PendingDataDir {
+    /// Keeps other processes from preparing the same directory.
     _lock: Flock<File>,
     dir: PathBuf,
     created: bool,
-    kept: bool,
+    committed: bool,
 }
 
-impl Draft {
+impl PendingDataDir {
+    /// Creates and locks the data directory, and removes the leftovers of an interrupted command.
+    ///
     /// # Errors
-    /// When the directory is in use, or holds something other than what `hactl cluster leave` keeps.
+    /// Fails if the directory is in use, or holds something other than what `hactl cluster leave` keeps.
     pub fn begin(dir: &Path) -> Result<Self> {
-        Installation::reject_existing(dir)?;
+        MachineInstallation::reject_existing(dir)?;
         let created = !dir.exists();
         std::fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(dir)
             .with_context(|| format!("cannot create {}; are you root?", dir.display()))?;
-        let lock = super::run::lock(dir)?;
-        let (leftovers, unknown) = (leftovers(dir)?, cleanup::entries(dir)?.unknown);
+        let lock = super::run::lock_data_dir(dir)?;
+        let (leftovers, unknown) = (leftovers(dir)?, cleanup::list_entries(dir)?.unknown);
         let unexpected = (unknown.first().filter(|_| !dir.join(cleanup::FORMER_DATA_DIR_MARKER).exists()))
-            .or(leftovers.first().filter(|_| !dir.join(DRAFT).exists()));
+            .or(leftovers.first().filter(|_| !dir.join(DRAFT_MARKER).exists()));
         if let Some(name) = unexpected {
-            bail!("{} is not empty (it holds {name}) and is no cluster's; give an empty --data-dir", dir.display());
+            bail!("{} is not empty (it holds {name}) and is not a data dir; use an empty --data-dir", dir.display());
         }
         for name in leftovers {
             cleanup::remove_entry(dir, &name).context("cannot clean up after an interrupted command")?;
         }
-        let begun = File::create(dir.join(DRAFT)).and_then(|mark| mark.sync_all()).and_then(|()| sync(dir));
-        begun.with_context(|| format!("cannot write to {}; are you root?", dir.display()))?;
-        Ok(Self { _lock: lock, dir: dir.to_owned(), created, kept: false })
+        let started =
+            File::create(dir.join(DRAFT_MARKER)).and_then(|mark| mark.sync_all()).and_then(|()| sync_dir(dir));
+        started.with_context(|| format!("cannot write to {}; are you root?", dir.display()))?;
+        Ok(Self { _lock: lock, dir: dir.to_owned(), created, committed: false })
     }
 
-    pub fn keep(mut self) {
-        self.kept = true;
-        let _ = std::fs::remove_file(self.dir.join(DRAFT));
-        // It has served; a machine that joins once more later is a new one.
-        let _ = std::fs::remove_file(self.dir.join(NONCE));
+    /// Marks the data directory as complete, so that its contents are not removed on drop.
+    pub fn commit(mut self) {
+        self.committed = true;
+        let _ = std::fs::remove_file(self.dir.join(DRAFT_MARKER));
+        // The nonce is used up: a later join counts as a new machine.
+        let _ = std::fs::remove_file(self.dir.join(JOIN_NONCE_FILE));
     }
 
-    /// Random text by which the masters recognise this machine when it asks again; the same until a join succeeds.
+    /// Returns the random nonce by which the masters recognize a retried join from this machine. It stays the same
+    /// until a join succeeds.
     pub fn nonce(&self) -> Result<String> {
-        nonce(&self.dir)
+        load_or_create_nonce(&self.dir)
     }
 
-    /// Removes all but the nonce: the join may have happened, and is to be asked for again.
+    /// Removes the created files except the nonce, because the join may have succeeded on the master and must be
+    /// retried.
     pub fn keep_nonce(mut self) {
         self.created = false;
     }
 }
 
-impl Drop for Draft {
+impl Drop for PendingDataDir {
     fn drop(&mut self) {
-        if self.kept {
+        if self.committed {
             return;
         }
         // Best effort: the error that led here is what the user must see.
@@ -160,44 +182,45 @@ impl Drop for Draft {
         for name in leftovers(&self.dir).unwrap_or_default() {
             let _ = cleanup::remove_entry(&self.dir, &name);
         }
-        let _ = std::fs::remove_file(self.dir.join(DRAFT));
+        let _ = std::fs::remove_file(self.dir.join(DRAFT_MARKER));
     }
 }
 
-/// The entries that hactl has created in a data dir, except those that may exist before the first start: a local cluster's process log and
-/// record, and what tells a machine from another.
+/// Returns the entries that hactl has created in a data directory, except those that may exist before the first start:
+/// a local cluster's process log and record, the lock, the markers and the join nonce.
 fn leftovers(dir: &Path) -> Result<Vec<String>> {
-    let allowed = ["hactl.log", "process.json", "lock", DRAFT, NONCE, cleanup::FORMER_DATA_DIR_MARKER];
-    let mut names = cleanup::entries(dir)?.owned;
+    let allowed = ["hactl.log", "process.json", "lock", DRAFT_MARKER, JOIN_NONCE_FILE, cleanup::FORMER_DATA_DIR_MARKER];
+    let mut names = cleanup::list_entries(dir)?.owned;
     names.retain(|name| !allowed.contains(&name.as_str()));
     Ok(names)
 }
 
-fn sync(dir: &Path) -> std::io::Result<()> {
+fn sync_dir(dir: &Path) -> std::io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// What [`Draft::nonce`] gives, for a data dir that is not drafted.
-pub fn nonce(dir: &Path) -> Result<String> {
-    let path = dir.join(NONCE);
+/// Returns the join nonce stored in `dir`, and generates it first if there is none.
+pub fn load_or_create_nonce(dir: &Path) -> Result<String> {
+    let path = dir.join(JOIN_NONCE_FILE);
     if let Ok(text) = std::fs::read_to_string(&path)
         && !text.is_empty()
     {
         return Ok(text);
     }
-    let fresh = rpc::pki::seal::SealKey::generate()?.to_hex();
+    let fresh = rpc::pki::encryption::FileEncryptionKey::generate()?.to_hex();
     write_private(&path, fresh.as_bytes())?;
     Ok(fresh)
 }
 
-/// Writes a file that only its owner can read, in one step.
+/// Atomically writes a file that only its owner can read.
 pub fn write_private(path: &Path, bytes: &[u8]) -> Result<()> {
-    let draft = path.with_extension("new");
+    let pending = path.with_extension("new");
     let write = || -> std::io::Result<()> {
-        let mut file = std::fs::OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&draft)?;
+        let mut file =
+            std::fs::OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&pending)?;
         file.write_all(bytes)?;
         file.sync_all()?;
-        std::fs::rename(&draft, path)
+        std::fs::rename(&pending, path)
     };
     write().with_context(|| format!("cannot write {}", path.display()))
 }
@@ -207,54 +230,54 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_draft_leaves_nothing() {
+    fn an_uncommitted_data_dir_is_removed() {
         let dir = tempfile::tempdir().expect("dir");
         let data = dir.path().join("data");
-        let draft = Draft::begin(&data).expect("begin");
+        let pending = PendingDataDir::begin(&data).expect("begin");
         std::fs::create_dir(data.join("pki")).expect("pki");
-        drop(draft);
+        drop(pending);
         assert!(!data.exists());
     }
 
     #[test]
-    fn what_an_interrupted_command_left_is_cleared_and_nothing_else() {
+    fn only_leftovers_of_an_interrupted_command_are_removed() {
         let dir = tempfile::tempdir().expect("dir");
-        let mut draft = Draft::begin(dir.path()).expect("begin");
-        let nonce = draft.nonce().expect("nonce");
+        let mut pending = PendingDataDir::begin(dir.path()).expect("begin");
+        let nonce = pending.nonce().expect("nonce");
         std::fs::create_dir(dir.path().join("pki")).expect("pki");
         std::fs::write(dir.path().join("hactl.log"), "said").expect("write");
-        // Killed: the lock goes, all else stays.
-        draft.kept = true;
-        drop(draft);
-        let again = Draft::begin(dir.path()).expect("begin again");
+        // Simulate a kill: the lock is released and all files remain.
+        pending.committed = true;
+        drop(pending);
+        let again = PendingDataDir::begin(dir.path()).expect("begin again");
         assert!(!dir.path().join("pki").exists() && dir.path().join("hactl.log").exists());
         assert_eq!(again.nonce().expect("nonce"), nonce, "the masters recognise it");
-        again.keep();
-        assert!(!dir.path().join(DRAFT).exists());
+        again.commit();
+        assert!(!dir.path().join(DRAFT_MARKER).exists());
     }
 
     #[test]
-    fn what_leave_kept_is_accepted_and_survives_a_failed_or_interrupted_join() {
+    fn files_kept_by_leave_survive_a_failed_or_interrupted_join() {
         let dir = tempfile::tempdir().expect("dir");
         let kept = ["volumes/pvc-1", "backups"].map(|name| dir.path().join(name));
         kept.iter().for_each(|path| std::fs::create_dir_all(path).expect("directory"));
         cleanup::empty_data_dir(dir.path(), false).expect("left");
         for is_killed in [true, false] {
-            let mut draft = Draft::begin(dir.path()).expect("begin");
+            let mut pending = PendingDataDir::begin(dir.path()).expect("begin");
             std::fs::create_dir(dir.path().join("pki")).expect("pki");
-            draft.kept = is_killed;
+            pending.committed = is_killed;
         }
         assert!(kept.iter().all(|path| path.exists()) && !dir.path().join("pki").exists());
     }
 
     #[test]
-    fn a_used_or_foreign_directory_is_refused() {
+    fn a_used_or_foreign_directory_is_rejected() {
         let dir = tempfile::tempdir().expect("dir");
         std::fs::write(dir.path().join("letters.txt"), "dear").expect("write");
-        let error = Draft::begin(dir.path()).err().expect("refused").to_string();
+        let error = PendingDataDir::begin(dir.path()).err().expect("refused").to_string();
         assert!(error.contains("letters.txt"), "{error}");
         std::fs::remove_file(dir.path().join("letters.txt")).expect("remove");
-        let installation = Installation {
+        let installation = MachineInstallation {
             cluster_id: "c1".into(),
             epoch: 1,
             name: "m".into(),
@@ -263,7 +286,7 @@ mod tests {
             settings: BTreeMap::new(),
         };
         installation.save(dir.path()).expect("save");
-        let error = Draft::begin(dir.path()).err().expect("refused").to_string();
+        let error = PendingDataDir::begin(dir.path()).err().expect("refused").to_string();
         assert!(error.contains("belongs to cluster c1"), "{error}");
     }
 }

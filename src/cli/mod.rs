@@ -1,7 +1,7 @@
-//! The user's verbs. Each verb is one file that says what it needs and calls the part that does it; errors come out as
-//! sentences that say what to do next.
+//! The command-line interface. Each subcommand is one file that declares its arguments and calls the crate that does
+//! the work. Error messages tell the user what to do next.
 //!
-//! Not here: anything about how the cluster works. Only this module and tests know the command line.
+//! This module contains no cluster logic. Only this module and the tests depend on the command-line syntax.
 
 mod advertise;
 mod api_client;
@@ -26,103 +26,107 @@ use clap::{Parser, Subcommand};
 
 /// A highly available container platform for machines with Docker, with the Kubernetes API
 #[derive(Debug, Parser)]
-#[command(name = "hactl", version = version::LINE, infer_subcommands = false)]
-pub struct Cli {
+#[command(name = "hactl", version = version::VERSION_LINE, infer_subcommands = false)]
+pub struct HactlCli {
     #[command(subcommand)]
-    verb: Verb,
+    command: TopLevelCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
-    /// Make a cluster of machines, add machines to it, look at it
+enum TopLevelCommand {
+    /// Create a cluster, add machines to it, and inspect or repair it
     #[command(subcommand)]
-    Cluster(cluster::Verb),
-    /// A cluster on AWS, Azure or Google Cloud, with its machines
+    Cluster(cluster::ClusterCommand),
+    /// Manage a cluster and its machines on AWS, Azure or Google Cloud
     #[command(subcommand)]
-    Cloud(cloud::Verb),
-    /// Start the roles recorded in a data dir, in the foreground
-    Run(run::Run),
-    /// Stop pods before their fencing leases expire; a node starts this by itself
+    Cloud(cloud::CloudCommand),
+    /// Run the master and node roles configured in a data directory, in the foreground
+    Run(run::DaemonRunArgs),
+    /// Stop pods before their fencing leases expire; started automatically by the kubelet
     #[command(hide = true)]
     Guard {
         dir: std::path::PathBuf,
     },
     #[command(hide = true)]
-    Dataplane(dataplane::Dataplane),
-    /// A whole cluster as processes on this machine
+    Dataplane(dataplane::DataplaneArgs),
+    /// Run a whole cluster as processes on this machine
     #[command(subcommand)]
-    Local(local::Verb),
-    Get(workload::Get),
-    Apply(workload::Apply),
-    Delete(workload::Delete),
-    Logs(workload::Logs),
-    Exec(workload::Exec),
-    Attach(workload::Attach),
-    PortForward(workload::PortForward),
-    /// Make a new object
+    Local(local::LocalCommand),
+    Get(workload::GetArgs),
+    Apply(workload::ApplyArgs),
+    Delete(workload::DeleteArgs),
+    Logs(workload::LogsArgs),
+    Exec(workload::ExecArgs),
+    Attach(workload::AttachArgs),
+    PortForward(workload::PortForwardArgs),
+    /// Create an object
     #[command(subcommand)]
-    Create(workload::Create),
-    Scale(workload::Scale),
-    Autoscale(workload::Autoscale),
-    Why(workload::Why),
-    /// Change one thing of an object
+    Create(workload::CreateCommand),
+    Scale(workload::ScaleArgs),
+    Autoscale(workload::AutoscaleArgs),
+    Why(workload::WhyArgs),
+    /// Change one property of an object
     #[command(subcommand)]
-    Set(workload::Set),
-    /// Follow, undo, stop or repeat the rollout of a deployment
+    Set(workload::SetCommand),
+    /// Watch, undo, pause or restart the rollout of a deployment
     #[command(subcommand)]
-    Rollout(workload::Rollout),
-    Expose(workload::Expose),
-    Events(workload::Events),
-    Describe(workload::Describe),
-    /// Show what nodes or pods use
+    Rollout(workload::RolloutCommand),
+    Expose(workload::ExposeArgs),
+    Events(workload::EventsArgs),
+    Describe(workload::DescribeArgs),
+    /// Show the CPU and memory usage of nodes or pods
     #[command(subcommand)]
-    Top(workload::Top),
-    /// Measure a cluster
+    Top(workload::TopCommand),
+    /// Run benchmarks against a cluster
     #[command(subcommand)]
-    Bench(bench::Verb),
-    Completion(completion::Completion),
-    /// Show every setting, its default and what it means
-    Settings(settings::Show),
+    Bench(bench::BenchCommand),
+    Completion(completion::CompletionArgs),
+    /// List all settings with their defaults and descriptions
+    Settings(settings::SettingsArgs),
     /// Show the version, the commit and the Kubernetes version
-    Version(version::Version),
+    Version(version::VersionArgs),
 }
 
-impl Cli {
+impl HactlCli {
+    /// Runs the selected subcommand and returns its error, if any.
     pub async fn run(self) -> Result<()> {
-        match self.verb {
-            Verb::Cluster(verb) => verb.run().await,
-            Verb::Cloud(verb) => verb.run().await,
-            Verb::Run(verb) => verb.run().await,
-            Verb::Guard { dir } => kubelet::guard::run(dir).context("the guard is started by its node, not by hand"),
-            Verb::Dataplane(verb) => verb.run().await,
-            Verb::Local(verb) => verb.run().await,
-            Verb::Get(verb) => verb.run().await,
-            Verb::Apply(verb) => verb.run().await,
-            Verb::Delete(verb) => verb.run().await,
-            Verb::Logs(verb) => verb.run().await,
-            Verb::Exec(verb) => verb.run().await,
-            Verb::Attach(verb) => verb.run().await,
-            Verb::PortForward(verb) => verb.run().await,
-            Verb::Create(verb) => verb.run().await,
-            Verb::Scale(verb) => verb.run().await,
-            Verb::Autoscale(verb) => verb.run().await,
-            Verb::Why(verb) => verb.run().await,
-            Verb::Set(verb) => verb.run().await,
-            Verb::Rollout(verb) => verb.run().await,
-            Verb::Expose(verb) => verb.run().await,
-            Verb::Events(verb) => verb.run().await,
-            Verb::Describe(verb) => verb.run().await,
-            Verb::Top(verb) => verb.run().await,
-            Verb::Bench(verb) => verb.run().await,
-            Verb::Completion(verb) => verb.run(),
-            Verb::Settings(verb) => verb.run(),
-            Verb::Version(verb) => verb.run(),
+        match self.command {
+            TopLevelCommand::Cluster(command) => command.run().await,
+            TopLevelCommand::Cloud(command) => command.run().await,
+            TopLevelCommand::Run(command) => command.run().await,
+            TopLevelCommand::Guard { dir } => {
+                kubelet::fencing::guard::run(dir).context("the guard is started by its node, not by hand")
+            }
+            TopLevelCommand::Dataplane(command) => command.run().await,
+            TopLevelCommand::Local(command) => command.run().await,
+            TopLevelCommand::Get(command) => command.run().await,
+            TopLevelCommand::Apply(command) => command.run().await,
+            TopLevelCommand::Delete(command) => command.run().await,
+            TopLevelCommand::Logs(command) => command.run().await,
+            TopLevelCommand::Exec(command) => command.run().await,
+            TopLevelCommand::Attach(command) => command.run().await,
+            TopLevelCommand::PortForward(command) => command.run().await,
+            TopLevelCommand::Create(command) => command.run().await,
+            TopLevelCommand::Scale(command) => command.run().await,
+            TopLevelCommand::Autoscale(command) => command.run().await,
+            TopLevelCommand::Why(command) => command.run().await,
+            TopLevelCommand::Set(command) => command.run().await,
+            TopLevelCommand::Rollout(command) => command.run().await,
+            TopLevelCommand::Expose(command) => command.run().await,
+            TopLevelCommand::Events(command) => command.run().await,
+            TopLevelCommand::Describe(command) => command.run().await,
+            TopLevelCommand::Top(command) => command.run().await,
+            TopLevelCommand::Bench(command) => command.run().await,
+            TopLevelCommand::Completion(command) => command.run(),
+            TopLevelCommand::Settings(command) => command.run(),
+            TopLevelCommand::Version(command) => command.run(),
         }
     }
 }
 
-/// An error and its causes in one line. Some libraries repeat the cause in their own words; nobody reads it twice here.
-pub fn sentence(error: &anyhow::Error) -> String {
+/// Formats an error and its causes as one line. Skips a cause that the previous message already ends with, because some
+/// libraries repeat it.
+pub fn format_error_chain(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain().map(ToString::to_string) {
         if text.is_empty() {
@@ -140,15 +144,18 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn a_cause_is_said_once() {
+    fn a_repeated_cause_is_printed_once() {
         let file = std::io::Error::from_raw_os_error(2);
         let error = anyhow::Error::new(file).context("cannot read a: No such file or directory (os error 2)");
         let error = error.context("cannot use a");
-        assert_eq!(super::sentence(&error), "cannot use a: cannot read a: No such file or directory (os error 2)");
+        assert_eq!(
+            super::format_error_chain(&error),
+            "cannot use a: cannot read a: No such file or directory (os error 2)"
+        );
     }
 
     #[test]
     fn the_command_line_is_consistent() {
-        super::Cli::command().debug_assert();
+        super::HactlCli::command().debug_assert();
     }
 }

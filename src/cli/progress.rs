@@ -1,68 +1,71 @@
-//! What a user sees while something takes long: one line on stderr, with the seconds gone by. Results go to stdout, never here.
+//! Progress output for long operations: one line on stderr with the elapsed seconds. Results go to stdout instead.
 
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-/// How often a line is repeated where stderr is a file and no line can be rewritten.
-const REPEAT_EVERY: Duration = Duration::from_secs(10);
+/// Interval at which an unchanged progress line is repeated when stderr is not a terminal.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Tells whether stderr is a terminal that understands escape sequences.
-pub fn stderr_is_capable() -> bool {
+/// Returns whether stderr is a terminal that supports ANSI escape sequences.
+pub fn stderr_supports_ansi() -> bool {
     std::io::stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|name| name != "dumb")
 }
 
-/// One long wait. Dropped without `done`, it ends its line so that an error begins on a fresh one.
-pub struct Progress {
-    what: String,
-    since: Instant,
-    shown: Option<Instant>,
-    last: String,
+/// A progress line on stderr for one long operation. If dropped without `done`, it ends the line so that an error
+/// message starts on a new one.
+pub struct ProgressLine {
+    label: String,
+    started: Instant,
+    last_printed: Option<Instant>,
+    last_detail: String,
     terminal: bool,
     ended: bool,
 }
 
-impl Progress {
+impl ProgressLine {
+    /// Prints the first progress line for the operation described by `what`.
     pub fn start(what: impl Into<String>) -> Self {
         let mut progress = Self {
-            what: what.into(),
-            since: Instant::now(),
-            shown: None,
-            last: String::new(),
-            terminal: stderr_is_capable(),
+            label: what.into(),
+            started: Instant::now(),
+            last_printed: None,
+            last_detail: String::new(),
+            terminal: stderr_supports_ansi(),
             ended: false,
         };
-        progress.detail("");
+        progress.update("");
         progress
     }
 
-    /// Shows where the wait stands; cheap enough to call in every turn of a loop.
-    pub fn detail(&mut self, detail: &str) {
-        let due = self.shown.is_none_or(|at| at.elapsed() >= REPEAT_EVERY);
-        if !self.terminal && !due && detail == self.last {
+    /// Updates the status text of the progress line. Cheap enough to call in every iteration of a loop.
+    pub fn update(&mut self, detail: &str) {
+        let due = self.last_printed.is_none_or(|at| at.elapsed() >= REPEAT_INTERVAL);
+        if !self.terminal && !due && detail == self.last_detail {
             return;
         }
-        self.last = detail.to_owned();
-        self.shown = Some(Instant::now());
-        let seconds = self.since.elapsed().as_secs();
+        self.last_detail = detail.to_owned();
+        self.last_printed = Some(Instant::now());
+        let seconds = self.started.elapsed().as_secs();
         let detail = if detail.is_empty() { String::new() } else { format!(": {detail}") };
         let mut err = std::io::stderr();
-        // Progress that cannot be shown is no reason to stop.
+        // A failure to print progress must not stop the operation.
         let _ = if self.terminal {
-            write!(err, "\r\x1b[K{}{detail} ({seconds} s)", self.what).and_then(|()| err.flush())
+            write!(err, "\r\x1b[K{}{detail} ({seconds} s)", self.label).and_then(|()| err.flush())
         } else {
-            writeln!(err, "{}{detail} ({seconds} s)", self.what)
+            writeln!(err, "{}{detail} ({seconds} s)", self.label)
         };
     }
 
+    /// Ends the progress line with `result` and the elapsed time.
     pub fn done(mut self, result: &str) {
         self.ended = true;
-        let seconds = self.since.elapsed().as_secs_f32();
+        let seconds = self.started.elapsed().as_secs_f32();
         let lead = if self.terminal { "\r\x1b[K" } else { "" };
-        let _ = writeln!(std::io::stderr(), "{lead}{}: {result} ({seconds:.1} s)", self.what);
+        let _ = writeln!(std::io::stderr(), "{lead}{}: {result} ({seconds:.1} s)", self.label);
     }
 }
 
-impl Drop for Progress {
+impl Drop for ProgressLine {
     fn drop(&mut self) {
         if !self.ended && self.terminal {
             let _ = writeln!(std::io::stderr());
@@ -70,25 +73,25 @@ impl Drop for Progress {
     }
 }
 
-/// A number and what it counts, as a reader says it: `1 master`, `3 masters`.
-pub fn count(number: impl std::fmt::Display, what: &str) -> String {
+/// Formats a number with a singular or plural noun: `1 master`, `3 masters`.
+pub fn pluralize(number: impl std::fmt::Display, what: &str) -> String {
     let number = number.to_string();
     let plural = if number == "1" { "" } else { "s" };
     format!("{number} {what}{plural}")
 }
 
-/// One line about something that has happened.
+/// Prints an informational line to stderr.
 pub fn note(line: impl AsRef<str>) {
     let _ = writeln!(std::io::stderr(), "{}", line.as_ref());
 }
 
 #[cfg(test)]
 mod tests {
-    use super::count;
+    use super::pluralize;
 
     #[test]
-    fn one_is_no_plural() {
-        let said = [0, 1, 2].map(|number| count(number, "master"));
-        assert_eq!(said, ["0 masters", "1 master", "2 masters"]);
+    fn only_one_is_singular() {
+        let output = [0, 1, 2].map(|number| pluralize(number, "master"));
+        assert_eq!(output, ["0 masters", "1 master", "2 masters"]);
     }
 }

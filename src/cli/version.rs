@@ -2,31 +2,33 @@
 
 use anyhow::Result;
 
-/// The Kubernetes release whose API hactl speaks.
+/// Expands to the Kubernetes version whose API hactl implements.
 macro_rules! kubernetes {
     () => {
         "v1.36"
     };
 }
 
-/// What `hactl --version` prints behind the program's name.
-pub const LINE: &str =
+/// The version text that `hactl --version` prints after the program name.
+pub const VERSION_LINE: &str =
     concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("HACTL_COMMIT"), "), Kubernetes API ", kubernetes!());
 
+/// Show the version, the commit and the Kubernetes version
 #[derive(Debug, clap::Args)]
-pub struct Version {
-    /// `json` for scripts
+pub struct VersionArgs {
+    /// Output format: `json`
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
 }
 
-impl Version {
+impl VersionArgs {
+    /// Prints the version as text or JSON.
     pub fn run(self) -> Result<()> {
         let (version, commit) = (env!("CARGO_PKG_VERSION"), env!("HACTL_COMMIT"));
         if self.output.is_some() {
             println!("{}", serde_json::json!({ "version": version, "commit": commit, "kubernetes": kubernetes!() }));
         } else {
-            println!("hactl {LINE}");
+            println!("hactl {VERSION_LINE}");
         }
         Ok(())
     }

@@ -1,129 +1,142 @@
-//! The loop of one term: looks at the cloud, proposes what `control::cloud` plans, and carries the journal out.
+//! The cloud controller loop for one leader term. It polls the cloud, proposes the commands that `control::cloud`
+//! plans, and executes the effect journal.
 //!
-//! **Invariant:** an effect is started only from a root that holds it, and never beside another of its name. What is kept here says
-//! only when to call next.
+//! **Invariant:** an effect is started only if the replicated state contains it, and never concurrently with another
+//! effect of the same name. The in-memory state here only determines when to make the next request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::Context;
-use control::cloud::boot::{self, Awaited};
-use control::cloud::journal::{self, Effect, Phase};
-use control::cloud::masters::{self, Member};
-use control::cloud::model::{Cause, Instance, Made, Pool, Problem, Resource, Shape};
-use control::cloud::spec::Spec;
-use control::cloud::{ROWS, Seen, Settings};
+use control::ReconcileContext;
+use control::cloud::boot::{self, AdmittedMachines};
+use control::cloud::journal::{self, CloudJournalEntry, CloudResourcePhase};
+use control::cloud::masters::{self, ObservedMaster};
+use control::cloud::model::{
+    CloudError, CloudErrorKind, CloudInstance, CloudResource, CloudResourceOutputs, InstancePool, MachineTypeInfo,
+};
+use control::cloud::spec::CloudClusterSpec;
+use control::cloud::{CloudSettings, ObservedCloudState, RECONCILERS};
 use futures::StreamExt as _;
 use replica::{Replica, Term};
 use state::{Command, Revision, State};
 use tokio::task::JoinSet;
 
-use crate::{Calls, Provider, Result};
+use crate::{CloudApiClient, CloudProvider, Result};
 
-const TURN: Duration = Duration::from_millis(250);
-/// The rows look so often without a cause: that is when pods that fit nowhere are noticed.
-const ROUND_MS: i64 = 5_000;
-const MEMBERS_EVERY_MS: i64 = 2_000;
-const EFFECTS_AT_ONCE: usize = 16;
-const PROPOSALS_AT_ONCE: usize = 64;
-/// Asked for by their ids with one list.
-const DOUBTED_MAX: usize = 20;
-/// What is done is checked in turns, with a pause of this for each call that it took: 300 calls an hour, whatever there is.
-const CHECK_MS_PER_CALL: i64 = 12_000;
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between periodic reconciliations, in milliseconds. Unschedulable pods are noticed only by these.
+const RESYNC_INTERVAL_MS: i64 = 5_000;
+const MEMBERS_POLL_INTERVAL_MS: i64 = 2_000;
+const MAX_CONCURRENT_EFFECTS: usize = 16;
+const MAX_CONCURRENT_PROPOSALS: usize = 64;
+/// Maximum number of possibly deleted instances that one list request looks up by ID.
+const MAX_INSTANCE_LOOKUPS: usize = 20;
+/// Delay before the next drift check, in milliseconds per API request that the last check made. Completed effects are
+/// checked one at a time, so drift checks cost 300 requests per hour in a cluster of any size.
+const DRIFT_CHECK_DELAY_MS_PER_CALL: i64 = 12_000;
 
-/// What the controller needs of the master it runs in.
+/// Services that the cloud controller needs from the master in which it runs.
 #[async_trait::async_trait]
-pub trait Host: Send + Sync {
-    /// Its time never jumps.
-    fn context(&self) -> Context;
-    /// See [`Seen::silent`].
-    fn silent(&self) -> BTreeMap<String, Duration>;
-    async fn members(&self) -> Vec<Member>;
-    /// Takes a master out; one that leads hands over instead.
-    async fn dismiss(&self, member: &Member);
-    /// The join token of a pool or machine: the same on all masters.
-    fn token(&self, owner: &str) -> rpc::token::Token;
-    /// Makes these of them hold, and no other.
-    async fn admit(&self, awaited: BTreeMap<String, Awaited>);
+pub trait CloudControllerHost: Send + Sync {
+    /// Returns a reconcile context whose clock never jumps.
+    fn context(&self) -> ReconcileContext;
+    /// Returns the nodes whose heartbeats are missing, with the time since the last one.
+    fn unresponsive_nodes(&self) -> BTreeMap<String, Duration>;
+    /// Returns the current Raft members.
+    async fn members(&self) -> Vec<ObservedMaster>;
+    /// Removes a master from the Raft cluster. If that master is the leader, transfers leadership instead.
+    async fn remove_member(&self, member: &ObservedMaster);
+    /// Returns the join token of a pool or machine. All masters derive the same token.
+    fn join_token(&self, owner: &str) -> rpc::token::JoinToken;
+    /// Makes the join tokens of these pools and machines valid, and those of all others invalid.
+    async fn set_pending_joins(&self, awaited: BTreeMap<String, AdmittedMachines>);
     /// Deletes the records of instances that once joined and have since ended. `listed` names those that exist.
     async fn prune_joined_instances(&self, listed: BTreeSet<String>);
 }
 
-/// No two of one are under way.
+/// Identifies a background task of the cloud controller. At most one task per key is in flight.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Task {
+enum CloudTaskKey {
     List,
     Members,
     Shape(String),
     Effect(String),
 }
 
-enum Answer {
-    /// When it was asked for, and with which doubts.
-    List(i64, Vec<String>, Result<Vec<Instance>>),
-    Members(Vec<Member>),
-    Shape(String, Result<Shape>),
-    Effect(String, Box<Effect>, Result<Made>),
+enum CloudTaskResult {
+    /// The time of the request in Unix milliseconds, the instance IDs that were looked up, and the listed instances.
+    List(i64, Vec<String>, Result<Vec<CloudInstance>>),
+    Members(Vec<ObservedMaster>),
+    Shape(String, Result<MachineTypeInfo>),
+    Effect(String, Box<CloudJournalEntry>, Result<CloudResourceOutputs>),
 }
 
 #[derive(Clone, Copy, Default)]
-struct BackOff {
+struct CloudBackoff {
     failures: u32,
     until_ms: i64,
 }
 
-impl BackOff {
-    fn fail(&mut self, cause: Cause, cx: &mut Context) {
+impl CloudBackoff {
+    fn fail(&mut self, cause: CloudErrorKind, cx: &mut ReconcileContext) {
         let (first_ms, most_ms) =
-            if cause == Cause::Pending && self.failures < 30 { (1_000, 15_000) } else { (2_000, 300_000) };
+            if cause == CloudErrorKind::Pending && self.failures < 30 { (1_000, 15_000) } else { (2_000, 300_000) };
         let pause_ms = i64::min(first_ms << self.failures.min(10), most_ms);
         *self = Self {
             failures: self.failures + 1,
-            until_ms: cx.now_ms() + pause_ms - pause_ms * (cx.draw() % 20) as i64 / 100,
+            until_ms: cx.now_ms() + pause_ms - pause_ms * (cx.next_random() % 20) as i64 / 100,
         };
     }
 }
 
-pub struct Controller {
+/// The leader's loop that reconciles cloud resources and executes the effect journal.
+pub struct CloudController {
     replica: Replica,
     term: Term,
-    host: Arc<dyn Host>,
-    provider: Arc<dyn Provider>,
-    calls: Arc<Calls>,
-    seen: Seen,
-    tasks: JoinSet<(Task, Answer)>,
-    running: BTreeSet<Task>,
-    back_offs: BTreeMap<Task, BackOff>,
-    /// Of all calls, for what concerns all: throttling and credentials.
-    pause: BackOff,
-    /// Each effect as it was tried last, and when.
-    tried: BTreeMap<String, (Effect, i64)>,
-    /// The count of calls when the check began that is under way.
-    checking: Option<u64>,
-    check_ms: i64,
-    members_ms: i64,
-    round_ms: i64,
+    host: Arc<dyn CloudControllerHost>,
+    provider: Arc<dyn CloudProvider>,
+    calls: Arc<CloudApiClient>,
+    observed: ObservedCloudState,
+    tasks: JoinSet<(CloudTaskKey, CloudTaskResult)>,
+    running: BTreeSet<CloudTaskKey>,
+    backoffs: BTreeMap<CloudTaskKey, CloudBackoff>,
+    /// Backoff for all cloud requests, after throttling or an authentication failure.
+    global_backoff: CloudBackoff,
+    /// The last attempted version of each effect, with the time of the attempt in Unix milliseconds.
+    last_attempts: BTreeMap<String, (CloudJournalEntry, i64)>,
+    /// The request count at the start of the drift check that is in flight, if any.
+    drift_check_start_count: Option<u64>,
+    next_drift_check_ms: i64,
+    next_members_poll_ms: i64,
+    next_resync_ms: i64,
     revision: Revision,
 }
 
-impl Controller {
+impl CloudController {
+    /// Creates the cloud controller for one leader term.
+    ///
     /// # Errors
-    /// Names the setting that is wrong.
-    pub fn new(settings: &Settings, replica: Replica, term: Term, host: Arc<dyn Host>) -> Result<Self> {
-        let leadership = replica.leadership();
-        let calls = Calls::under(move || leadership.borrow().leading == Some(term));
-        Ok(Self::with((crate::from_config(settings, calls.clone())?, calls), settings, replica, term, host))
-    }
-
-    pub(crate) fn with(
-        (provider, calls): (Arc<dyn Provider>, Arc<Calls>),
-        settings: &Settings,
+    /// Returns an error that names the invalid setting.
+    pub fn new(
+        settings: &CloudSettings,
         replica: Replica,
         term: Term,
-        host: Arc<dyn Host>,
+        host: Arc<dyn CloudControllerHost>,
+    ) -> Result<Self> {
+        let leadership = replica.leadership();
+        let calls = CloudApiClient::with_lease(move || leadership.borrow().leading == Some(term));
+        Ok(Self::with_provider((crate::from_config(settings, calls.clone())?, calls), settings, replica, term, host))
+    }
+
+    pub(crate) fn with_provider(
+        (provider, calls): (Arc<dyn CloudProvider>, Arc<CloudApiClient>),
+        settings: &CloudSettings,
+        replica: Replica,
+        term: Term,
+        host: Arc<dyn CloudControllerHost>,
     ) -> Self {
-        let seen = Seen { cloud: settings.clone(), ..Seen::default() };
+        let seen = ObservedCloudState { cloud: settings.clone(), ..ObservedCloudState::default() };
         let (tasks, running, back_offs, pause, tried, checking, check_ms, members_ms, round_ms, revision) =
             Default::default();
         Self {
@@ -132,236 +145,266 @@ impl Controller {
             host,
             provider,
             calls,
-            seen,
+            observed: seen,
             tasks,
             running,
-            back_offs,
-            pause,
-            tried,
-            checking,
-            check_ms,
-            members_ms,
-            round_ms,
+            backoffs: back_offs,
+            global_backoff: pause,
+            last_attempts: tried,
+            drift_check_start_count: checking,
+            next_drift_check_ms: check_ms,
+            next_members_poll_ms: members_ms,
+            next_resync_ms: round_ms,
             revision,
         }
     }
 
-    /// Until it is dropped, which ends all its calls. Rests while the lease has lapsed.
+    /// Runs the controller until the future is dropped, which cancels all its requests. Pauses while the leader lease
+    /// is expired.
     pub async fn run(mut self) {
         loop {
             let began = tokio::time::Instant::now();
             if self.replica.leadership().borrow().leading == Some(self.term) {
                 while let Some(ended) = self.tasks.try_join_next() {
-                    self.take(ended).await;
+                    self.handle_task_result(ended).await;
                 }
-                self.turn().await;
+                self.tick().await;
             }
-            // A round costs more in a larger cluster, and so comes less often.
-            tokio::time::sleep((began.elapsed() * 4).clamp(TURN, 20 * TURN)).await;
+            // Reconciliation takes longer in a larger cluster, so it runs less often there.
+            tokio::time::sleep((began.elapsed() * 4).clamp(TICK_INTERVAL, 20 * TICK_INTERVAL)).await;
         }
     }
 
-    /// One turn, or without `plans` the journal alone, and all answers to it.
+    /// Runs one tick, or only the journal if `plans` is false, and waits for all the tasks that this starts.
     #[cfg(test)]
     pub(crate) async fn step(&mut self, plans: bool) {
         if plans {
-            self.turn().await
+            self.tick().await
         } else {
-            self.carry_out(&self.replica.root(), self.host.context().now_ms())
+            self.execute_journal(&self.replica.local_state(), self.host.context().now_ms())
         }
         while let Some(ended) = self.tasks.join_next().await {
-            self.take(ended).await;
+            self.handle_task_result(ended).await;
         }
     }
 
-    async fn turn(&mut self) {
-        let (root, now_ms, silent) = (self.replica.root(), self.host.context().now_ms(), self.host.silent());
-        let events = root.events_after(std::mem::replace(&mut self.revision, root.revision()));
-        let is_stirred = events.map_or(true, |mut events| events.any(|event| control::cloud::depends_on(event)))
-            || !silent.keys().eq(self.seen.silent.keys());
-        self.seen.silent = silent;
-        if now_ms >= self.members_ms {
-            self.members_ms = now_ms + MEMBERS_EVERY_MS;
-            self.ask_members(&root);
+    async fn tick(&mut self) {
+        let (state, now_ms, silent) =
+            (self.replica.local_state(), self.host.context().now_ms(), self.host.unresponsive_nodes());
+        let events = state.events_after(std::mem::replace(&mut self.revision, state.revision()));
+        let has_changes = events.map_or(true, |mut events| events.any(|event| control::cloud::depends_on(event)))
+            || !silent.keys().eq(self.observed.unresponsive_nodes.keys());
+        self.observed.unresponsive_nodes = silent;
+        if now_ms >= self.next_members_poll_ms {
+            self.next_members_poll_ms = now_ms + MEMBERS_POLL_INTERVAL_MS;
+            self.poll_members(&state);
         }
-        if !is_stirred && now_ms < self.round_ms {
+        if !has_changes && now_ms < self.next_resync_ms {
             return;
         }
-        self.seen.pin = self.host.token("").pin;
-        for row in ROWS {
-            self.propose(row(&self.replica.root(), &self.seen, &mut self.host.context())).await;
+        self.observed.ca_pin = self.host.join_token("").pin;
+        for reconcile in RECONCILERS {
+            self.propose(reconcile(&self.replica.local_state(), &self.observed, &mut self.host.context())).await;
             tokio::task::yield_now().await;
         }
-        let root = self.replica.root();
-        if self.seen.listed_ms != 0 {
-            self.host.admit(boot::awaited(&root, &self.seen)).await;
+        let state = self.replica.local_state();
+        if self.observed.listed_ms != 0 {
+            self.host.set_pending_joins(boot::admitted_machines(&state, &self.observed)).await;
         }
-        let list_ms = self.seen.listed_ms + self.seen.list_every(&root).as_millis() as i64;
-        if now_ms >= self.pause.until_ms {
-            self.look(&root, now_ms >= list_ms, now_ms);
-            self.carry_out(&root, now_ms);
+        let list_ms = self.observed.listed_ms + self.observed.list_interval(&state).as_millis() as i64;
+        if now_ms >= self.global_backoff.until_ms {
+            self.poll_provider(&state, now_ms >= list_ms, now_ms);
+            self.execute_journal(&state, now_ms);
         }
-        let times = self.back_offs.values().map(|back_off| back_off.until_ms).chain([list_ms]);
-        self.round_ms = times.filter(|at_ms| *at_ms > now_ms).fold(now_ms + ROUND_MS, i64::min);
+        let times = self.backoffs.values().map(|back_off| back_off.until_ms).chain([list_ms]);
+        self.next_resync_ms = times.filter(|at_ms| *at_ms > now_ms).fold(now_ms + RESYNC_INTERVAL_MS, i64::min);
     }
 
-    /// Whatever is refused or lost is planned again.
+    /// Proposes the commands and returns whether all were applied. A rejected or lost command is planned again later.
     async fn propose(&self, commands: Vec<Command>) -> bool {
         let (term, time_ms) = (self.term, self.host.context().now_ms());
         let proposals = futures::stream::iter(commands)
             .map(|command| self.replica.propose_as_leader(term, Command { time_ms, system: true, ..command }));
-        let outcomes: Vec<_> = proposals.buffered(PROPOSALS_AT_ONCE).collect().await;
-        outcomes.iter().all(|outcome| outcome.as_ref().is_ok_and(|outcome| outcome.refusal.is_none()))
+        let outcomes: Vec<_> = proposals.buffered(MAX_CONCURRENT_PROPOSALS).collect().await;
+        outcomes.iter().all(|outcome| outcome.as_ref().is_ok_and(|outcome| outcome.rejection.is_none()))
     }
 
-    fn is_free(&self, task: &Task, now_ms: i64) -> bool {
-        !self.running.contains(task) && self.back_offs.get(task).is_none_or(|back_off| back_off.until_ms <= now_ms)
+    fn can_start(&self, task: &CloudTaskKey, now_ms: i64) -> bool {
+        !self.running.contains(task) && self.backoffs.get(task).is_none_or(|back_off| back_off.until_ms <= now_ms)
     }
 
-    fn start(&mut self, task: Task, work: impl Future<Output = Answer> + Send + 'static) {
+    fn start(&mut self, task: CloudTaskKey, work: impl Future<Output = CloudTaskResult> + Send + 'static) {
         if self.running.insert(task.clone()) {
             self.tasks.spawn(async move { (task, work.await) });
         }
     }
 
-    fn ask_members(&mut self, root: &State) {
-        let (host, dismissed) = (self.host.clone(), masters::dismissed(root, &self.seen).cloned());
-        self.start(Task::Members, async move {
+    fn poll_members(&mut self, state: &State) {
+        let (host, dismissed) = (self.host.clone(), masters::member_to_remove(state, &self.observed).cloned());
+        self.start(CloudTaskKey::Members, async move {
             if let Some(member) = dismissed {
-                host.dismiss(&member).await;
+                host.remove_member(&member).await;
             }
-            Answer::Members(host.members().await)
+            CloudTaskResult::Members(host.members().await)
         });
     }
 
-    fn look(&mut self, root: &State, lists: bool, now_ms: i64) {
-        if lists && self.is_free(&Task::List, now_ms) {
+    fn poll_provider(&mut self, state: &State, lists: bool, now_ms: i64) {
+        if lists && self.can_start(&CloudTaskKey::List, now_ms) {
             let (provider, mut doubted, mut cx) =
-                (self.provider.clone(), Vec::from_iter(self.seen.doubted(root)), self.host.context());
-            doubted.sort_by_cached_key(|_| cx.draw());
-            doubted.truncate(DOUBTED_MAX);
-            self.start(
-                Task::List,
-                async move { Answer::List(now_ms, doubted.clone(), provider.instances(&doubted).await) },
-            );
+                (self.provider.clone(), Vec::from_iter(self.observed.suspect_instance_ids(state)), self.host.context());
+            doubted.sort_by_cached_key(|_| cx.next_random());
+            doubted.truncate(MAX_INSTANCE_LOOKUPS);
+            self.start(CloudTaskKey::List, async move {
+                CloudTaskResult::List(now_ms, doubted.clone(), provider.instances(&doubted).await)
+            });
         }
         let types = BTreeSet::from_iter(
-            Spec::of(root).into_iter().flat_map(|spec| spec.groups.into_values()).flat_map(|group| group.types),
+            CloudClusterSpec::from_state(state)
+                .into_iter()
+                .flat_map(|spec| spec.groups.into_values())
+                .flat_map(|group| group.types),
         );
-        self.seen.shapes.retain(|name, _| types.contains(name));
+        self.observed.machine_types.retain(|name, _| types.contains(name));
         for name in types {
-            let (task, provider) = (Task::Shape(name.clone()), self.provider.clone());
-            if self.seen.shapes.get(&name).is_none_or(Result::is_err) && self.is_free(&task, now_ms) {
-                self.start(task, async move { Answer::Shape(name.clone(), provider.shape(&name).await) });
+            let (task, provider) = (CloudTaskKey::Shape(name.clone()), self.provider.clone());
+            if self.observed.machine_types.get(&name).is_none_or(Result::is_err) && self.can_start(&task, now_ms) {
+                self.start(task, async move { CloudTaskResult::Shape(name.clone(), provider.shape(&name).await) });
             }
         }
     }
 
-    fn carry_out(&mut self, root: &State, now_ms: i64) {
-        let all = journal::all(root, "");
-        metrics::gauge!("hactl_cloud_effects_open")
-            .set(all.values().filter(|effect| matches!(effect.phase, Phase::Wanted | Phase::Unwanted)).count() as f64);
-        self.tried.retain(|name, _| all.contains_key(name));
-        // What is wanted otherwise now is tried at once.
+    fn execute_journal(&mut self, state: &State, now_ms: i64) {
+        let all = journal::all(state, "");
+        metrics::gauge!("hactl_cloud_effects_open").set(
+            all.values()
+                .filter(|effect| matches!(effect.phase, CloudResourcePhase::Wanted | CloudResourcePhase::Unwanted))
+                .count() as f64,
+        );
+        self.last_attempts.retain(|name, _| all.contains_key(name));
+        // An effect whose desired state has changed is retried immediately.
         let is_same = |name| {
             all.get(name)
-                .zip(self.tried.get(name))
+                .zip(self.last_attempts.get(name))
                 .is_some_and(|(now, (then, _))| now.resource == then.resource && now.is_wanted() == then.is_wanted())
         };
         let changed = Vec::from_iter(
-            self.back_offs.keys().filter(|task| matches!(task, Task::Effect(name) if !is_same(name))).cloned(),
+            self.backoffs.keys().filter(|task| matches!(task, CloudTaskKey::Effect(name) if !is_same(name))).cloned(),
         );
-        self.back_offs.retain(|task, _| !changed.contains(task));
-        let age_ms = |name: &String| now_ms - self.tried.get(name).map_or(0, |(_, at_ms)| *at_ms);
-        let free = all.iter().filter(|(name, _)| self.is_free(&Task::Effect((*name).clone()), now_ms));
-        let (done, mut due): (Vec<_>, Vec<_>) = free.partition(|(_, effect)| effect.phase == Phase::Done);
-        due.retain(|(_, effect)| effect.phase != Phase::Removed || now_ms - effect.phase_ms >= journal::SETTLE_MS);
+        self.backoffs.retain(|task, _| !changed.contains(task));
+        let age_ms = |name: &String| now_ms - self.last_attempts.get(name).map_or(0, |(_, at_ms)| *at_ms);
+        let free = all.iter().filter(|(name, _)| self.can_start(&CloudTaskKey::Effect((*name).clone()), now_ms));
+        let (done, mut due): (Vec<_>, Vec<_>) = free.partition(|(_, effect)| effect.phase == CloudResourcePhase::Done);
+        due.retain(|(_, effect)| {
+            effect.phase != CloudResourcePhase::Removed || now_ms - effect.phase_ms >= journal::SETTLE_MS
+        });
         due.sort_by_key(|(name, _)| -age_ms(name));
-        due.truncate(if self.pause.failures > 0 { 1 } else { EFFECTS_AT_ONCE.saturating_sub(self.running.len()) });
-        // A master's machine is made once: whether it is there the list says. Load balancers are few, and matter most.
-        let checked = done.into_iter().filter(|(_, effect)| !matches!(effect.resource, Resource::Machine(_)));
+        due.truncate(if self.global_backoff.failures > 0 {
+            1
+        } else {
+            MAX_CONCURRENT_EFFECTS.saturating_sub(self.running.len())
+        });
+        // A master's machine is created only once, and the instance list shows whether it exists. Load balancers are
+        // checked more often, because they are few and matter most.
+        let checked = done.into_iter().filter(|(_, effect)| !matches!(effect.resource, CloudResource::Machine(_)));
         let check = checked.max_by_key(|(name, effect)| {
             age_ms(name).min(now_ms - effect.phase_ms)
-                * if matches!(effect.resource, Resource::Balancer(_)) { 8 } else { 1 }
+                * if matches!(effect.resource, CloudResource::Balancer(_)) { 8 } else { 1 }
         });
-        if let Some(check) = check.filter(|_| self.checking.is_none() && now_ms >= self.check_ms && due.is_empty()) {
-            self.checking = Some(self.calls.count());
+        if let Some(check) = check
+            .filter(|_| self.drift_check_start_count.is_none() && now_ms >= self.next_drift_check_ms && due.is_empty())
+        {
+            self.drift_check_start_count = Some(self.calls.count());
             due.push(check);
         }
         for (name, effect) in due {
-            self.tried.insert(name.clone(), (effect.clone(), now_ms));
+            self.last_attempts.insert(name.clone(), (effect.clone(), now_ms));
             self.start_effect(name.clone(), effect.clone());
         }
     }
 
-    fn start_effect(&mut self, name: String, effect: Effect) {
+    fn start_effect(&mut self, name: String, effect: CloudJournalEntry) {
         let (provider, mut resource) = (self.provider.clone(), effect.resource.clone());
-        if let Resource::Machine(machine) | Resource::Pool(Pool { machine, .. }) = &mut resource {
-            machine.user_data = machine.user_data.replace(boot::TOKEN, &self.host.token(&name).to_string());
+        if let CloudResource::Machine(machine) | CloudResource::Pool(InstancePool { machine, .. }) = &mut resource {
+            machine.user_data =
+                machine.user_data.replace(boot::TOKEN_PLACEHOLDER, &self.host.join_token(&name).to_string());
         }
-        self.start(Task::Effect(name.clone()), async move {
+        self.start(CloudTaskKey::Effect(name.clone()), async move {
             let outcome = match effect.is_wanted() {
                 true => provider.ensure(&name, &resource).await,
-                false => provider.remove(&name, &resource).await.map(|()| Made::default()),
+                false => provider.remove(&name, &resource).await.map(|()| CloudResourceOutputs::default()),
             };
-            Answer::Effect(name, effect.into(), outcome)
+            CloudTaskResult::Effect(name, effect.into(), outcome)
         });
     }
 
-    async fn take(&mut self, ended: std::result::Result<(Task, Answer), tokio::task::JoinError>) {
-        let (task, answer) = match ended.map_err(tokio::task::JoinError::try_into_panic) {
+    async fn handle_task_result(
+        &mut self,
+        ended: std::result::Result<(CloudTaskKey, CloudTaskResult), tokio::task::JoinError>,
+    ) {
+        let (task, response) = match ended.map_err(tokio::task::JoinError::try_into_panic) {
             Ok(ended) => ended,
             Err(Ok(panic)) => std::panic::resume_unwind(panic),
             Err(Err(_cancelled)) => return,
         };
         self.running.remove(&task);
-        let (root, mut cx) = (self.replica.root(), self.host.context());
-        let problem = match answer {
-            Answer::Members(members) => {
-                if self.seen.take_members(members) {
-                    self.round_ms = 0;
+        let (state, mut cx) = (self.replica.local_state(), self.host.context());
+        let error = match response {
+            CloudTaskResult::Members(members) => {
+                if self.observed.record_members(members) {
+                    self.next_resync_ms = 0;
                 }
                 return;
             }
-            Answer::List(asked_ms, doubted, listed) => {
-                self.seen.problem = listed.map(|listed| self.seen.take_list(&root, asked_ms, doubted, listed)).err();
-                if self.seen.problem.is_none() {
-                    self.host.prune_joined_instances(self.seen.instances.keys().cloned().collect()).await;
+            CloudTaskResult::List(requested_ms, doubted, listed) => {
+                self.observed.list_error = listed
+                    .map(|listed| self.observed.record_instance_list(&state, requested_ms, doubted, listed))
+                    .err();
+                if self.observed.list_error.is_none() {
+                    self.host.prune_joined_instances(self.observed.instances.keys().cloned().collect()).await;
                 }
-                self.seen.problem.clone()
+                self.observed.list_error.clone()
             }
-            Answer::Shape(name, shape) => self.seen.shapes.entry(name).insert_entry(shape).get().clone().err(),
-            Answer::Effect(name, effect, outcome) => self.record(&name, &effect, outcome, &cx).await,
+            CloudTaskResult::Shape(name, shape) => {
+                self.observed.machine_types.entry(name).insert_entry(shape).get().clone().err()
+            }
+            CloudTaskResult::Effect(name, effect, outcome) => self.record_outcome(&name, &effect, outcome, &cx).await,
         };
-        self.round_ms = 0;
-        let Some(problem) = problem else {
-            self.back_offs.remove(&task);
-            self.pause.failures /= 2;
+        self.next_resync_ms = 0;
+        let Some(error) = error else {
+            self.backoffs.remove(&task);
+            self.global_backoff.failures /= 2;
             return;
         };
-        if problem.cause != Cause::Pending {
-            tracing::warn!(%problem, "a call to the cloud failed; it is made again later");
-            metrics::counter!("hactl_cloud_problems_total", "cause" => problem.reason()).increment(1);
+        if error.cause != CloudErrorKind::Pending {
+            tracing::warn!(%error, "cloud API request failed; will retry");
+            metrics::counter!("hactl_cloud_problems_total", "cause" => error.reason()).increment(1);
         }
-        if matches!(problem.cause, Cause::Throttled | Cause::Unauthenticated) && self.pause.until_ms <= cx.now_ms() {
-            self.pause.fail(problem.cause, &mut cx);
+        if matches!(error.cause, CloudErrorKind::Throttled | CloudErrorKind::Unauthenticated)
+            && self.global_backoff.until_ms <= cx.now_ms()
+        {
+            self.global_backoff.fail(error.cause, &mut cx);
         }
-        self.back_offs.entry(task).or_default().fail(problem.cause, &mut cx);
+        self.backoffs.entry(task).or_default().fail(error.cause, &mut cx);
     }
 
-    async fn record(&mut self, name: &str, tried: &Effect, outcome: Result<Made>, cx: &Context) -> Option<Problem> {
-        if let Some(before) = self.checking.take_if(|_| tried.phase == Phase::Done) {
-            self.check_ms = cx.now_ms() + (self.calls.count() - before).min(100) as i64 * CHECK_MS_PER_CALL;
+    async fn record_outcome(
+        &mut self,
+        name: &str,
+        tried: &CloudJournalEntry,
+        outcome: Result<CloudResourceOutputs>,
+        cx: &ReconcileContext,
+    ) -> Option<CloudError> {
+        if let Some(before) = self.drift_check_start_count.take_if(|_| tried.phase == CloudResourcePhase::Done) {
+            self.next_drift_check_ms =
+                cx.now_ms() + (self.calls.count() - before).min(100) as i64 * DRIFT_CHECK_DELAY_MS_PER_CALL;
         } else if outcome.is_ok() {
-            tracing::info!(
-                kind = tried.resource.kind(),
-                name,
-                wanted = tried.is_wanted(),
-                "the cloud has it as the journal says"
-            );
+            tracing::info!(kind = tried.resource.kind(), name, wanted = tried.is_wanted(), "cloud resource reconciled");
         }
         let is_written =
-            self.propose(Vec::from_iter(journal::record(&self.replica.root(), name, tried, &outcome, cx))).await;
-        outcome.err().or_else(|| (!is_written).then(|| Cause::Pending.because("the journal cannot be written")))
+            self.propose(Vec::from_iter(journal::record(&self.replica.local_state(), name, tried, &outcome, cx))).await;
+        outcome.err().or_else(|| {
+            (!is_written).then(|| CloudErrorKind::Pending.with_message("failed to write the effect journal"))
+        })
     }
 }

@@ -1,4 +1,5 @@
-//! The environment variables that the clouds' own tools read, and the AWS profile. Flags and settings win over all of them.
+//! Reads the AWS profile and the environment variables of the providers' own command-line tools. Flags and settings
+//! take precedence over both.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,23 +11,24 @@ pub(crate) const GCP_ENDPOINT: &str = "CLOUDSDK_API_ENDPOINT_OVERRIDES_COMPUTE";
 /// The keys of an AWS profile that are read here. The SDK reads those for credentials.
 const PROFILE_KEYS: [&str; 4] = ["region", "endpoint_url", "ca_bundle", "ignore_configured_endpoint_urls"];
 
-/// A copy of the variables, without empty ones. It has no `Debug`, because they hold secrets.
+/// Snapshot of the non-empty environment variables and the AWS profile. It does not implement `Debug`, because it
+/// contains secrets.
 #[derive(Clone, Default)]
-pub struct Environment {
+pub struct CloudEnvironment {
     variables: BTreeMap<String, String>,
     aws_profile: BTreeMap<&'static str, String>,
 }
 
-impl Environment {
+impl CloudEnvironment {
     /// Reads the process's variables and the selected profile of the AWS configuration files. Blocks briefly.
     pub fn load() -> Self {
         let variables =
             std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-        Self { aws_profile: load_aws_profile(), ..Self::of(variables) }
+        Self { aws_profile: load_aws_profile(), ..Self::from_variables(variables) }
     }
 
-    /// Uses the given variables and no profile.
-    pub fn of(variables: impl IntoIterator<Item = (impl Into<String>, impl Into<String>)>) -> Self {
+    /// Creates an environment from the given variables, without an AWS profile.
+    pub fn from_variables(variables: impl IntoIterator<Item = (impl Into<String>, impl Into<String>)>) -> Self {
         let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into()));
         let variables = variables.filter(|(_, value): &(String, String)| !value.is_empty()).collect();
         Self { variables, aws_profile: BTreeMap::new() }
@@ -116,20 +118,26 @@ mod tests {
     #[test]
     fn the_most_specific_aws_endpoint_wins() {
         let all = ("AWS_ENDPOINT_URL", "http://all/");
-        let mut environment =
-            Environment::of([all, ("AWS_ENDPOINT_URL_EC2", "http://ec2"), ("AWS_ENDPOINT_URL_S3", "")]);
+        let mut environment = CloudEnvironment::from_variables([
+            all,
+            ("AWS_ENDPOINT_URL_EC2", "http://ec2"),
+            ("AWS_ENDPOINT_URL_S3", ""),
+        ]);
         environment.aws_profile.insert("endpoint_url", "http://profile".into());
         assert_eq!(environment.aws_endpoint("EC2"), Some("http://ec2"));
         assert_eq!(environment.aws_endpoint("S3"), Some("http://all"));
         assert_eq!(environment.endpoint("aws"), None, "the services differ");
-        assert_eq!(Environment::of([all]).endpoint("aws"), Some("http://all"));
-        assert_eq!(Environment::of([all]).endpoint("gcp"), None);
-        assert_eq!(Environment::of([all, ("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "true")]).aws_endpoint("S3"), None);
+        assert_eq!(CloudEnvironment::from_variables([all]).endpoint("aws"), Some("http://all"));
+        assert_eq!(CloudEnvironment::from_variables([all]).endpoint("gcp"), None);
+        assert_eq!(
+            CloudEnvironment::from_variables([all, ("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "true")]).aws_endpoint("S3"),
+            None
+        );
     }
 
     #[test]
     fn each_provider_has_its_own_defaults() {
-        let mut environment = Environment::of([
+        let mut environment = CloudEnvironment::from_variables([
             ("AZURE_SUBSCRIPTION_ID", "s"),
             ("GOOGLE_CLOUD_PROJECT", "p"),
             ("CLOUDSDK_API_ENDPOINT_OVERRIDES_COMPUTE", "https://private/compute/v1/"),
@@ -138,6 +146,9 @@ mod tests {
         assert_eq!([environment.region("aws"), environment.region("gcp")], [Some("eu-west-1"), None]);
         assert_eq!([environment.project("azure"), environment.project("gcp")], [Some("s"), Some("p")]);
         assert_eq!(environment.endpoint("gcp"), Some("https://private"));
-        assert_eq!(Environment::of([("AWS_DEFAULT_REGION", "a"), ("AWS_REGION", "b")]).region("aws"), Some("b"));
+        assert_eq!(
+            CloudEnvironment::from_variables([("AWS_DEFAULT_REGION", "a"), ("AWS_REGION", "b")]).region("aws"),
+            Some("b")
+        );
     }
 }

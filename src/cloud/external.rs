@@ -1,69 +1,79 @@
-//! Providers outside the binary: both ends of `proto/hactl/v1/cloud.proto`, whose messages have the fields of the model.
+//! Client and server for external cloud providers (`proto/hactl/v1/cloud.proto`). The messages have the same fields as
+//! the types of the cloud model.
 //!
-//! **Invariant:** the other end is on this machine. It is sent join tokens, and its word deletes Nodes.
+//! **Invariant:** the external provider runs on this machine, because it receives join tokens and its responses can
+//! cause Nodes to be deleted.
 
 use std::sync::Arc;
 
-use control::cloud::Settings;
-use control::cloud::model::{Cause, Instance, Inventory, Made, Problem, Resource, Shape};
+use control::cloud::CloudSettings;
+use control::cloud::model::{
+    CloudError, CloudErrorKind, CloudInstance, CloudInventory, CloudResource, CloudResourceOutputs, MachineTypeInfo,
+};
 use rpc::cloud::provider_client::ProviderClient;
 use rpc::cloud::{self as pb, provider_server};
 use serde_json::json;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 
-use crate::calls::{OPERATION_MAX, unavailable};
-use crate::{Calls, Provider, Result};
+use crate::api_client::{OPERATION_TIMEOUT, unavailable};
+use crate::{CloudApiClient, CloudProvider, Result};
 
-const CODES: &[(Code, Cause)] = &[
-    (Code::Aborted, Cause::Pending),
-    (Code::ResourceExhausted, Cause::Throttled),
-    (Code::OutOfRange, Cause::QuotaExceeded),
-    (Code::Unauthenticated, Cause::Unauthenticated),
-    (Code::PermissionDenied, Cause::PermissionDenied),
-    (Code::NotFound, Cause::NotFound),
-    (Code::AlreadyExists, Cause::NotOurs),
-    (Code::InvalidArgument, Cause::Invalid),
-    (Code::Unimplemented, Cause::Invalid),
+const CODES: &[(Code, CloudErrorKind)] = &[
+    (Code::Aborted, CloudErrorKind::Pending),
+    (Code::ResourceExhausted, CloudErrorKind::Throttled),
+    (Code::OutOfRange, CloudErrorKind::QuotaExceeded),
+    (Code::Unauthenticated, CloudErrorKind::Unauthenticated),
+    (Code::PermissionDenied, CloudErrorKind::PermissionDenied),
+    (Code::NotFound, CloudErrorKind::NotFound),
+    (Code::AlreadyExists, CloudErrorKind::NotOurs),
+    (Code::InvalidArgument, CloudErrorKind::Invalid),
+    (Code::Unimplemented, CloudErrorKind::Invalid),
 ];
 
-type Answer<T> = std::result::Result<Response<T>, Status>;
+type GrpcResult<T> = std::result::Result<Response<T>, Status>;
 
 fn convert<T: serde::de::DeserializeOwned>(from: impl serde::Serialize) -> Result<T> {
-    serde_json::to_value(from).and_then(serde_json::from_value).map_err(|error| Cause::Invalid.because(error))
+    serde_json::to_value(from)
+        .and_then(serde_json::from_value)
+        .map_err(|error| CloudErrorKind::Invalid.with_message(error))
 }
 
-fn received<T>(answer: Answer<T>) -> Result<T> {
-    answer.map(Response::into_inner).map_err(|status| {
-        let cause =
-            CODES.iter().find(|(code, _)| *code == status.code()).map_or(Cause::Unavailable, |(_, cause)| *cause);
-        cause.because(format!("the external provider: {}", status.message()))
+fn from_grpc_result<T>(response: GrpcResult<T>) -> Result<T> {
+    response.map(Response::into_inner).map_err(|status| {
+        let cause = CODES
+            .iter()
+            .find(|(code, _)| *code == status.code())
+            .map_or(CloudErrorKind::Unavailable, |(_, cause)| *cause);
+        cause.with_message(format!("the external provider: {}", status.message()))
     })
 }
 
-pub(crate) struct Client {
+pub(crate) struct ExternalProviderClient {
     client: ProviderClient<Channel>,
-    settings: Settings,
-    calls: Arc<Calls>,
+    settings: CloudSettings,
+    calls: Arc<CloudApiClient>,
 }
 
-impl Client {
-    pub fn new(settings: &Settings, calls: Arc<Calls>) -> Result<Self> {
+impl ExternalProviderClient {
+    /// Creates a client that connects on first use. Fails unless the endpoint is a Unix socket or a loopback address.
+    pub fn new(settings: &CloudSettings, calls: Arc<CloudApiClient>) -> Result<Self> {
         let url = &settings.endpoint;
-        let is_here = url.starts_with("unix://")
+        let is_local = url.starts_with("unix://")
             || url.strip_prefix("http://127.0.0.1:").is_some_and(|port| port.parse::<u16>().is_ok());
-        let endpoint = Endpoint::from_shared(url.clone()).ok().filter(|_| is_here);
-        let endpoint = endpoint
-            .ok_or_else(|| Cause::Invalid.because("cloud-endpoint: must be unix:///PATH or http://127.0.0.1:PORT"))?;
+        let endpoint = Endpoint::from_shared(url.clone()).ok().filter(|_| is_local);
+        let endpoint = endpoint.ok_or_else(|| {
+            CloudErrorKind::Invalid.with_message("cloud-endpoint: must be unix:///PATH or http://127.0.0.1:PORT")
+        })?;
         Ok(Self {
-            client: ProviderClient::new(endpoint.timeout(OPERATION_MAX).connect_lazy()),
+            client: ProviderClient::new(endpoint.timeout(OPERATION_TIMEOUT).connect_lazy()),
             settings: settings.clone(),
             calls,
         })
     }
 
     async fn request<T: serde::de::DeserializeOwned>(&self, message: serde_json::Value) -> Result<Request<T>> {
-        self.calls.admit().await?;
+        self.calls.before_request().await?;
         let mut request = Request::new(convert(message)?);
         for (name, value) in [(crate::CLUSTER_TAG, &self.settings.cluster), ("hactl-region", &self.settings.region)] {
             request.metadata_mut().insert(name, value.parse().map_err(unavailable)?);
@@ -73,32 +83,35 @@ impl Client {
 }
 
 #[async_trait::async_trait]
-impl Provider for Client {
-    async fn instances(&self, doubted: &[String]) -> Result<Vec<Instance>> {
+impl CloudProvider for ExternalProviderClient {
+    async fn instances(&self, doubted: &[String]) -> Result<Vec<CloudInstance>> {
         convert(
-            received(self.client.clone().instances(self.request(json!({"doubted": doubted})).await?).await)?.instances,
+            from_grpc_result(self.client.clone().instances(self.request(json!({"doubted": doubted})).await?).await)?
+                .instances,
         )
     }
 
-    async fn shape(&self, machine_type: &str) -> Result<Shape> {
-        convert(received(
+    async fn shape(&self, machine_type: &str) -> Result<MachineTypeInfo> {
+        convert(from_grpc_result(
             self.client.clone().get_shape(self.request(json!({"machine_type": machine_type})).await?).await,
         )?)
     }
 
-    async fn ensure(&self, name: &str, resource: &Resource) -> Result<Made> {
-        convert(received(
+    async fn ensure(&self, name: &str, resource: &CloudResource) -> Result<CloudResourceOutputs> {
+        convert(from_grpc_result(
             self.client.clone().ensure(self.request(json!({"name": name, "resource": resource})).await?).await,
         )?)
     }
 
-    async fn remove(&self, name: &str, resource: &Resource) -> Result<()> {
-        received(self.client.clone().remove(self.request(json!({"name": name, "resource": resource})).await?).await)
-            .map(drop)
+    async fn remove(&self, name: &str, resource: &CloudResource) -> Result<()> {
+        from_grpc_result(
+            self.client.clone().remove(self.request(json!({"name": name, "resource": resource})).await?).await,
+        )
+        .map(drop)
     }
 
-    async fn inventory(&self) -> Result<Inventory> {
-        let kinds = received(self.client.clone().inventory(self.request(json!({})).await?).await)?.kinds;
+    async fn inventory(&self) -> Result<CloudInventory> {
+        let kinds = from_grpc_result(self.client.clone().inventory(self.request(json!({})).await?).await)?.kinds;
         Ok(kinds
             .into_iter()
             .filter(|(_, all)| !all.names.is_empty())
@@ -107,46 +120,46 @@ impl Provider for Client {
     }
 }
 
-/// The other end, for a provider of one cluster that is written in Rust.
-pub struct Server(pub Arc<dyn Provider>);
+/// gRPC server that exposes a `CloudProvider` written in Rust as the external provider of one cluster.
+pub struct ExternalProviderServer(pub Arc<dyn CloudProvider>);
 
-fn status(problem: Problem) -> Status {
+fn to_grpc_status(error: CloudError) -> Status {
     Status::new(
-        CODES.iter().find(|(_, cause)| *cause == problem.cause).map_or(Code::Unavailable, |(code, _)| *code),
-        problem.message,
+        CODES.iter().find(|(_, cause)| *cause == error.cause).map_or(Code::Unavailable, |(code, _)| *code),
+        error.message,
     )
 }
 
-fn sent<T: serde::de::DeserializeOwned>(result: Result<impl serde::Serialize>) -> Answer<T> {
-    result.and_then(convert).map(Response::new).map_err(status)
+fn to_grpc_result<T: serde::de::DeserializeOwned>(result: Result<impl serde::Serialize>) -> GrpcResult<T> {
+    result.and_then(convert).map(Response::new).map_err(to_grpc_status)
 }
 
 #[tonic::async_trait]
-impl provider_server::Provider for Server {
-    async fn instances(&self, request: Request<pb::InstancesRequest>) -> Answer<pb::InstancesResponse> {
-        sent(self.0.instances(&request.get_ref().doubted).await.map(|all| json!({"instances": all})))
+impl provider_server::Provider for ExternalProviderServer {
+    async fn instances(&self, request: Request<pb::InstancesRequest>) -> GrpcResult<pb::InstancesResponse> {
+        to_grpc_result(self.0.instances(&request.get_ref().doubted).await.map(|all| json!({"instances": all})))
     }
 
-    async fn get_shape(&self, request: Request<pb::ShapeRequest>) -> Answer<pb::Shape> {
-        sent(self.0.shape(&request.get_ref().machine_type).await)
+    async fn get_shape(&self, request: Request<pb::ShapeRequest>) -> GrpcResult<pb::Shape> {
+        to_grpc_result(self.0.shape(&request.get_ref().machine_type).await)
     }
 
-    async fn ensure(&self, request: Request<pb::ResourceRequest>) -> Answer<pb::Made> {
+    async fn ensure(&self, request: Request<pb::ResourceRequest>) -> GrpcResult<pb::Made> {
         let pb::ResourceRequest { name, resource } = request.into_inner();
-        sent(self.0.ensure(&name, &convert(resource).map_err(status)?).await)
+        to_grpc_result(self.0.ensure(&name, &convert(resource).map_err(to_grpc_status)?).await)
     }
 
-    async fn remove(&self, request: Request<pb::ResourceRequest>) -> Answer<pb::Nothing> {
+    async fn remove(&self, request: Request<pb::ResourceRequest>) -> GrpcResult<pb::Nothing> {
         let pb::ResourceRequest { name, resource } = request.into_inner();
-        sent(self.0.remove(&name, &convert(resource).map_err(status)?).await.map(|()| pb::Nothing {}))
+        to_grpc_result(self.0.remove(&name, &convert(resource).map_err(to_grpc_status)?).await.map(|()| pb::Nothing {}))
     }
 
-    async fn inventory(&self, _: Request<pb::Nothing>) -> Answer<pb::InventoryResponse> {
+    async fn inventory(&self, _: Request<pb::Nothing>) -> GrpcResult<pb::InventoryResponse> {
         let kinds = self
             .0
             .inventory()
             .await
-            .map_err(status)?
+            .map_err(to_grpc_status)?
             .into_iter()
             .map(|(kind, names)| (kind, pb::Names { names: Vec::from_iter(names) }));
         Ok(Response::new(pb::InventoryResponse { kinds: kinds.collect() }))

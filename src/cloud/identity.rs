@@ -13,72 +13,76 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::cloud::Settings;
-use control::cloud::model::{Cause, Problem};
+use control::cloud::CloudSettings;
+use control::cloud::model::{CloudError, CloudErrorKind};
 use tokio::sync::Semaphore;
 
-use crate::agent::Metadata;
-use crate::{Calls, Result};
+use crate::agent::MetadataClient;
+use crate::{CloudApiClient, Result};
 
-/// The size limit of a proof. Azure's is the largest: about 9 KiB with two intermediate certificates.
-pub const PROOF_BYTES_MAX: usize = 16 * 1024;
+/// Maximum size of an instance identity proof, in bytes. Azure's is the largest: about 9 KiB with two intermediate
+/// certificates.
+pub const MAX_PROOF_BYTES: usize = 16 * 1024;
 /// The number of proofs that one master verifies at the same time. Further ones wait in order.
-const CONCURRENT_VERIFICATIONS_MAX: usize = 8;
-/// The time limit of one verification, including the wait for its turn. A join may take 15 s in all.
+const MAX_CONCURRENT_VERIFICATIONS: usize = 8;
+/// Timeout for verifying one identity proof, including the wait for a permit. A whole join may take 15 s.
 const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long after its expiry a proof is still accepted, because clocks differ.
-pub(crate) const CLOCK_SKEW_S: i64 = 120;
+/// Number of seconds for which an expired identity proof is still accepted, to tolerate clock skew.
+pub(crate) const MAX_CLOCK_SKEW_SECONDS: i64 = 120;
 
 /// An instance that has proven its identity, exists now, is not stopping and carries the cluster's id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifiedInstance {
     /// The provider's id that no other instance ever has, even if it gets the same name.
     pub unique_id: String,
-    /// The name of its Node or master.
+    /// Name of the instance's Node or master.
     pub name: String,
-    /// The name of its pool; empty for a master.
+    /// Name of the instance's pool; empty for a master.
     pub pool: String,
 }
 
-/// The reason why a proof was not accepted.
+/// The reason why an instance identity proof was not accepted.
 #[derive(Debug, thiserror::Error)]
-pub enum VerifyError {
+pub enum VerifyIdentityError {
     /// The proof is wrong. The text is safe to show to the caller.
     #[error("{0}")]
     Rejected(&'static str),
-    /// The cloud could not be asked. The problem may name the account, so it belongs in the log only.
+    /// The request to the cloud failed. The error may name the account, so it belongs in the log only.
     #[error(transparent)]
-    Provider(#[from] Problem),
+    Provider(#[from] CloudError),
 }
 
-pub(crate) const MALFORMED: VerifyError = VerifyError::Rejected("the proof is malformed");
-pub(crate) const BAD_SIGNATURE: VerifyError = VerifyError::Rejected("the proof is not signed by the provider");
-pub(crate) const OTHER_CHALLENGE: VerifyError = VerifyError::Rejected("the proof was made for another join");
-pub(crate) const EXPIRED: VerifyError = VerifyError::Rejected("the proof has expired");
-pub(crate) const NOT_A_MEMBER: VerifyError =
-    VerifyError::Rejected("the instance is not a running machine of this cluster");
+pub(crate) const MALFORMED: VerifyIdentityError = VerifyIdentityError::Rejected("the proof is malformed");
+pub(crate) const BAD_SIGNATURE: VerifyIdentityError =
+    VerifyIdentityError::Rejected("the proof is not signed by the provider");
+pub(crate) const OTHER_CHALLENGE: VerifyIdentityError =
+    VerifyIdentityError::Rejected("the proof was made for another join");
+pub(crate) const EXPIRED: VerifyIdentityError = VerifyIdentityError::Rejected("the proof has expired");
+pub(crate) const NOT_A_MEMBER: VerifyIdentityError =
+    VerifyIdentityError::Rejected("the instance is not a running machine of this cluster");
 
-/// The two halves of one provider's scheme.
+/// A cloud provider's scheme for creating and verifying instance identity proofs.
 #[async_trait::async_trait]
 pub trait InstanceIdentity: Send + Sync {
     /// Runs on the new machine and returns a proof that is valid for `challenge` only. It needs no credentials.
-    async fn prove(&self, metadata: &Metadata, challenge: &str) -> Result<String>;
-    /// Runs on a master. `proof` is untrusted input of at most [`PROOF_BYTES_MAX`].
-    async fn verify(&self, proof: &str, challenge: &str) -> std::result::Result<VerifiedInstance, VerifyError>;
+    async fn prove(&self, metadata: &MetadataClient, challenge: &str) -> Result<String>;
+    /// Runs on a master and returns the instance that created `proof`, which is untrusted input of at most
+    /// `MAX_PROOF_BYTES`.
+    async fn verify(&self, proof: &str, challenge: &str) -> std::result::Result<VerifiedInstance, VerifyIdentityError>;
 }
 
-/// Returns the scheme of the configured provider, or `None` if it has none. Calls nobody yet.
-pub(crate) fn of_provider(settings: &Settings) -> Option<Arc<dyn InstanceIdentity>> {
+/// Returns the instance identity scheme of the configured provider, or `None` if it has none. Makes no request.
+pub(crate) fn scheme_for_provider(settings: &CloudSettings) -> Option<Arc<dyn InstanceIdentity>> {
     crate::install_crypto_provider();
     // Verification only reads, so it does not need the leader's lease.
-    let _calls = Calls::under(|| true);
+    let _calls = CloudApiClient::with_lease(|| true);
     match settings.provider.as_str() {
         #[cfg(feature = "aws")]
-        "aws" => Some(Arc::new(crate::aws::Aws::new(settings, _calls))),
+        "aws" => Some(Arc::new(crate::aws::AwsProvider::new(settings, _calls))),
         #[cfg(feature = "azure")]
-        "azure" => Some(Arc::new(crate::azure::Azure::new(settings, _calls))),
+        "azure" => Some(Arc::new(crate::azure::AzureProvider::new(settings, _calls))),
         #[cfg(feature = "gcp")]
-        "gcp" => Some(Arc::new(crate::gcp::Gcp::new(settings, _calls))),
+        "gcp" => Some(Arc::new(crate::gcp::GcpProvider::new(settings, _calls))),
         _ => None,
     }
 }
@@ -96,44 +100,50 @@ pub fn challenge(pin: &str, nonce: &str) -> String {
 /// Gets a proof of this machine's identity from its metadata server.
 ///
 /// # Errors
-/// When the provider has no instance identity, or the metadata server does not answer.
-pub async fn prove(settings: &Settings, challenge: &str) -> Result<String> {
-    match of_provider(settings).zip(Metadata::of(&settings.provider).await?) {
+/// Fails if the provider has no instance identity, or if the request to the metadata server fails.
+pub async fn prove(settings: &CloudSettings, challenge: &str) -> Result<String> {
+    match scheme_for_provider(settings).zip(MetadataClient::for_provider(&settings.provider).await?) {
         Some((identity, metadata)) => identity.prove(&metadata, challenge).await,
-        None => Err(Cause::Invalid.because(format!("cloud provider {:?} has no instance identity", settings.provider))),
+        None => Err(CloudErrorKind::Invalid
+            .with_message(format!("cloud provider {:?} has no instance identity", settings.provider))),
     }
 }
 
-/// Verifies proofs within limits of size, concurrency and time.
-pub struct Verifier {
+/// Verifies instance identity proofs, with limits on size, concurrency and time.
+pub struct InstanceIdentityVerifier {
     identity: Arc<dyn InstanceIdentity>,
     permits: Semaphore,
 }
 
-impl Verifier {
+impl InstanceIdentityVerifier {
     /// Wraps a provider's scheme.
     pub fn new(identity: Arc<dyn InstanceIdentity>) -> Self {
-        Self { identity, permits: Semaphore::new(CONCURRENT_VERIFICATIONS_MAX) }
+        Self { identity, permits: Semaphore::new(MAX_CONCURRENT_VERIFICATIONS) }
     }
 
     /// Returns the verifier of the configured provider, or `None` if that has no instance identity.
-    pub fn for_provider(settings: &Settings) -> Option<Self> {
-        of_provider(settings).map(Self::new)
+    pub fn for_provider(settings: &CloudSettings) -> Option<Self> {
+        scheme_for_provider(settings).map(Self::new)
     }
 
     /// Returns the instance that made `proof` for `challenge`.
     ///
     /// # Errors
-    /// See [`VerifyError`].
-    pub async fn verify(&self, proof: &str, challenge: &str) -> std::result::Result<VerifiedInstance, VerifyError> {
-        if proof.len() > PROOF_BYTES_MAX {
-            return Err(VerifyError::Rejected("the proof is too large"));
+    /// Fails if the proof is invalid, or if the request to the cloud fails or times out.
+    pub async fn verify(
+        &self,
+        proof: &str,
+        challenge: &str,
+    ) -> std::result::Result<VerifiedInstance, VerifyIdentityError> {
+        if proof.len() > MAX_PROOF_BYTES {
+            return Err(VerifyIdentityError::Rejected("the proof is too large"));
         }
         let verification = async {
-            let _permit = self.permits.acquire().await.map_err(crate::calls::unavailable)?;
+            let _permit = self.permits.acquire().await.map_err(crate::api_client::unavailable)?;
             self.identity.verify(proof, challenge).await
         };
-        let timed_out = |_| Cause::Unavailable.because("the verification of an instance identity timed out");
+        let timed_out =
+            |_| CloudErrorKind::Unavailable.with_message("the verification of an instance identity timed out");
         tokio::time::timeout(VERIFICATION_TIMEOUT, verification).await.map_err(timed_out)?
     }
 }

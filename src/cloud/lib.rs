@@ -1,22 +1,24 @@
-//! The cloud controller's acting half: providers, and the loop that carries the journal out through one of them.
+//! Cloud providers, and the cloud controller loop that executes the effect journal through one of them.
 //!
 //! ```text
-//! controller ── control::cloud (what is wanted) ── replica
-//!     └─▶ Provider: aws · azure · gcp ─▶ calls (lease, throttling) ─▶ HTTPS        agent: a machine's own metadata server
+//! controller ── control::cloud (desired state) ── replica
+//!     └─▶ provider: aws · azure · gcp ─▶ api_client (lease, throttling) ─▶ HTTPS        agent: a machine's own metadata server
 //!                   external ─▶ gRPC
 //! ```
 //!
-//! Credentials and signatures are the providers' own libraries'. Their generated clients are not used: we need some sixty
-//! calls of thousands, and would compile all. **Invariant:** a provider remembers nothing of what it has made, and changes nothing that
-//! does not carry the cluster's id.
+//! Credentials and request signing come from the providers' own libraries. Their generated clients are not used,
+//! because hactl needs about sixty of thousands of calls and would have to compile all of them.
+//!
+//! **Invariant:** a provider keeps no record of the resources it created, and modifies only resources tagged with the
+//! cluster ID.
 #![cfg_attr(not(all(feature = "aws", feature = "azure", feature = "gcp")), allow(dead_code))]
 
 pub mod agent;
+mod api_client;
 #[cfg(feature = "aws")]
 mod aws;
 #[cfg(feature = "azure")]
 mod azure;
-mod calls;
 pub mod contract;
 mod controller;
 pub mod environment;
@@ -29,52 +31,62 @@ mod tests;
 
 use std::sync::Arc;
 
+pub use api_client::{CloudApiClient, retry_transient};
 #[cfg(feature = "aws")]
 pub use aws::credentials::CredentialCache as AwsCredentialCache;
-pub use calls::{Calls, patiently};
-use control::cloud::Settings;
-use control::cloud::model::{Cause, Instance, Inventory, Made, Problem, Resource, Shape};
-pub use controller::{Controller, Host};
+use control::cloud::CloudSettings;
+use control::cloud::model::{
+    CloudError, CloudErrorKind, CloudInstance, CloudInventory, CloudResource, CloudResourceOutputs, MachineTypeInfo,
+};
+pub use controller::{CloudController, CloudControllerHost};
 use serde_json::Value;
 
-pub type Result<T> = std::result::Result<T, Problem>;
+/// Result of a call to a cloud provider.
+pub type Result<T> = std::result::Result<T, CloudError>;
 
 /// The tag or label whose value is the cluster's id.
 const CLUSTER_TAG: &str = "hactl-cluster";
-/// And that of instances whose value is the name of their pool.
+/// The instance tag or label whose value is the name of the instance's pool.
 const POOL_TAG: &str = "hactl-pool";
 
-/// One cluster's part of one region. Every method may be broken off anywhere and called again, by this process or another;
-/// [`contract`] says the rest.
+/// Manages the cloud resources of one cluster in one region.
+///
+/// Every method may be cancelled at any point and called again, by this process or another. [`contract`] checks the
+/// other requirements.
 #[async_trait::async_trait]
-pub trait Provider: Send + Sync {
-    /// The cluster's, as they were a moment ago. Of the `doubted` ids the answer is certain: one that is left out is gone for good.
-    async fn instances(&self, doubted: &[String]) -> Result<Vec<Instance>>;
-    async fn shape(&self, machine_type: &str) -> Result<Shape>;
-    /// Makes what is missing and changes what differs. [`Cause::Pending`]: call again.
-    async fn ensure(&self, name: &str, resource: &Resource) -> Result<Made>;
-    /// With all its parts, also those of earlier versions of it. A network takes all that the cluster has along, the masters first.
-    async fn remove(&self, name: &str, resource: &Resource) -> Result<()>;
-    /// Disks stand under `disk`; those of machines themselves do not.
-    async fn inventory(&self) -> Result<Inventory>;
+pub trait CloudProvider: Send + Sync {
+    /// Lists the cluster's instances. The list may be slightly stale, except for the given IDs: if one of those is
+    /// missing from the result, that instance is permanently gone.
+    async fn instances(&self, doubted: &[String]) -> Result<Vec<CloudInstance>>;
+    /// Returns the CPU, memory, disk limit and available zones of a machine type.
+    async fn shape(&self, machine_type: &str) -> Result<MachineTypeInfo>;
+    /// Creates the resource or updates it to match `resource`. The error [`Cause::Pending`] means that the caller
+    /// should retry.
+    async fn ensure(&self, name: &str, resource: &CloudResource) -> Result<CloudResourceOutputs>;
+    /// Deletes a resource with all its parts, including those of earlier versions. Deleting a network deletes every
+    /// resource of the cluster, starting with the masters.
+    async fn remove(&self, name: &str, resource: &CloudResource) -> Result<()>;
+    /// Lists the cluster's cloud resources by kind. Disks of PersistentVolumes are listed under `disk`; boot disks are
+    /// not.
+    async fn inventory(&self) -> Result<CloudInventory>;
 }
 
-/// Calls nobody yet.
+/// Creates the provider that the settings select, without making any request.
 ///
 /// # Errors
-/// Names the setting that is wrong.
-pub fn from_config(settings: &Settings, calls: Arc<Calls>) -> Result<Arc<dyn Provider>> {
-    check(settings)?;
+/// Returns an error that names the invalid setting.
+pub fn from_config(settings: &CloudSettings, calls: Arc<CloudApiClient>) -> Result<Arc<dyn CloudProvider>> {
+    validate_settings(settings)?;
     install_crypto_provider();
     Ok(match settings.provider.as_str() {
         #[cfg(feature = "aws")]
-        "aws" => Arc::new(aws::Aws::new(settings, calls)),
+        "aws" => Arc::new(aws::AwsProvider::new(settings, calls)),
         #[cfg(feature = "azure")]
-        "azure" => Arc::new(azure::Azure::new(settings, calls)),
+        "azure" => Arc::new(azure::AzureProvider::new(settings, calls)),
         #[cfg(feature = "gcp")]
-        "gcp" => Arc::new(gcp::Gcp::new(settings, calls)),
-        "external" => Arc::new(external::Client::new(settings, calls)?),
-        other => return Err(Cause::Invalid.because(format!("cloud-provider: this build has no {other}"))),
+        "gcp" => Arc::new(gcp::GcpProvider::new(settings, calls)),
+        "external" => Arc::new(external::ExternalProviderClient::new(settings, calls)?),
+        other => return Err(CloudErrorKind::Invalid.with_message(format!("cloud-provider: this build has no {other}"))),
     })
 }
 
@@ -84,9 +96,9 @@ fn install_crypto_provider() {
     let _ = rustls::crypto::ring::default_provider().install_default();
 }
 
-fn check(Settings { provider, cluster, region, project, .. }: &Settings) -> Result<()> {
+fn validate_settings(CloudSettings { provider, cluster, region, project, .. }: &CloudSettings) -> Result<()> {
     let is_name = |text: &str| objects::names::subdomain(text).is_empty() && !text.contains('.');
-    Err(Cause::Invalid.because(match provider.as_str() {
+    Err(CloudErrorKind::Invalid.with_message(match provider.as_str() {
         _ if !is_name(cluster) || cluster.len() > 17 || !cluster.starts_with(char::is_alphabetic) => {
             "cloud-cluster: must be up to 17 of a-z, 0-9 and -, a letter first"
         }
@@ -99,50 +111,53 @@ fn check(Settings { provider, cluster, region, project, .. }: &Settings) -> Resu
     }))
 }
 
-/// Whether what a cloud has is as `wanted` says. Clouds add fields, leave out empty ones, order lists anew, and spell links out.
-fn covers(has: &Value, wanted: &Value) -> bool {
-    match (has, wanted) {
+/// Returns whether a resource read from the cloud matches the desired one. The comparison tolerates added fields,
+/// omitted empty fields, reordered lists and links expanded to full URLs.
+fn matches_desired(actual: &Value, desired: &Value) -> bool {
+    match (actual, desired) {
         (_, Value::Null) | (Value::Null, Value::Bool(false)) => true,
-        (_, Value::Object(fields)) => fields.iter().all(|(name, wanted)| covers(&has[name], wanted)),
-        (Value::Null, Value::Array(wanted)) => wanted.is_empty(),
-        (Value::Array(has), Value::Array(wanted)) => {
-            has.len() == wanted.len() && wanted.iter().all(|wanted| has.iter().any(|has| covers(has, wanted)))
+        (_, Value::Object(fields)) => fields.iter().all(|(name, desired)| matches_desired(&actual[name], desired)),
+        (Value::Null, Value::Array(desired)) => desired.is_empty(),
+        (Value::Array(actual), Value::Array(desired)) => {
+            actual.len() == desired.len()
+                && desired.iter().all(|desired| actual.iter().any(|actual| matches_desired(actual, desired)))
         }
-        (Value::String(has), Value::String(wanted)) => {
-            has.eq_ignore_ascii_case(wanted) || wanted.starts_with("projects/") && has.ends_with(wanted)
+        (Value::String(actual), Value::String(desired)) => {
+            actual.eq_ignore_ascii_case(desired) || desired.starts_with("projects/") && actual.ends_with(desired)
         }
-        _ => has == wanted,
+        _ => actual == desired,
     }
 }
 
-/// Of a path or an id.
-fn last(path: &str) -> &str {
+/// Returns the last segment of a path or resource ID.
+fn last_segment(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
-/// `None` for what is not there.
-fn found<T>(result: Result<T>) -> Result<Option<T>> {
+/// Converts a `NotFound` error to `None`.
+fn ignore_not_found<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
-        Err(problem) if problem.cause == Cause::NotFound => Ok(None),
+        Err(error) if error.cause == CloudErrorKind::NotFound => Ok(None),
         other => other.map(Some),
     }
 }
 
-/// For removing: what is another's is as good as not there.
-fn own<T>(result: Result<Option<T>>) -> Result<Option<T>> {
-    result.or_else(|problem| if problem.cause == Cause::NotOurs { Ok(None) } else { Err(problem) })
+/// Converts a `NotOurs` error to `None`, so that deletion treats a resource of another owner as absent.
+fn ignore_not_owned<T>(result: Result<Option<T>>) -> Result<Option<T>> {
+    result.or_else(|error| if error.cause == CloudErrorKind::NotOurs { Ok(None) } else { Err(error) })
 }
 
-fn not_ours(what: impl std::fmt::Display) -> Problem {
-    Cause::NotOurs.because(format!("{what} is there already, and does not carry this cluster's id"))
+fn not_owned_error(what: impl std::fmt::Display) -> CloudError {
+    CloudErrorKind::NotOurs.with_message(format!("{what} already exists and is not tagged with this cluster's id"))
 }
 
-fn lost_disk(id: &str) -> Problem {
-    Cause::NotFound.because(format!(
-        "disk {id} was deleted by someone else, and no empty one takes its place; delete the claim to begin anew"
+fn disk_deleted_error(id: &str) -> CloudError {
+    CloudErrorKind::NotFound.with_message(format!(
+        "disk {id} was deleted externally and is not recreated; delete the claim to start with an empty disk"
     ))
 }
 
-fn unknown_type(machine_type: &str, region: &str) -> Problem {
-    Cause::Invalid.because(format!("no zone of region {region} has the machine type {machine_type}; check both names"))
+fn unknown_machine_type_error(machine_type: &str, region: &str) -> CloudError {
+    CloudErrorKind::Invalid
+        .with_message(format!("no zone of region {region} has the machine type {machine_type}; check both names"))
 }

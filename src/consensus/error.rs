@@ -1,25 +1,26 @@
-//! Why consensus could not do what was asked, named for what the caller can do.
+//! The error type of the consensus crate.
 
 use replica::MemberId;
 
+/// An error from a consensus operation. The variants distinguish what the caller can do about it.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// What is on disk cannot be trusted. The message names the cause and the cure; do not start this member.
+    /// The data on disk is corrupt, and this member must not start. The message names the cause and the remedy.
     #[error("{0}")]
     Corrupt(String),
     /// The data directory belongs to another member or cluster.
     #[error("{0}")]
     Mismatch(String),
-    /// Only the leader can do this: ask it, if one is known.
+    /// The operation needs the leader. The caller should retry at `leader`, if one is known.
     #[error("this member does not lead; the leader is {}", match .leader { Some(id) => id.to_string(), None => "unknown".into() })]
     NotLeader { leader: Option<MemberId> },
-    /// The request makes no sense for the present membership.
+    /// The request is invalid for the current membership.
     #[error("{0}")]
     Invalid(String),
-    /// It did not happen within the limit; it may still happen.
+    /// The operation timed out. It may still take effect.
     #[error("{0}")]
     Timeout(String),
-    /// The disk failed. The member stops; it must be started again from disk.
+    /// A disk operation failed. The member stops and must be reopened from disk.
     #[error("storage: {0}")]
     Storage(String),
     /// Consensus is shutting down or has stopped.

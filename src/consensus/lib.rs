@@ -1,58 +1,38 @@
-//! The replicated log: openraft over RocksDB. Implements [`replica::Backend`], so that the rest of a master sees only a
-//! [`replica::Replica`]; nothing outside this crate names openraft or RocksDB.
+//! The replicated log: openraft on top of RocksDB. Implements [`replica::Backend`], so the rest of a master sees only a
+//! [`replica::Replica`]. No other crate depends on openraft or RocksDB.
 //!
 //! ```text
 //!   propose ──▶ batcher ──one entry──▶ openraft ──▶ log/ (synced by the storage thread) ──▶ majority
 //!      │           │ a follower's batcher sends its batch to the leader's                      │ committed
-//!      ◀─outcomes──┴───────── state machine: apply in memory, publish the root ◀───────────────┘
+//!      ◀─outcomes──┴───────── state machine: apply in memory, publish the state ◀──────────────┘
 //!                                   └──rows──▶ state/ (no WAL; the log replays what a crash loses)
 //! ```
 //!
-//! Not here: what a command means (`state`), TLS and gRPC (`rpc`), which member may join (`master`). A master hands in a
-//! [`PeerTransport`] and delegates the raft part of its peer service to [`Peers`].
+//! Out of scope: the meaning of commands (`state`), TLS and gRPC (`rpc`), and which members may join (`master`). A
+//! master provides a [`PeerTransport`] and delegates the Raft calls of its peer service to `RaftPeerService`.
 //!
 //! **Invariant:** a write is acknowledged only after a majority has synced it; a deposed leader writes nothing.
 
-mod batcher;
-mod clock;
-mod disk;
 mod error;
-mod kept;
-mod leadership;
 mod log;
-mod members;
-mod network;
 mod node;
-mod peers;
-mod quarantine;
-mod random;
-mod reads;
 pub mod recovery;
-mod refill;
-mod room;
-mod rows;
 mod runtime;
-mod snapshot;
 mod state_machine;
-mod state_store;
 pub mod storage;
 mod supervisor;
-mod ticks;
-mod timers;
-pub mod transport;
-mod types;
-mod wire;
 
+pub mod raft;
 #[cfg(test)]
 mod tests;
 
-pub use disk::SyncFigures;
 pub use error::Error;
-pub use members::{MemberState, Role, Status};
-pub use node::{Config, Consensus, start, start_here, start_on};
-pub use peers::Peers;
-pub use random::seed_thread;
+pub use node::{Config, ConsensusNode, start, start_on_current_runtime, start_with_storage};
+pub use raft::async_runtime::seed_thread;
+pub use raft::members::{ConsensusStatus, MemberProgress, RaftRole};
+pub use raft::peers::RaftPeerService;
+pub use raft::timers::MeasuredRaftTiming;
+pub use raft::transport::{PeerTransport, RaftSnapshotChunk};
+pub use raft::types::RaftMember;
 pub use runtime::NAME as THREAD_NAME;
-pub use timers::Timing;
-pub use transport::{Chunk, PeerTransport};
-pub use types::Member;
+pub use storage::disk_space::SyncLatencyStats;

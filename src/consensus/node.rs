@@ -1,4 +1,4 @@
-//! One member: opens the disk, starts openraft and the tasks around it, and is the [`replica::Backend`] of this process.
+//! A running Raft member. Opens the storage, starts openraft and its helper tasks, and implements [`replica::Backend`].
 //!
 //! Consensus has a runtime of its own, so that nothing else in the process delays a heartbeat.
 
@@ -11,72 +11,81 @@ use openraft::SnapshotPolicy;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use prost::Message as _;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-use replica::hub::Hub;
-use replica::{Backend, Leadership, MemberId, Replica, Term};
-use state::{Command, Outcome, Refusal, Revision, State};
+use replica::hub::WatchHub;
+use replica::{LeadershipStatus, MemberId, Replica, ReplicaBackend, Term};
+use state::{ApplyError, Command, CommandOutcome, Revision, State};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::Error;
-use crate::batcher::{Attempt, Batcher, COMMAND_BYTES, LIMIT, Parts};
-use crate::disk::Disk;
-use crate::kept::Kept;
-use crate::leadership::{Contact, Watcher};
-use crate::log::{LogStore, Owner};
-use crate::members::{MemberState, Status};
-use crate::network::Network;
-use crate::peers::Peers;
-use crate::quarantine;
-use crate::reads::Reads;
-use crate::refill;
-use crate::room::Room;
-use crate::runtime::Runtime;
-use crate::snapshot::Snapshots;
-use crate::state_machine::{Published, StateMachine};
-use crate::state_store::{self, Loaded, Rebuild, StateStore};
-use crate::storage::{Storage, rocks::Rocks};
-use crate::supervisor::{Lasting, Slot};
-use crate::ticks::Ticks;
-use crate::timers::{Timers, Timing};
-use crate::transport::{Change, PeerTransport};
-use crate::types::{Member, Raft};
+use crate::log::retention::LogRetention;
+use crate::log::{LogOwner, RaftLogStore};
+use crate::raft::batcher::{BatcherContext, MAX_COMMAND_BYTES, ProposalBatcher, ProposalResult, REQUEST_TIMEOUT};
+use crate::raft::leadership::{LeaderContact, LeadershipWatcher};
+use crate::raft::members::{ConsensusStatus, MemberProgress};
+use crate::raft::network::PeerConnectionFactory;
+use crate::raft::peer_disks::PeerDiskStatus;
+use crate::raft::peers::RaftPeerService;
+use crate::raft::reads::ReadIndexBatcher;
+use crate::raft::ticks::RaftTicker;
+use crate::raft::timers::{AdaptiveTimers, MeasuredRaftTiming};
+use crate::raft::transport::{MembershipChange, PeerTransport};
+use crate::raft::types::{RaftHandle, RaftMember};
+use crate::recovery::quarantine;
+use crate::runtime::ConsensusRuntime;
+use crate::state_machine::repair;
+use crate::state_machine::snapshot::RaftSnapshotStore;
+use crate::state_machine::store::{self, LoadedState, RebuildSources, StateStore};
+use crate::state_machine::{ClusterStateMachine, PublishedState};
+use crate::storage::disk_space::DiskMonitor;
+use crate::storage::{StorageBackend, rocks::RocksStorage};
+use crate::supervisor::{MemberContext, RaftSupervisor};
 
-/// Between two tries of a proposal or read while there is no leader, unless leadership changes before.
-const RETRY: Duration = Duration::from_millis(20);
+/// Interval between retries of a proposal or read while there is no leader. A leadership change ends the wait early.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a read waits on a member whose disk is full.
-const READ_FULL: Duration = Duration::from_secs(1);
+/// Timeout for a linearizable read on a member whose disk is full.
+const DISK_FULL_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Configuration of one Raft member.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Holds `log/`, `log.synced`, `state/` and `snapshots/`.
+    /// Directory that holds `log/`, `log.synced`, `state/` and `snapshots/`.
     pub data_dir: PathBuf,
+    /// Id of the cluster. The member refuses to start on a data directory of another cluster.
     pub cluster_id: String,
-    pub member: Member,
-    /// This and the election times are lower bounds: on slow links they are stretched by one factor.
+    /// Id, name and addresses of this member.
+    pub member: RaftMember,
+    /// Heartbeat interval, in milliseconds. On slow links it is scaled up by the same factor as the election timeouts.
     pub heartbeat_ms: u64,
-    /// An election begins after the maximum plus a random part between the two; the maximum is also the leader's lease.
+    /// Lower end of the random part of the election timeout, in milliseconds. An election begins after the leader lease
+    /// plus a random time between this and `election_ms_max`.
     pub election_ms_min: u64,
+    /// Upper end of the random part of the election timeout, in milliseconds. It is also the duration of the leader
+    /// lease.
     pub election_ms_max: u64,
-    /// A snapshot is taken after so many entries, or so many bytes of them.
+    /// Number of log entries after which a snapshot is taken.
     pub snapshot_entries: u64,
+    /// Total size of log entries, in bytes, after which a snapshot is taken.
     pub snapshot_bytes: u64,
-    /// Entries kept behind a snapshot, for members that are a little late, as long as they are at most half of
+    /// Number of log entries retained after a snapshot for lagging followers, up to a total size of half of
     /// `snapshot_bytes`.
     pub keep_entries: u64,
-    /// Commands that go into one log entry together; a single larger one has an entry of its own.
+    /// Maximum size of the commands batched into one log entry, in bytes. A single larger command gets its own entry.
     pub batch_bytes: usize,
-    /// For proposal ids: must differ at every start.
+    /// Seed for generating proposal ids. It must be different at every start.
     pub seed: u64,
-    /// The newest version of the state whose rules this member follows: a simulated member may be of an older build.
+    /// The newest state version that this member supports. The simulation lowers it to model an older build.
     pub newest_version: u32,
-    /// Bytes free on the file system of `data_dir` below which this member takes nothing new; 0: it is not watched.
+    /// Free space on the file system of `data_dir`, in bytes, below which this member rejects writes. Zero disables the
+    /// check.
     pub disk_reserve: u64,
 }
 
 impl Config {
-    pub fn new(data_dir: impl Into<PathBuf>, cluster_id: impl Into<String>, member: Member, seed: u64) -> Self {
+    /// Creates a configuration with the default timers and limits.
+    pub fn new(data_dir: impl Into<PathBuf>, cluster_id: impl Into<String>, member: RaftMember, seed: u64) -> Self {
         Self {
             data_dir: data_dir.into(),
             cluster_id: cluster_id.into(),
@@ -94,7 +103,7 @@ impl Config {
         }
     }
 
-    fn raft(&self) -> Result<openraft::Config, Error> {
+    fn to_openraft(&self) -> Result<openraft::Config, Error> {
         let config = openraft::Config {
             cluster_name: self.cluster_id.clone(),
             heartbeat_interval: self.heartbeat_ms,
@@ -107,9 +116,9 @@ impl Config {
             max_payload_entries: 256,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_entries),
             replication_lag_threshold: self.snapshot_entries.saturating_mul(2),
-            // What goes is decided here, by bytes too: see `purge_behind_snapshots`.
+            // This crate purges the log itself, also by size: see `purge_behind_snapshots`.
             max_in_snapshot_log_to_keep: u64::MAX,
-            // The defaults reserve room for tens of thousands of messages.
+            // The defaults allocate capacity for tens of thousands of messages.
             api_channel_size: Some(4096),
             notification_channel_size: Some(4096),
             state_machine_channel_size: Some(256),
@@ -120,83 +129,109 @@ impl Config {
     }
 }
 
-/// What all tasks and handles of one member share, from one opening of its disk to the next.
-pub(crate) struct Inner {
+/// One running instance of openraft with its open databases. It is replaced when the storage is reopened after a disk
+/// failure.
+pub(crate) struct RaftInstance {
+    /// Raft id of this member.
     pub id: MemberId,
-    pub raft: Raft,
+    /// Handle to openraft.
+    pub raft: RaftHandle,
+    /// Transport for the RPCs to other members.
     pub transport: Arc<dyn PeerTransport>,
-    pub storage: Arc<dyn Storage>,
+    /// The storage backend: RocksDB or a simulated disk.
+    pub storage: Arc<dyn StorageBackend>,
+    /// Directory that holds the log, the state and the snapshots.
     pub data_dir: PathBuf,
-    pub published: Arc<Published>,
-    pub snapshots: Arc<Snapshots>,
-    pub contact: Arc<Contact>,
-    pub timers: Arc<Timers>,
-    pub batcher: Batcher,
-    pub reads: Reads,
-    leadership: watch::Receiver<Leadership>,
-    pub disk: Arc<Disk>,
-    room: Arc<Room>,
+    /// The applied state that readers see.
+    pub published: Arc<PublishedState>,
+    /// The snapshots on disk.
+    pub snapshots: Arc<RaftSnapshotStore>,
+    /// Time of the last message from a leader.
+    pub contact: Arc<LeaderContact>,
+    /// The adaptive Raft timers.
+    pub timers: Arc<AdaptiveTimers>,
+    /// Batches proposals into log entries.
+    pub batcher: ProposalBatcher,
+    /// Serves linearizable reads.
+    pub reads: ReadIndexBatcher,
+    leadership: watch::Receiver<LeadershipStatus>,
+    /// Monitor of this member's disk.
+    pub disk: Arc<DiskMonitor>,
+    peer_disks: Arc<PeerDiskStatus>,
     random: Arc<Mutex<StdRng>>,
-    member: Member,
-    log: LogStore,
+    member: RaftMember,
+    log: RaftLogStore,
     store: StateStore,
 }
 
-/// A running member.
-pub struct Consensus {
-    slot: Arc<Slot>,
-    /// `None` once stopped, and where it runs on that of its maker.
-    runtime: Mutex<Option<Runtime>>,
+/// Handle to a running Raft member: membership changes, status and shutdown.
+pub struct ConsensusNode {
+    supervisor: Arc<RaftSupervisor>,
+    /// The dedicated consensus runtime. `None` after stopping, or if the member runs on the caller's runtime.
+    runtime: Mutex<Option<ConsensusRuntime>>,
     handle: Handle,
 }
 
-/// Starts this member from its data directory, which a first start fills. It takes part once [`Consensus::initialize`]
-/// made it the first member or a leader added it.
-pub async fn start(config: Config, transport: Arc<dyn PeerTransport>) -> Result<Consensus, Error> {
-    start_on(config, transport, Rocks::new()).await
+/// Starts a member from its data directory, which is initialized on the first start. The member takes part in Raft once
+/// `initialize` has made it the first member or a leader has added it.
+///
+/// # Errors
+/// Fails if the data directory is corrupt, belongs to another member or cannot be opened, or if the configuration is
+/// invalid.
+pub async fn start(config: Config, transport: Arc<dyn PeerTransport>) -> Result<ConsensusNode, Error> {
+    start_with_storage(config, transport, RocksStorage::new()).await
 }
 
-/// [`start`] on another disk.
-pub async fn start_on(
+/// Starts a member like [`start`], but on the given storage backend.
+pub async fn start_with_storage(
     config: Config,
     transport: Arc<dyn PeerTransport>,
-    storage: Arc<dyn Storage>,
-) -> Result<Consensus, Error> {
-    let runtime = Runtime::start()?;
+    storage: Arc<dyn StorageBackend>,
+) -> Result<ConsensusNode, Error> {
+    let runtime = ConsensusRuntime::start()?;
     let handle = runtime.handle().clone();
-    let started = handle.spawn(Slot::open(lasting(config, transport, storage))).await;
+    let started = handle.spawn(RaftSupervisor::open(member_context(config, transport, storage))).await;
     let outcome = started.map_err(|error| Error::Stopped(error.to_string())).and_then(|outcome| outcome);
-    Ok(Consensus { slot: outcome?, runtime: Mutex::new(Some(runtime)), handle })
+    Ok(ConsensusNode { supervisor: outcome?, runtime: Mutex::new(Some(runtime)), handle })
 }
 
-/// [`start_on`] among the tasks of the present runtime: a simulation has many members in one thread.
-pub async fn start_here(
+/// Starts a member on the caller's Tokio runtime instead of a dedicated one, so that a simulation can run many members
+/// on one thread.
+pub async fn start_on_current_runtime(
     config: Config,
     transport: Arc<dyn PeerTransport>,
-    storage: Arc<dyn Storage>,
-) -> Result<Consensus, Error> {
-    let slot = Slot::open(lasting(config, transport, storage)).await?;
-    Ok(Consensus { slot, runtime: Mutex::new(None), handle: Handle::current() })
+    storage: Arc<dyn StorageBackend>,
+) -> Result<ConsensusNode, Error> {
+    let supervisor = RaftSupervisor::open(member_context(config, transport, storage)).await?;
+    Ok(ConsensusNode { supervisor, runtime: Mutex::new(None), handle: Handle::current() })
 }
 
-fn lasting(config: Config, transport: Arc<dyn PeerTransport>, storage: Arc<dyn Storage>) -> Lasting {
-    let disk = Disk::new(storage.clone(), &config.data_dir, config.disk_reserve);
-    let leadership = Arc::new(watch::Sender::new(Leadership::default()));
+fn member_context(
+    config: Config,
+    transport: Arc<dyn PeerTransport>,
+    storage: Arc<dyn StorageBackend>,
+) -> MemberContext {
+    let disk = DiskMonitor::new(storage.clone(), &config.data_dir, config.disk_reserve);
+    let leadership = Arc::new(watch::Sender::new(LeadershipStatus::default()));
     let random = Arc::new(Mutex::new(StdRng::seed_from_u64(config.seed)));
-    Lasting { config, transport, storage, disk, leadership, random }
+    MemberContext { config, transport, storage, disk, leadership, random }
 }
 
-/// Opens the disk and starts openraft on it. `published` is what readers saw of an opening before.
-pub(crate) async fn open(lasting: Lasting, published: Option<Arc<Published>>) -> Result<Arc<Inner>, Error> {
-    let Lasting { config, transport, storage, disk, leadership: out, random } = lasting;
+/// Opens the storage and starts openraft on it. `published` is the applied state of the previous instance, if the
+/// storage is being reopened.
+pub(crate) async fn open(
+    context: MemberContext,
+    published: Option<Arc<PublishedState>>,
+) -> Result<Arc<RaftInstance>, Error> {
+    let MemberContext { config, transport, storage, disk, leadership: out, random } = context;
     let id = config.member.id;
-    let owner = Owner { cluster_id: config.cluster_id.clone(), member_id: id };
+    let owner = LogOwner { cluster_id: config.cluster_id.clone(), member_id: id };
     let (dir, files, watched) = (config.data_dir.clone(), storage.clone(), disk.clone());
-    let place = storage.place();
-    let opened = place.call(move || {
-        watched.make_room();
-        let log = LogStore::open(files.as_ref(), watched, &dir, &owner)?;
-        Ok::<_, Error>((Snapshots::open(files, &dir), log))
+    let executor = storage.executor();
+    let opened = executor.call(move || {
+        watched.release_reserve_if_low();
+        let log = RaftLogStore::open(files.as_ref(), watched, &dir, &owner)?;
+        Ok::<_, Error>((RaftSnapshotStore::open(files, &dir), log))
     });
     let (snapshots, log) = opened.await??;
     let loaded = async {
@@ -211,29 +246,29 @@ pub(crate) async fn open(lasting: Lasting, published: Option<Arc<Published>>) ->
             return Err(error);
         }
     };
-    if let Err(error) = snapshots.cover(&log, &store, loaded.applied).await {
+    if let Err(error) = snapshots.ensure_covers_state(&log, &store, loaded.applied).await {
         store.close(false).await;
         log.close().await;
         return Err(error);
     }
     let published = published.unwrap_or_else(|| {
-        let kept = Kept::new(config.keep_entries, config.snapshot_bytes / 2);
-        Arc::new(Published::new(&loaded, config.snapshot_bytes, kept))
+        let retention = LogRetention::new(config.keep_entries, config.snapshot_bytes / 2);
+        Arc::new(PublishedState::new(&loaded, config.snapshot_bytes, retention))
     });
     let covered = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id);
-    published.count_log(&log.take_sizes(), covered, loaded.applied);
-    let machine = StateMachine::new(loaded, published.clone(), store.clone(), snapshots.clone());
-    let room = Arc::new(Room::default());
-    let timers = Arc::new(Timers::new(&config));
-    let raft_config = Arc::new(config.raft()?);
-    let network = Network {
+    published.init_log_sizes(&log.take_sizes(), covered, loaded.applied);
+    let machine = ClusterStateMachine::new(loaded, published.clone(), store.clone(), snapshots.clone());
+    let peer_disks = Arc::new(PeerDiskStatus::default());
+    let timers = Arc::new(AdaptiveTimers::new(&config));
+    let raft_config = Arc::new(config.to_openraft()?);
+    let network = PeerConnectionFactory {
         transport: transport.clone(),
-        room: room.clone(),
+        peer_disks: peer_disks.clone(),
         timers: timers.clone(),
         config: raft_config.clone(),
     };
     let last_at_start = log.last().map(|id| id.index);
-    let raft = timers.clock.clone().scope(Raft::new(id, raft_config, network, log.clone(), machine)).await;
+    let raft = timers.clock.clone().scope(RaftHandle::new(id, raft_config, network, log.clone(), machine)).await;
     let raft = match raft {
         Ok(raft) => raft,
         Err(error) => {
@@ -242,20 +277,20 @@ pub(crate) async fn open(lasting: Lasting, published: Option<Arc<Published>>) ->
             return Err(Error::Storage(format!("cannot start from {}: {error}", config.data_dir.display())));
         }
     };
-    // The metrics begin empty: whoever asks for the members right after the start must find those on disk.
+    // The metrics start out empty. Wait, so that a query right after the start sees the members stored on disk.
     let stopped = |error: String| Error::Stopped(error);
     let members = raft.with_raft_state(|state| state.membership_state.effective().nodes().count()).await;
     let members = members.map_err(|error| stopped(error.to_string()))?;
     let known = raft.metrics().wait_until(|metrics| metrics.membership_config.nodes().count() >= members).await;
     known.map_err(|_| stopped("while starting".into()))?;
 
-    let contact = Arc::new(Contact::new());
+    let contact = Arc::new(LeaderContact::new());
     let leadership = out.subscribe();
     let lease = Duration::from_millis(config.election_ms_max);
     if published.quarantined.get().is_some() {
         raft.runtime_config().elect(false);
     }
-    let ticks = Ticks {
+    let ticks = RaftTicker {
         raft: raft.clone(),
         contact: contact.clone(),
         timers: timers.clone(),
@@ -263,7 +298,7 @@ pub(crate) async fn open(lasting: Lasting, published: Option<Arc<Published>>) ->
         quiet: lease,
     };
     tokio::spawn(ticks.run());
-    let watcher = Watcher {
+    let watcher = LeadershipWatcher {
         id,
         raft: raft.clone(),
         contact: contact.clone(),
@@ -275,19 +310,19 @@ pub(crate) async fn open(lasting: Lasting, published: Option<Arc<Published>>) ->
     tokio::spawn(watcher.run());
     tokio::spawn(snapshot_by_bytes(raft.clone(), published.clone()));
     tokio::spawn(purge_behind_snapshots(raft.clone(), published.clone()));
-    let parts = Parts {
+    let parts = BatcherContext {
         id,
         raft: raft.clone(),
         transport: transport.clone(),
         published: published.clone(),
         disk: disk.clone(),
-        room: room.clone(),
+        peer_disks: peer_disks.clone(),
         batch_bytes: config.batch_bytes,
     };
-    let inner = Arc::new(Inner {
+    let inner = Arc::new(RaftInstance {
         id,
-        batcher: Batcher::start(parts),
-        reads: Reads::start(id, raft.clone(), transport.clone(), published.clone()),
+        batcher: ProposalBatcher::start(parts),
+        reads: ReadIndexBatcher::start(id, raft.clone(), transport.clone(), published.clone()),
         raft,
         transport,
         storage,
@@ -298,62 +333,65 @@ pub(crate) async fn open(lasting: Lasting, published: Option<Arc<Published>>) ->
         timers,
         leadership,
         disk,
-        room,
+        peer_disks,
         random,
         member: config.member,
         log,
         store,
     });
-    tokio::spawn(finish_changes(Arc::downgrade(&inner), inner.leadership.clone()));
+    tokio::spawn(complete_membership_changes(Arc::downgrade(&inner), inner.leadership.clone()));
     Ok(inner)
 }
 
-/// Opens `state/`; one that is damaged is built again, from another member where this one's disk does not suffice.
+/// Opens `state/`. A corrupt database is rebuilt from the local snapshot and log, or else from another member's
+/// snapshot.
 async fn load_state(
     config: &Config,
-    storage: &Arc<dyn Storage>,
+    storage: &Arc<dyn StorageBackend>,
     transport: &Arc<dyn PeerTransport>,
-    log: &LogStore,
-    snapshots: &Arc<Snapshots>,
-) -> Result<(StateStore, Loaded), Error> {
+    log: &RaftLogStore,
+    snapshots: &Arc<RaftSnapshotStore>,
+) -> Result<(StateStore, LoadedState), Error> {
     let (id, data_dir, newest) = (config.member.id, config.data_dir.as_path(), config.newest_version);
-    // Read before it is written anew.
+    // Read the recorded membership before opening the store overwrites it.
     let (files, dir) = (storage.clone(), data_dir.to_owned());
-    let noted = storage.place().call(move || state_store::members(files.as_ref(), &dir)).await?;
-    let others = refill::others(id, log, noted, snapshots);
+    let recorded = storage.executor().call(move || store::members(files.as_ref(), &dir)).await?;
+    let others = repair::other_members(id, log, recorded, snapshots);
     let open = || {
         let (storage, dir, log, snapshots) = (storage.clone(), data_dir.to_owned(), log.clone(), snapshots.clone());
-        let open = storage.place().call(move || {
-            let from_the_start = log.is_from_the_start();
-            let rebuild = Rebuild { from_the_start, purged: log.purged(), snapshots: &snapshots };
+        let open = storage.executor().call(move || {
+            let from_the_start = log.is_complete();
+            let rebuild =
+                RebuildSources { log_is_complete: from_the_start, purged: log.purged(), snapshots: &snapshots };
             StateStore::open(storage, &dir, &rebuild, newest)
         });
         async move { open.await? }
     };
-    let why = match open().await {
-        Err(Error::Corrupt(why)) => why,
+    let reason = match open().await {
+        Err(Error::Corrupt(reason)) => reason,
         outcome => return outcome,
     };
-    let Some(purged) = log.purged().filter(|_| !others.is_empty()) else { return Err(Error::Corrupt(why)) };
-    tracing::error!("{why}");
-    tracing::warn!(
-        "the log of this member is whole: its state is fetched from another member. Check the disk all the same"
-    );
-    let last = refill::fetch(transport.as_ref(), &others, snapshots, purged).await?;
+    let Some(purged) = log.purged().filter(|_| !others.is_empty()) else { return Err(Error::Corrupt(reason)) };
+    tracing::error!("{reason}");
+    tracing::warn!("the Raft log is intact; fetching the state from another member. Check the disk for errors");
+    let last = repair::fetch(transport.as_ref(), &others, snapshots, purged).await?;
     log.clone().drop_conflicting(last).await?;
     open().await
 }
 
-/// Finishes a change of members that an earlier leader left half made, or this one when its lease lapsed.
-async fn finish_changes(inner: std::sync::Weak<Inner>, mut leadership: watch::Receiver<Leadership>) {
+/// Completes a joint-consensus membership change each time this member becomes leader or regains its lease.
+async fn complete_membership_changes(
+    inner: std::sync::Weak<RaftInstance>,
+    mut leadership: watch::Receiver<LeadershipStatus>,
+) {
     loop {
         let leading = leadership.borrow_and_update().leading;
         if leading.is_some() {
             let Some(inner) = inner.upgrade() else { return };
-            if let Err(error) = inner.finish_change().await {
-                tracing::warn!(%error, "a change of members stays half made; trying again");
+            if let Err(error) = inner.leave_joint_consensus().await {
+                tracing::warn!(%error, "failed to complete a membership change; retrying");
                 drop(inner);
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;
             }
         }
@@ -363,62 +401,65 @@ async fn finish_changes(inner: std::sync::Weak<Inner>, mut leadership: watch::Re
     }
 }
 
-/// openraft takes snapshots by entries; large entries make one due earlier.
-async fn snapshot_by_bytes(raft: Raft, published: Arc<Published>) {
+/// Triggers a snapshot when the log has grown by `snapshot_bytes`. openraft itself counts only entries.
+async fn snapshot_by_bytes(raft: RaftHandle, published: Arc<PublishedState>) {
     loop {
         published.snapshot_wanted.notified().await;
         if raft.trigger().snapshot().await.is_err() {
-            // Perhaps the next opening of the disk listens already.
+            // Pass the notification on: the next instance may already be waiting for it.
             published.snapshot_wanted.notify_one();
             return;
         }
     }
 }
 
-/// Drops from the log what a snapshot covers, but for what is kept; takes the next one where it is due already.
-async fn purge_behind_snapshots(raft: Raft, published: Arc<Published>) {
+/// After each snapshot, purges the log entries that it covers except the retained ones, and requests the next snapshot
+/// if one is already due.
+async fn purge_behind_snapshots(raft: RaftHandle, published: Arc<PublishedState>) {
     let mut metrics = raft.metrics();
     loop {
         let upto = published.snapshot_taken().await;
-        // Until openraft has taken note of it, nothing can go.
-        let noted = metrics.wait_until(|metrics| metrics.snapshot.is_some_and(|id| id.index >= upto)).await;
-        if noted.is_err() {
+        // Nothing can be purged until openraft has registered the snapshot.
+        let recorded = metrics.wait_until(|metrics| metrics.snapshot.is_some_and(|id| id.index >= upto)).await;
+        if recorded.is_err() {
             return;
         }
-        // openraft does not take one while it takes another.
-        published.ask_for_snapshot();
-        if let Some(beyond) = published.beyond_kept()
-            && raft.trigger().purge_log(beyond.min(upto)).await.is_err()
+        // openraft ignores snapshot requests while it is building one, so repeat the request.
+        published.request_snapshot_if_due();
+        if let Some(last_purgeable) = published.last_purgeable()
+            && raft.trigger().purge_log(last_purgeable.min(upto)).await.is_err()
         {
             return;
         }
     }
 }
 
-impl Consensus {
-    /// The handle for everything above.
+impl ConsensusNode {
+    /// Returns the handle through which the rest of the master proposes, reads and watches.
     pub fn replica(&self) -> Replica {
-        Replica::new(self.slot.clone())
+        Replica::new(self.supervisor.clone())
     }
 
-    /// What other members call.
-    pub fn peers(&self) -> Peers {
-        Peers(self.slot.clone())
+    /// Returns the handler for Raft RPCs from other members.
+    pub fn peers(&self) -> RaftPeerService {
+        RaftPeerService(self.supervisor.clone())
     }
 
-    /// The runtime on which the peer port should be served too, so that nothing else delays its heartbeats.
+    /// Returns the consensus runtime. The peer port should be served on it too, so that nothing else delays heartbeats.
     pub fn runtime(&self) -> &Handle {
         &self.handle
     }
 
+    /// Returns the Raft id of this member.
     pub fn id(&self) -> MemberId {
-        self.slot.now().id
+        self.supervisor.current().id
     }
 
-    /// Makes this the first and only member of a new cluster. Nothing if it is a member already.
+    /// Bootstraps a new cluster with this member as its only voter, and waits until it leads. Does nothing if the
+    /// member is already initialized.
     pub async fn initialize(&self) -> Result<(), Error> {
         let stopped = |error: String| Error::Stopped(error);
-        let inner = self.slot.now();
+        let inner = self.supervisor.current();
         if inner.raft.is_initialized().await.map_err(|error| stopped(error.to_string()))? {
             return Ok(());
         }
@@ -432,144 +473,159 @@ impl Consensus {
         Ok(())
     }
 
-    /// Adds a member that receives everything and votes on nothing, or changes a member's addresses. Asks the leader.
-    pub async fn add_learner(&self, member: Member) -> Result<(), Error> {
-        self.slot.now().change(Change::AddLearner(member)).await
+    /// Adds a non-voting member, or updates the addresses of an existing member. The request is forwarded to the
+    /// leader.
+    pub async fn add_learner(&self, member: RaftMember) -> Result<(), Error> {
+        self.supervisor.current().change(MembershipChange::AddLearner(member)).await
     }
 
-    /// Makes a learner a voter as soon as it has caught up. Asks the leader.
+    /// Promotes a learner to voter once it has caught up. The request is forwarded to the leader.
     pub async fn promote(&self, id: MemberId) -> Result<(), Error> {
-        self.slot.now().change(Change::Promote(id)).await
+        self.supervisor.current().change(MembershipChange::Promote(id)).await
     }
 
-    /// Removes a member; a leader hands over first. Asks the leader. Its id is never used again.
+    /// Removes a member; a leader transfers leadership first. The request is forwarded to the leader. The member's id
+    /// is never reused.
     pub async fn remove(&self, id: MemberId) -> Result<(), Error> {
-        self.slot.now().change(Change::Remove(id)).await
+        self.supervisor.current().change(MembershipChange::Remove(id)).await
     }
 
-    /// Hands leadership to a voter, or (0) to the one that is furthest. Only the leader can.
+    /// Transfers leadership to voter `to`, or to the most up-to-date voter if `to` is 0.
+    ///
+    /// # Errors
+    /// Fails if this member is not the leader, the target is not a live voter, or the transfer times out.
     pub async fn transfer_leader(&self, to: MemberId) -> Result<(), Error> {
-        if to == 0 { self.slot.now().transfer_away().await } else { self.slot.now().transfer_to(to).await }
+        if to == 0 {
+            self.supervisor.current().transfer_to_best_voter().await
+        } else {
+            self.supervisor.current().transfer_to(to).await
+        }
     }
 
-    /// As [`Self::transfer_leader`], asking the leader.
-    pub async fn ask_to_transfer(&self, to: MemberId) -> Result<(), Error> {
-        self.slot.now().change(Change::Transfer(to)).await
+    /// Transfers leadership like [`Self::transfer_leader`], but forwards the request to the leader if necessary.
+    pub async fn request_leader_transfer(&self, to: MemberId) -> Result<(), Error> {
+        self.supervisor.current().change(MembershipChange::Transfer(to)).await
     }
 
-    pub fn members(&self) -> Vec<MemberState> {
-        self.slot.now().members()
+    /// Returns all members with their replication progress, sorted by id.
+    pub fn members(&self) -> Vec<MemberProgress> {
+        self.supervisor.current().members()
     }
 
-    /// The round trip from the leader to its slowest peer, as this member knows it; zero until it is measured.
+    /// Returns the round-trip time from the leader to its slowest peer, as known to this member. Zero until it is
+    /// measured.
     pub fn round_trip(&self) -> Duration {
-        self.slot.now().timers.round_trip()
+        self.supervisor.current().timers.round_trip()
     }
 
-    /// The round trips to the other members, and the timers in force.
-    pub fn timing(&self) -> Timing {
-        self.slot.now().timers.timing()
+    /// Returns the round-trip times to the other members and the Raft timers in effect.
+    pub fn timing(&self) -> MeasuredRaftTiming {
+        self.supervisor.current().timers.timing()
     }
 
-    pub async fn status(&self) -> Result<Status, Error> {
-        let slot = self.slot.clone();
-        let place = slot.now().storage.place();
-        let status = place.call(move || {
-            let mut status = slot.now().status();
-            status.problem = slot.trouble().or(slot.quarantined()).or(status.problem);
+    /// Returns the Raft and storage status of this member.
+    pub async fn status(&self) -> Result<ConsensusStatus, Error> {
+        let supervisor = self.supervisor.clone();
+        let executor = supervisor.current().storage.executor();
+        let status = executor.call(move || {
+            let mut status = supervisor.current().status();
+            status.problem = supervisor.storage_error().or(supervisor.quarantined()).or(status.problem);
             status
         });
         status.await
     }
 
-    /// Why this member takes nothing new: its disk is full, or it failed and is not open again yet.
+    /// Returns the reason why this member rejects writes: its disk is full, or the storage failed and has not been
+    /// reopened yet.
     pub fn disk_problem(&self) -> Option<String> {
-        self.slot.trouble().or_else(|| self.slot.disk.full())
+        self.supervisor.storage_error().or_else(|| self.supervisor.disk.full_reason())
     }
 
+    /// Returns whether the free disk space is below the configured reserve.
     pub fn is_disk_full(&self) -> bool {
-        self.slot.disk.is_full()
+        self.supervisor.disk.is_full()
     }
 
-    /// Waits until this member cannot go on, because what is on its disk cannot be trusted, and says why.
+    /// Waits until this member has stopped permanently because its data is corrupt, and returns the reason.
     pub async fn failed(&self) -> String {
-        self.slot.over().await
+        self.supervisor.wait_fatal_error().await
     }
 
-    /// The hash of this member's state at a revision, if that was lately.
+    /// Returns the hash of this member's state at `revision`, if that revision is recent enough.
     pub fn hash_at(&self, revision: Revision) -> Option<u128> {
-        self.slot.published.hash_at(revision)
+        self.supervisor.published.hash_at(revision)
     }
 
-    /// Why this member's state is shown to nobody any more, with the cure.
+    /// Returns the reason and the remedy if this member is quarantined.
     pub fn quarantined(&self) -> Option<String> {
-        self.slot.quarantined()
+        self.supervisor.quarantined()
     }
 
-    /// This member's state cannot be trusted: it marks itself, hands leadership over and serves nobody, now and after
-    /// every start, until it is replaced. Its log and vote are right, so it goes on following. Can be repeated.
-    pub async fn quarantine(&self, why: &str) {
-        let inner = self.slot.now();
-        if self.slot.quarantined().is_none() {
-            let (marked, why) = (inner.clone(), why.to_owned());
-            let place = marked.storage.place();
-            let marked =
-                place.call(move || quarantine::mark(marked.storage.as_ref(), &marked.data_dir, &marked.member, &why));
-            let Ok(why) = marked.await else { return };
-            // Told twice at once: the first one stays.
-            let _ = self.slot.published.quarantined.set(format!("is quarantined: {why}"));
+    /// Quarantines this member because its state cannot be trusted. It writes a marker file, transfers leadership and
+    /// stops serving, also after restarts, until it is replaced. Its log and vote are intact, so it remains a follower.
+    /// Idempotent.
+    pub async fn quarantine(&self, reason: &str) {
+        let inner = self.supervisor.current();
+        if self.supervisor.quarantined().is_none() {
+            let (marked, reason) = (inner.clone(), reason.to_owned());
+            let executor = marked.storage.executor();
+            let marked = executor
+                .call(move || quarantine::mark(marked.storage.as_ref(), &marked.data_dir, &marked.member, &reason));
+            let Ok(reason) = marked.await else { return };
+            // If two calls race, the first reason is kept.
+            let _ = self.supervisor.published.quarantined.set(format!("is quarantined: {reason}"));
             metrics::gauge!("hactl_state_quarantined").set(1.0);
         }
         inner.raft.runtime_config().elect(false);
-        inner.contact.look_again();
+        inner.contact.notify_watcher();
         let leads = inner.raft.metrics().borrow_watched().current_leader == Some(inner.id);
-        if leads && let Err(error) = self.slot.now().transfer_away().await {
-            tracing::error!("this member is quarantined, and leadership could not be handed over: {error}");
+        if leads && let Err(error) = self.supervisor.current().transfer_to_best_voter().await {
+            tracing::error!("failed to transfer leadership away from this quarantined member: {error}");
         }
     }
 
     /// Takes a snapshot now, in the background.
     pub async fn snapshot(&self) -> Result<(), Error> {
-        self.slot.now().raft.trigger().snapshot().await.map_err(|error| Error::Stopped(error.to_string()))
+        self.supervisor.current().raft.trigger().snapshot().await.map_err(|error| Error::Stopped(error.to_string()))
     }
 
-    /// A planned stop: hands leadership over if it can, then stops and leaves everything on disk.
+    /// Shuts down gracefully: transfers leadership if possible, then stops and flushes everything to disk.
     pub async fn shutdown(&self) {
-        let inner = self.slot.now();
-        let lonely = inner.members().iter().filter(|member| member.voter).count() < 2;
-        if !lonely
+        let inner = self.supervisor.current();
+        let is_only_voter = inner.members().iter().filter(|member| member.voter).count() < 2;
+        if !is_only_voter
             && inner.leadership.borrow().leading.is_some()
-            && let Err(error) = inner.transfer_away().await
+            && let Err(error) = inner.transfer_to_best_voter().await
         {
-            tracing::warn!("stopping as the leader: {error}");
+            tracing::warn!("failed to transfer leadership before stopping: {error}");
         }
         self.stop(true).await;
     }
 
     #[cfg(test)]
-    pub(crate) fn inner(&self) -> Arc<Inner> {
-        self.slot.now()
+    pub(crate) fn inner(&self) -> Arc<RaftInstance> {
+        self.supervisor.current()
     }
 
-    /// Stops at once, as a crash of the process would. For tests and simulations.
+    /// Stops immediately without flushing, like a process crash. Used by tests and simulations.
     pub async fn kill(&self) {
         self.stop(false).await;
     }
 
     async fn stop(&self, flush: bool) {
-        self.slot.begin_to_stop();
+        self.supervisor.begin_shutdown();
         let runtime = self.runtime.lock().unwrap_or_else(PoisonError::into_inner).take();
-        // On its own runtime: the state of openraft's tasks is there.
-        let slot = self.slot.clone();
-        let _ = self.handle.spawn(async move { slot.stop(flush).await }).await;
+        // Stop on the consensus runtime, where openraft's tasks run.
+        let supervisor = self.supervisor.clone();
+        let _ = self.handle.spawn(async move { supervisor.stop(flush).await }).await;
         if let Some(runtime) = runtime {
-            runtime.end().await;
+            runtime.shutdown().await;
         }
     }
 }
 
-impl Inner {
-    /// Waits until the log or the state cannot be written any more, and says why.
+impl RaftInstance {
+    /// Waits until a write to the log or the state fails, and returns the reason.
     pub(crate) async fn failure(&self) -> String {
         let mut metrics = self.raft.metrics();
         tokio::select! {
@@ -577,7 +633,7 @@ impl Inner {
                 Ok(metrics) => metrics.running_state.err().map(|error| error.to_string()).unwrap_or_default(),
                 Err(_) => "consensus has stopped".into(),
             },
-            why = self.store.failure() => why,
+            reason = self.store.failure() => reason,
         }
     }
 
@@ -588,65 +644,67 @@ impl Inner {
         self.log.close().await;
     }
 
-    fn is_over(&self) -> bool {
+    fn is_stopped(&self) -> bool {
         self.raft.metrics().borrow_watched().running_state.is_err()
     }
 
-    /// Why this member takes no proposals.
-    pub(crate) fn refusal(&self) -> Option<String> {
-        let why = self.published.quarantined.get().cloned().or_else(|| self.disk.full())?;
-        Some(format!("member {} {why}", self.id))
+    /// Returns the reason why this member rejects proposals: it is quarantined or its disk is full.
+    pub(crate) fn rejection_reason(&self) -> Option<String> {
+        let reason = self.published.quarantined.get().cloned().or_else(|| self.disk.full_reason())?;
+        Some(format!("member {} {reason}", self.id))
     }
 
-    /// Why this member as the leader can write nothing, if too few of the others have room.
-    pub(crate) fn lacks_room(&self) -> Option<String> {
-        self.room.lacks(&self.raft.metrics().borrow_watched(), self.disk.full())
+    /// Returns the reason why this leader cannot commit, if too few voters have free disk space.
+    pub(crate) fn insufficient_space_reason(&self) -> Option<String> {
+        self.peer_disks.insufficient_space_reason(&self.raft.metrics().borrow_watched(), self.disk.full_reason())
     }
 
-    fn check_able(&self) -> Result<(), replica::Error> {
-        self.lacks_room().or_else(|| self.refusal()).map_or(Ok(()), |why| Err(replica::Error::Unavailable(why)))
+    fn ensure_writable(&self) -> Result<(), replica::Error> {
+        self.insufficient_space_reason()
+            .or_else(|| self.rejection_reason())
+            .map_or(Ok(()), |reason| Err(replica::Error::Unavailable(reason)))
     }
 
-    fn fresh_proposal(&self) -> Bytes {
+    fn new_proposal_id(&self) -> Bytes {
         let mut random = self.random.lock().unwrap_or_else(PoisonError::into_inner);
         random.random::<u128>().to_be_bytes().to_vec().into()
     }
 
     fn encode(&self, mut command: Command) -> Result<Bytes, replica::Error> {
         if command.proposal.is_empty() {
-            command.proposal = self.fresh_proposal();
+            command.proposal = self.new_proposal_id();
         }
         let bytes = command.encode_to_vec();
-        if bytes.len() > COMMAND_BYTES {
+        if bytes.len() > MAX_COMMAND_BYTES {
             return Err(replica::Error::TooLarge(format!(
-                "a command of {} bytes, at most {COMMAND_BYTES}",
+                "a command of {} bytes, at most {MAX_COMMAND_BYTES}",
                 bytes.len()
             )));
         }
         Ok(bytes.into())
     }
 
-    /// Why a read is not answered here although somebody may lead.
-    fn behind(&self) -> Option<String> {
-        let why = self.disk.full()?;
-        Some(format!("member {} {why}. What was written meanwhile only the other masters have", self.id))
+    /// Returns the reason why this member cannot serve a linearizable read even if there is a leader: its disk is full.
+    fn stale_reason(&self) -> Option<String> {
+        let reason = self.disk.full_reason()?;
+        Some(format!("member {} {reason}. What was written meanwhile only the other masters have", self.id))
     }
 
-    /// Until leadership changes, or a little while.
-    async fn before_retry(&self, leadership: &mut watch::Receiver<Leadership>, deadline: Instant) {
-        let until = deadline.min(Instant::now() + RETRY);
+    /// Waits for a leadership change or for the retry interval, whichever comes first.
+    async fn wait_before_retry(&self, leadership: &mut watch::Receiver<LeadershipStatus>, deadline: Instant) {
+        let until = deadline.min(Instant::now() + RETRY_INTERVAL);
         let _ = tokio::time::timeout_at(until, leadership.changed()).await;
     }
 }
 
 #[async_trait::async_trait]
-impl Backend for Inner {
-    async fn propose(&self, command: Command) -> Result<Outcome, replica::Error> {
-        self.check_able()?;
+impl ReplicaBackend for RaftInstance {
+    async fn propose(&self, command: Command) -> Result<CommandOutcome, replica::Error> {
+        self.ensure_writable()?;
         let bytes = self.encode(command)?;
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         let mut unknown = None;
-        let mut refused: Option<String> = None;
+        let mut rejected: Option<String> = None;
         loop {
             let mut leadership = self.leadership.clone();
             leadership.mark_unchanged();
@@ -656,81 +714,81 @@ impl Backend for Inner {
             } else {
                 bytes.clone()
             };
-            let why = match self.batcher.attempt(vec![bytes], deadline).await {
-                Attempt::Applied { outcomes, .. } => return Ok(outcomes.into_iter().next().unwrap_or_default()),
-                // A try that the deadline ended says less than the one before.
-                Attempt::Refused(why) if Instant::now() >= deadline => refused.take().unwrap_or(why),
-                Attempt::Refused(why) => refused.insert(why).clone(),
-                Attempt::Unknown(why) => unknown.insert(why).clone(),
-                Attempt::NoRoom(why) => {
-                    return Err(unknown.map_or(replica::Error::Unavailable(why), replica::Error::Unknown));
+            let reason = match self.batcher.attempt(vec![bytes], deadline).await {
+                ProposalResult::Applied { outcomes, .. } => return Ok(outcomes.into_iter().next().unwrap_or_default()),
+                // An attempt cut short by the deadline is less informative than the previous one.
+                ProposalResult::Rejected(reason) if Instant::now() >= deadline => rejected.take().unwrap_or(reason),
+                ProposalResult::Rejected(reason) => rejected.insert(reason).clone(),
+                ProposalResult::Unknown(reason) => unknown.insert(reason).clone(),
+                ProposalResult::InsufficientSpace(reason) => {
+                    return Err(unknown.map_or(replica::Error::Unavailable(reason), replica::Error::Unknown));
                 }
             };
-            if Instant::now() >= deadline || self.is_over() || self.lacks_room().is_some() {
-                return Err(unknown.map_or(replica::Error::Unavailable(why), replica::Error::Unknown));
+            if Instant::now() >= deadline || self.is_stopped() || self.insufficient_space_reason().is_some() {
+                return Err(unknown.map_or(replica::Error::Unavailable(reason), replica::Error::Unknown));
             }
-            self.before_retry(&mut leadership, deadline).await;
+            self.wait_before_retry(&mut leadership, deadline).await;
         }
     }
 
-    async fn propose_as_leader(&self, term: Term, mut command: Command) -> Result<Outcome, replica::Error> {
+    async fn propose_as_leader(&self, term: Term, mut command: Command) -> Result<CommandOutcome, replica::Error> {
         let leads = || self.leadership.borrow().leading == Some(term);
         if !leads() {
             return Err(replica::Error::Deposed(term));
         }
-        self.check_able()?;
+        self.ensure_writable()?;
         command.term = term;
         let bytes = self.encode(command)?;
-        match self.batcher.attempt_here(vec![bytes], Instant::now() + LIMIT).await {
-            Attempt::Applied { outcomes, .. } => {
+        match self.batcher.attempt_local(vec![bytes], Instant::now() + REQUEST_TIMEOUT).await {
+            ProposalResult::Applied { outcomes, .. } => {
                 let outcome = outcomes.into_iter().next().unwrap_or_default();
-                match outcome.refusal {
-                    Some(Refusal::Deposed(_)) => Err(replica::Error::Deposed(term)),
+                match outcome.rejection {
+                    Some(ApplyError::Deposed(_)) => Err(replica::Error::Deposed(term)),
                     _ => Ok(outcome),
                 }
             }
-            Attempt::NoRoom(why) => Err(replica::Error::Unavailable(why)),
-            Attempt::Refused(why) if leads() => Err(replica::Error::Unavailable(why)),
-            Attempt::Refused(_) => Err(replica::Error::Deposed(term)),
-            Attempt::Unknown(why) => Err(replica::Error::Unknown(why)),
+            ProposalResult::InsufficientSpace(reason) => Err(replica::Error::Unavailable(reason)),
+            ProposalResult::Rejected(reason) if leads() => Err(replica::Error::Unavailable(reason)),
+            ProposalResult::Rejected(_) => Err(replica::Error::Deposed(term)),
+            ProposalResult::Unknown(reason) => Err(replica::Error::Unknown(reason)),
         }
     }
 
     async fn read(&self) -> Result<Arc<State>, replica::Error> {
-        if let Some(why) = self.published.quarantined.get() {
-            return Err(replica::Error::Unavailable(format!("member {} {why}", self.id)));
+        if let Some(reason) = self.published.quarantined.get() {
+            return Err(replica::Error::Unavailable(format!("member {} {reason}", self.id)));
         }
-        // A full member gets nothing new: whatever it does not have soon it will not have.
-        let limit = if self.disk.is_full() { READ_FULL } else { LIMIT };
+        // A member with a full disk receives no new entries, so waiting longer would not help.
+        let limit = if self.disk.is_full() { DISK_FULL_READ_TIMEOUT } else { REQUEST_TIMEOUT };
         let deadline = Instant::now() + limit;
         loop {
             let mut leadership = self.leadership.clone();
             leadership.mark_unchanged();
-            let why = match tokio::time::timeout_at(deadline, self.reads.read()).await {
-                Ok(Ok(root)) => return Ok(root),
-                Ok(Err(why)) => why,
-                Err(_) => self.behind().unwrap_or_else(|| "no leader confirmed the read in time".to_string()),
+            let reason = match tokio::time::timeout_at(deadline, self.reads.read()).await {
+                Ok(Ok(state)) => return Ok(state),
+                Ok(Err(reason)) => reason,
+                Err(_) => self.stale_reason().unwrap_or_else(|| "no leader confirmed the read in time".to_string()),
             };
-            if Instant::now() >= deadline || self.is_over() {
-                return Err(replica::Error::Unavailable(why));
+            if Instant::now() >= deadline || self.is_stopped() {
+                return Err(replica::Error::Unavailable(reason));
             }
-            self.before_retry(&mut leadership, deadline).await;
+            self.wait_before_retry(&mut leadership, deadline).await;
         }
     }
 
-    fn root(&self) -> Arc<State> {
-        self.published.root.load_full()
+    fn local_state(&self) -> Arc<State> {
+        self.published.state.load_full()
     }
 
     fn applied(&self) -> watch::Receiver<Revision> {
         self.published.revision.subscribe()
     }
 
-    fn leadership(&self) -> watch::Receiver<Leadership> {
+    fn leadership(&self) -> watch::Receiver<LeadershipStatus> {
         self.leadership.clone()
     }
 
-    fn hub(&self) -> &Hub {
+    fn hub(&self) -> &WatchHub {
         &self.published.hub
     }
 }

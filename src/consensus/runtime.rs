@@ -1,34 +1,35 @@
-//! The thread that consensus runs on, and the peer port with it, so that nothing else in the process delays a heartbeat.
+//! The dedicated thread for consensus and the peer port, so that nothing else in the process delays a heartbeat.
 //!
-//! One thread, without the scheduler of many: its tasks wake each other without a system call, which is most of what an
-//! idle member does. Where it may (root, `CAP_SYS_NICE`), it goes before the other threads of this process, and before others of its
-//! control group: with all cores kept busy by merges of tables, a leader's lease would lapse for want of its turn.
+//! The runtime is single-threaded, so tasks wake each other without a system call, which is most of an idle member's
+//! work. With root or `CAP_SYS_NICE`, the thread gets a higher priority than the other threads of its process and
+//! cgroup. Otherwise RocksDB compactions on all cores could starve it until the leader lease expires.
 
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-/// The name of the thread, and of its blocking threads.
+/// Name of the consensus thread and of its blocking threads.
 pub const NAME: &str = "hactl-consensus";
-/// Files are opened, read and measured on these.
+/// Maximum number of blocking threads, which open, read and measure files.
 const BLOCKING_THREADS: usize = 4;
-/// As `nice` counts: 0 is anybody's, -20 the first.
+/// Nice value of the consensus thread: 0 is the default priority and -20 the highest.
 const NICE: i32 = -10;
 
-/// Ends, with all its tasks, when it is dropped.
-pub struct Runtime {
+/// The dedicated Tokio runtime for consensus. Dropping it cancels all its tasks.
+pub struct ConsensusRuntime {
     handle: Handle,
-    /// Never sent to: that it is gone is the sign.
+    /// Dropping this sender stops the runtime; no value is ever sent.
     running: oneshot::Sender<()>,
-    /// Likewise: gone once no task is left.
-    over: oneshot::Receiver<()>,
+    /// Closed once all tasks of the runtime have been dropped.
+    stopped: oneshot::Receiver<()>,
 }
 
-impl Runtime {
+impl ConsensusRuntime {
+    /// Spawns the consensus thread with its runtime.
     pub fn start() -> Result<Self, std::io::Error> {
         let runtime = Builder::new_current_thread()
             .max_blocking_threads(BLOCKING_THREADS)
-            // A thread begins as the one that starts it: these and what they start, such as merges, are nothing special.
-            .on_thread_start(|| nice(0))
+            // Threads inherit their priority. Reset it for blocking threads and those they spawn, such as compactions.
+            .on_thread_start(|| set_thread_priority(0))
             .thread_name(NAME)
             .enable_all()
             .build()?;
@@ -36,28 +37,29 @@ impl Runtime {
         let (running, ended) = oneshot::channel();
         let (left, over) = oneshot::channel::<()>();
         std::thread::Builder::new().name(NAME.into()).spawn(move || {
-            nice(NICE);
+            set_thread_priority(NICE);
             let _ = runtime.block_on(ended);
             runtime.shutdown_background();
             drop(left);
         })?;
-        Ok(Self { handle, running, over })
+        Ok(Self { handle, running, stopped: over })
     }
 
+    /// Returns a handle for spawning tasks on the consensus runtime.
     pub fn handle(&self) -> &Handle {
         &self.handle
     }
 
-    /// Ends, and waits until every task is gone with all that it held.
-    pub async fn end(self) {
+    /// Stops the runtime and waits until all its tasks have been dropped.
+    pub async fn shutdown(self) {
         drop(self.running);
-        let _ = self.over.await;
+        let _ = self.stopped.await;
     }
 }
 
-/// Of this thread.
-fn nice(value: i32) {
+/// Sets the nice value of the current thread.
+fn set_thread_priority(value: i32) {
     if let Err(error) = rustix::process::setpriority_process(Some(rustix::thread::gettid()), value) {
-        tracing::debug!(%error, value, "a thread keeps its priority");
+        tracing::debug!(%error, value, "failed to set thread priority");
     }
 }

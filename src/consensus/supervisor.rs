@@ -1,140 +1,149 @@
-//! What outlives one opening of the disk: opens it, and opens it again after it failed.
+//! Supervises a member's Raft instance: opens the storage, and reopens it after a disk failure.
 //!
 //! ```text
-//!   open ──▶ run ──a write or sync failed──▶ hand over, close ──▶ room on the disk? ──▶ open ──▶ …
+//!   open ──▶ run ──a write or sync failed──▶ hand over, close ──▶ free disk space?  ──▶ open ──▶ …
 //!                                                                      └─ the data cannot be trusted: quarantine, stop
 //! ```
 //!
-//! openraft takes every storage error for the end of its core. What a failed write or sync left behind is only known from
-//! disk, so nothing of the failed opening is used again: log and state are read anew, and what was applied but not yet
-//! written comes back from the log. Readers go on with the last root meanwhile; it never goes back.
+//! openraft treats every storage error as fatal. Only the disk knows what a failed write or sync left behind, so
+//! nothing of the failed instance is reused: the log and the state are read again, and entries that were applied but
+//! not yet written are replayed from the log. In the meantime readers keep the last published state, which never goes
+//! backwards.
 //!
-//! **Invariant:** at most one opening of the disk at a time.
+//! **Invariant:** at most one instance has the storage open at a time.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use rand::rngs::StdRng;
-use replica::hub::Hub;
-use replica::{Backend, Leadership, Term};
-use state::{Command, Outcome, Revision, State};
+use replica::hub::WatchHub;
+use replica::{LeadershipStatus, ReplicaBackend, Term};
+use state::{Command, CommandOutcome, Revision, State};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::Error;
-use crate::disk::Disk;
-use crate::node::{Config, Inner, open};
-use crate::quarantine;
-use crate::state_machine::Published;
-use crate::storage::Storage;
-use crate::transport::PeerTransport;
+use crate::node::{Config, RaftInstance, open};
+use crate::raft::transport::PeerTransport;
+use crate::recovery::quarantine;
+use crate::state_machine::PublishedState;
+use crate::storage::StorageBackend;
+use crate::storage::disk_space::DiskMonitor;
 
-/// Between two tries to open a disk that failed. After a calm time the pauses begin anew.
-const PAUSE_MIN: Duration = Duration::from_millis(500);
-const PAUSE_MAX: Duration = Duration::from_secs(15);
-const CALM: Duration = Duration::from_secs(60);
-/// What handing leadership over may take before the disk is closed.
-const HAND_OVER: Duration = Duration::from_secs(2);
+/// Initial back-off between attempts to reopen failed storage.
+const MIN_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(15);
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);
+/// Timeout for transferring leadership before failed storage is closed.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What every opening of one member's disk is given.
+/// The configuration and handles of a member that persist when its storage is reopened.
 #[derive(Clone)]
-pub(crate) struct Lasting {
+pub(crate) struct MemberContext {
+    /// Configuration of the member.
     pub config: Config,
+    /// Transport for the RPCs to other members.
     pub transport: Arc<dyn PeerTransport>,
-    pub storage: Arc<dyn Storage>,
-    pub disk: Arc<Disk>,
-    pub leadership: Arc<watch::Sender<Leadership>>,
-    /// Of proposal ids, which must never come again: whoever repeats one is told what became of the first.
+    /// The storage backend: RocksDB or a simulated disk.
+    pub storage: Arc<dyn StorageBackend>,
+    /// Monitor of the member's disk.
+    pub disk: Arc<DiskMonitor>,
+    /// The channel on which leadership changes are published.
+    pub leadership: Arc<watch::Sender<LeadershipStatus>>,
+    /// Generator of proposal ids. An id must never repeat, because a repeated id gets the outcome of its first use.
     pub random: Arc<Mutex<StdRng>>,
 }
 
-/// The present opening, and what is known between two.
-pub(crate) struct Slot {
-    now: ArcSwap<Inner>,
-    pub published: Arc<Published>,
-    pub disk: Arc<Disk>,
-    leadership: watch::Receiver<Leadership>,
-    /// Why the disk is closed.
-    trouble: Mutex<Option<String>>,
-    /// Why it will not be opened again.
-    over: watch::Sender<Option<String>>,
+/// Holds the current Raft instance and replaces it when the storage is reopened after a failure.
+pub(crate) struct RaftSupervisor {
+    current: ArcSwap<RaftInstance>,
+    /// The applied state, which stays readable while the storage is closed.
+    pub published: Arc<PublishedState>,
+    /// Monitor of the member's disk.
+    pub disk: Arc<DiskMonitor>,
+    leadership: watch::Receiver<LeadershipStatus>,
+    /// The reason why the storage is currently closed.
+    storage_error: Mutex<Option<String>>,
+    /// The reason why the storage will never be reopened.
+    fatal_error: watch::Sender<Option<String>>,
     stopping: watch::Sender<bool>,
-    /// Held while the disk is opened or closed.
+    /// Held while the storage is being opened or closed.
     opening: tokio::sync::Mutex<()>,
 }
 
-impl Slot {
-    /// Opens the disk for the first time.
-    pub async fn open(lasting: Lasting) -> Result<Arc<Self>, Error> {
-        let (storage, data_dir) = (lasting.storage.clone(), lasting.config.data_dir.clone());
-        let disk = lasting.disk.clone();
-        let looked = lasting.storage.place().call(move || {
+impl RaftSupervisor {
+    /// Opens the storage for the first time and starts supervising it.
+    pub async fn open(context: MemberContext) -> Result<Arc<Self>, Error> {
+        let (storage, data_dir) = (context.storage.clone(), context.config.data_dir.clone());
+        let disk = context.disk.clone();
+        let checked = context.storage.executor().call(move || {
             quarantine::check(storage.as_ref(), &data_dir)?;
-            disk.look();
+            disk.check_free_space();
             Ok::<_, Error>(())
         });
-        looked.await??;
-        let inner = match open(lasting.clone(), None).await {
+        checked.await??;
+        let inner = match open(context.clone(), None).await {
             Ok(inner) => inner,
-            Err(error) => return Err(marked(&lasting, error).await),
+            Err(error) => return Err(quarantine_if_corrupt(&context, error).await),
         };
-        let slot = Arc::new(Self {
+        let supervisor = Arc::new(Self {
             published: inner.published.clone(),
-            now: ArcSwap::new(inner),
-            disk: lasting.disk.clone(),
-            leadership: lasting.leadership.subscribe(),
-            trouble: Mutex::default(),
-            over: watch::Sender::new(None),
+            current: ArcSwap::new(inner),
+            disk: context.disk.clone(),
+            leadership: context.leadership.subscribe(),
+            storage_error: Mutex::default(),
+            fatal_error: watch::Sender::new(None),
             stopping: watch::Sender::new(false),
             opening: tokio::sync::Mutex::default(),
         });
-        tokio::spawn(Disk::watch(Arc::downgrade(&lasting.disk)));
-        tokio::spawn(keep_open(slot.clone(), lasting));
-        Ok(slot)
+        tokio::spawn(DiskMonitor::watch(Arc::downgrade(&context.disk)));
+        tokio::spawn(reopen_on_failure(supervisor.clone(), context));
+        Ok(supervisor)
     }
 
-    pub fn now(&self) -> Arc<Inner> {
-        self.now.load_full()
+    /// Returns the current Raft instance.
+    pub fn current(&self) -> Arc<RaftInstance> {
+        self.current.load_full()
     }
 
-    /// Why the disk is closed, if it is.
-    pub fn trouble(&self) -> Option<String> {
-        self.trouble.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    /// Returns the reason why the storage is closed, if it is.
+    pub fn storage_error(&self) -> Option<String> {
+        self.storage_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Why the state is shown to nobody any more.
+    /// Returns the reason and the remedy if this member is quarantined.
     pub fn quarantined(&self) -> Option<String> {
         self.published.quarantined.get().cloned()
     }
 
-    fn set_trouble(&self, trouble: Option<String>) {
-        metrics::gauge!("hactl_disk_failed").set(f64::from(u8::from(trouble.is_some())));
-        *self.trouble.lock().unwrap_or_else(PoisonError::into_inner) = trouble;
+    fn set_storage_error(&self, storage_error: Option<String>) {
+        metrics::gauge!("hactl_disk_failed").set(f64::from(u8::from(storage_error.is_some())));
+        *self.storage_error.lock().unwrap_or_else(PoisonError::into_inner) = storage_error;
     }
 
-    fn end(&self, why: &Error) {
-        self.set_trouble(Some(why.to_string()));
-        self.over.send_replace(Some(why.to_string()));
+    fn set_fatal_error(&self, reason: &Error) {
+        self.set_storage_error(Some(reason.to_string()));
+        self.fatal_error.send_replace(Some(reason.to_string()));
     }
 
-    /// Waits until the disk will not be opened again, and says why.
-    pub async fn over(&self) -> String {
-        let mut over = self.over.subscribe();
-        let why = over.wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
-        why.unwrap_or_else(|| "stopped".into())
+    /// Waits until the storage has failed permanently, and returns the reason.
+    pub async fn wait_fatal_error(&self) -> String {
+        let mut fatal_error = self.fatal_error.subscribe();
+        let reason = fatal_error.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
+        reason.unwrap_or_else(|| "stopped".into())
     }
 
-    /// Nothing is opened again from now on.
-    pub fn begin_to_stop(&self) {
+    /// Prevents the storage from being reopened.
+    pub fn begin_shutdown(&self) {
         self.stopping.send_replace(true);
     }
 
-    /// Ends for good.
+    /// Stops the current instance permanently.
     pub async fn stop(&self, flush: bool) {
-        self.begin_to_stop();
+        self.begin_shutdown();
         let _opening = self.opening.lock().await;
-        self.now().close(flush).await;
+        self.current().close(flush).await;
     }
 
     fn is_stopping(&self) -> bool {
@@ -142,75 +151,78 @@ impl Slot {
     }
 }
 
-/// The error with its cure; a member whose data cannot be trusted is marked.
-async fn marked(lasting: &Lasting, error: Error) -> Error {
-    let Error::Corrupt(why) = error else { return error };
-    let (storage, config) = (lasting.storage.clone(), lasting.config.clone());
-    let place = storage.place();
-    let marked = place.call(move || quarantine::mark(storage.as_ref(), &config.data_dir, &config.member, &why)).await;
+/// Quarantines the member if `error` reports corruption, and returns the error with the remedy added.
+async fn quarantine_if_corrupt(context: &MemberContext, error: Error) -> Error {
+    let Error::Corrupt(reason) = error else { return error };
+    let (storage, config) = (context.storage.clone(), context.config.clone());
+    let executor = storage.executor();
+    let marked =
+        executor.call(move || quarantine::mark(storage.as_ref(), &config.data_dir, &config.member, &reason)).await;
     marked.map_or_else(|error| error, Error::Corrupt)
 }
 
-/// Opens the disk again whenever it failed.
-async fn keep_open(slot: Arc<Slot>, lasting: Lasting) {
-    let mut pause = PAUSE_MIN;
+/// Reopens the storage, with back-off, whenever it fails.
+async fn reopen_on_failure(supervisor: Arc<RaftSupervisor>, context: MemberContext) {
+    let mut backoff = MIN_BACKOFF;
     loop {
         let opened = Instant::now();
-        let why = slot.now().failure().await;
-        if slot.is_stopping() {
+        let reason = supervisor.current().failure().await;
+        if supervisor.is_stopping() {
             return;
         }
-        if let Some(why) = slot.published.beyond.get() {
-            tracing::error!("{why}");
-            slot.set_trouble(Some(why.clone()));
-            slot.over.send_replace(Some(why.clone()));
+        if let Some(reason) = supervisor.published.unsupported_version.get() {
+            tracing::error!("{reason}");
+            supervisor.set_storage_error(Some(reason.clone()));
+            supervisor.fatal_error.send_replace(Some(reason.clone()));
             return;
         }
-        tracing::error!("{why}; the disk is closed and opened again");
-        slot.set_trouble(Some(format!("had to close its disk: {why}; it is opened again as soon as that works")));
+        tracing::error!("{reason}; closing and reopening the storage");
+        supervisor.set_storage_error(Some(format!(
+            "had to close its disk: {reason}; it is opened again as soon as that works"
+        )));
         {
-            let _opening = slot.opening.lock().await;
-            let inner = slot.now();
-            let _ = tokio::time::timeout(HAND_OVER, inner.transfer_away()).await;
+            let _opening = supervisor.opening.lock().await;
+            let inner = supervisor.current();
+            let _ = tokio::time::timeout(TRANSFER_TIMEOUT, inner.transfer_to_best_voter()).await;
             inner.close(true).await;
         }
-        if let Some(why) = slot.disk.damage() {
-            let error = marked(&lasting, Error::Corrupt(why.to_owned())).await;
-            slot.end(&error);
+        if let Some(reason) = supervisor.disk.corruption() {
+            let error = quarantine_if_corrupt(&context, Error::Corrupt(reason.to_owned())).await;
+            supervisor.set_fatal_error(&error);
             return;
         }
-        if opened.elapsed() > CALM {
-            pause = PAUSE_MIN;
+        if opened.elapsed() > BACKOFF_RESET_AFTER {
+            backoff = MIN_BACKOFF;
         }
         loop {
-            let disk = slot.disk.clone();
-            let _ = lasting.storage.place().call(move || disk.release()).await;
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
-            let _opening = slot.opening.lock().await;
-            if slot.is_stopping() {
+            let disk = supervisor.disk.clone();
+            let _ = context.storage.executor().call(move || disk.release_reserve()).await;
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
+            let _opening = supervisor.opening.lock().await;
+            if supervisor.is_stopping() {
                 return;
             }
-            let mut stopping = slot.stopping.subscribe();
+            let mut stopping = supervisor.stopping.subscribe();
             let opened = tokio::select! {
-                opened = open(lasting.clone(), Some(slot.published.clone())) => opened,
+                opened = open(context.clone(), Some(supervisor.published.clone())) => opened,
                 _ = stopping.wait_for(|stopping| *stopping) => return,
             };
             match opened {
                 Ok(inner) => {
                     tracing::warn!("the disk is open again");
-                    slot.now.store(inner);
-                    slot.set_trouble(None);
+                    supervisor.current.store(inner);
+                    supervisor.set_storage_error(None);
                     break;
                 }
                 Err(error @ (Error::Corrupt(_) | Error::Mismatch(_))) => {
-                    let error = marked(&lasting, error).await;
-                    slot.end(&error);
+                    let error = quarantine_if_corrupt(&context, error).await;
+                    supervisor.set_fatal_error(&error);
                     return;
                 }
                 Err(error) => {
-                    tracing::error!("the disk cannot be opened: {error}; trying on");
-                    slot.set_trouble(Some(format!("cannot open its disk: {error}; it tries on")));
+                    tracing::error!("failed to reopen the storage: {error}; retrying");
+                    supervisor.set_storage_error(Some(format!("cannot open its disk: {error}; retrying")));
                 }
             }
         }
@@ -218,32 +230,32 @@ async fn keep_open(slot: Arc<Slot>, lasting: Lasting) {
 }
 
 #[async_trait::async_trait]
-impl Backend for Slot {
-    async fn propose(&self, command: Command) -> Result<Outcome, replica::Error> {
-        self.now().propose(command).await
+impl ReplicaBackend for RaftSupervisor {
+    async fn propose(&self, command: Command) -> Result<CommandOutcome, replica::Error> {
+        self.current().propose(command).await
     }
 
-    async fn propose_as_leader(&self, term: Term, command: Command) -> Result<Outcome, replica::Error> {
-        self.now().propose_as_leader(term, command).await
+    async fn propose_as_leader(&self, term: Term, command: Command) -> Result<CommandOutcome, replica::Error> {
+        self.current().propose_as_leader(term, command).await
     }
 
     async fn read(&self) -> Result<Arc<State>, replica::Error> {
-        self.now().read().await
+        self.current().read().await
     }
 
-    fn root(&self) -> Arc<State> {
-        self.published.root.load_full()
+    fn local_state(&self) -> Arc<State> {
+        self.published.state.load_full()
     }
 
     fn applied(&self) -> watch::Receiver<Revision> {
         self.published.revision.subscribe()
     }
 
-    fn leadership(&self) -> watch::Receiver<Leadership> {
+    fn leadership(&self) -> watch::Receiver<LeadershipStatus> {
         self.leadership.clone()
     }
 
-    fn hub(&self) -> &Hub {
+    fn hub(&self) -> &WatchHub {
         &self.published.hub
     }
 }

@@ -2,52 +2,55 @@
 //!
 //! | Budget | Enforced by |
 //! |---|---|
-//! | commands and bytes that one reconcile writes | [`Commands`], while the plan is built |
-//! | bytes of related objects that one reconcile keeps parsed | [`readable`] |
-//! | size of a command, and of an object that a controller grows | [`enforce`], after the plan is built |
+//! | commands and bytes that one reconcile writes | `CommandList`, while the plan is built |
+//! | bytes of related objects that one reconcile keeps parsed | `readable_count` |
+//! | size of a command, and of an object that a controller grows | `enforce`, after the plan is built |
 //! | a namespace's share of the store | [`check_share`], for controllers and API clients |
 //!
 //! A reconcile that runs out of budget is not an error: its commands are applied, and the next reconcile continues.
 
 use std::time::Duration;
 
-use state::{Command, Key, Put, Record, State, op};
+use state::{Command, Key, PutOp, Record, State, op};
 
-use crate::record::{self, OBJECT_BYTES_MAX};
-use crate::{Context, Plan, emit};
+use crate::object::emit;
+use crate::object::record::{self, MAX_OBJECT_BYTES};
+use crate::{Plan, ReconcileContext};
 
 /// The number of commands after which a plan is full.
-pub const PLAN_COMMANDS_MAX: usize = 500;
-/// The bytes of commands after which a plan is full. The last command may go beyond it.
-pub const PLAN_BYTES_MAX: u64 = 4 << 20;
+pub const MAX_PLAN_COMMANDS: usize = 500;
+/// The size of commands, in bytes, after which a plan is full. The last command may exceed it.
+pub const MAX_PLAN_BYTES: u64 = 4 << 20;
 /// The largest command of a controller, in bytes. A command is one Raft entry, and cannot be split.
-pub const COMMAND_BYTES_MAX: u64 = 16 << 20;
-/// The stored bytes of related objects that one reconcile keeps parsed at the same time.
-pub const READ_BYTES_MAX: u64 = 16 << 20;
-/// The bytes by which a controller may take an object beyond [`OBJECT_BYTES_MAX`], so that the largest object that a
-/// client can write still gets a status.
+pub const MAX_COMMAND_BYTES: u64 = 16 << 20;
+/// Maximum stored size, in bytes, of the related objects that one reconciliation keeps parsed at the same time.
+pub const MAX_READ_BYTES: u64 = 16 << 20;
+/// Number of bytes by which a controller may grow an object beyond `MAX_OBJECT_BYTES`, so that the largest object that
+/// a client can write still gets a status.
 const STATUS_HEADROOM_BYTES: usize = 64 << 10;
 /// The bytes charged for an operation or precondition in addition to any object in it.
 const KEY_BYTES: u64 = 128;
 /// A namespace below this size, or below a sixteenth of `store-quota`, is always within its share.
-const SHARE_BYTES_MIN: u64 = 8 << 20;
+const MIN_SHARE_BYTES: u64 = 8 << 20;
 /// The delay before a reconcile whose commands were rejected runs again.
-const REJECTED_RETRY: Duration = Duration::from_secs(10);
+const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The commands of one plan. A full list accepts no more, and does not evaluate the iterators that it is offered.
+/// The commands of one plan, limited in number and size. A full list accepts no more and does not consume the iterators
+/// passed to it.
 #[derive(Debug, Default)]
-pub struct Commands {
+pub struct CommandList {
     list: Vec<Command>,
     bytes: u64,
 }
 
-impl Commands {
-    /// Whether the budget is used up. A controller should then stop building commands; it is reconciled again at once.
+impl CommandList {
+    /// Returns whether the plan's budget is used up. The controller should then stop building commands; its key is
+    /// requeued immediately.
     pub fn is_full(&self) -> bool {
-        self.list.len() >= PLAN_COMMANDS_MAX || self.bytes >= PLAN_BYTES_MAX
+        self.list.len() >= MAX_PLAN_COMMANDS || self.bytes >= MAX_PLAN_BYTES
     }
 
-    /// The sum of [`command_bytes`].
+    /// Returns the approximate total size of the commands, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -74,7 +77,7 @@ impl Commands {
     }
 }
 
-impl std::ops::Deref for Commands {
+impl std::ops::Deref for CommandList {
     type Target = [Command];
 
     fn deref(&self) -> &[Command] {
@@ -82,7 +85,7 @@ impl std::ops::Deref for Commands {
     }
 }
 
-impl FromIterator<Command> for Commands {
+impl FromIterator<Command> for CommandList {
     fn from_iter<I: IntoIterator<Item = Command>>(commands: I) -> Self {
         let mut all = Self::default();
         all.extend(commands);
@@ -90,7 +93,7 @@ impl FromIterator<Command> for Commands {
     }
 }
 
-impl IntoIterator for Commands {
+impl IntoIterator for CommandList {
     type Item = Command;
     type IntoIter = std::vec::IntoIter<Command>;
 
@@ -99,7 +102,7 @@ impl IntoIterator for Commands {
     }
 }
 
-impl<'a> IntoIterator for &'a Commands {
+impl<'a> IntoIterator for &'a CommandList {
     type Item = &'a Command;
     type IntoIter = std::slice::Iter<'a, Command>;
 
@@ -108,25 +111,26 @@ impl<'a> IntoIterator for &'a Commands {
     }
 }
 
-/// The objects that a command writes.
-pub fn puts(command: &Command) -> impl Iterator<Item = &Put> {
+/// Returns the put operations of a command.
+pub fn puts(command: &Command) -> impl Iterator<Item = &PutOp> {
     command.ops.iter().filter_map(|op| match &op.kind {
-        Some(op::Kind::Put(put)) => Some(put),
+        Some(op::OpKind::Put(put)) => Some(put),
         _ => None,
     })
 }
 
 /// The approximate bytes that a command takes in memory and in the log.
 pub fn command_bytes(command: &Command) -> u64 {
-    puts(command).map(Put::stored_bytes).sum::<u64>() + KEY_BYTES * (command.ops.len() + command.expects.len()) as u64
+    puts(command).map(PutOp::stored_bytes).sum::<u64>()
+        + KEY_BYTES * (command.ops.len() + command.preconditions.len()) as u64
 }
 
-/// The number of leading records that fit into [`READ_BYTES_MAX`].
-pub(crate) fn readable<'a>(records: impl IntoIterator<Item = &'a Record>) -> usize {
+/// Returns how many leading records fit into `MAX_READ_BYTES`.
+pub(crate) fn readable_count<'a>(records: impl IntoIterator<Item = &'a Record>) -> usize {
     let mut bytes = 0;
     let fitting = records.into_iter().take_while(|record| {
         bytes += record.stored_bytes();
-        bytes <= READ_BYTES_MAX
+        bytes <= MAX_READ_BYTES
     });
     fitting.count()
 }
@@ -141,18 +145,18 @@ pub(crate) fn readable<'a>(records: impl IntoIterator<Item = &'a Record>) -> usi
 /// # Errors
 /// A message that names the namespace and the setting. It holds no current figures, so that Events with it are
 /// aggregated.
-pub fn check_share(root: &State, put: &Put) -> Result<(), String> {
-    let (namespace, quota) = (put.key.namespace.as_str(), root.quota());
+pub fn check_share(state: &State, put: &PutOp) -> Result<(), String> {
+    let (namespace, quota) = (put.key.namespace.as_str(), state.quota());
     if quota == 0 || matches!(namespace, "" | "kube-system" | "kube-node-lease") {
         return Ok(());
     }
-    let old = root.get(&put.key);
+    let old = state.get(&put.key);
     let growth = put.stored_bytes().saturating_sub(old.map_or(0, |old| old.stored_bytes()));
     let starts_deletion = old.is_some_and(|old| old.header.deletion_ms == 0 && put.header.deletion_ms != 0);
     let factor = if old.is_some() || put.key.resource == "events" { 2 } else { 1 };
-    let free = quota.saturating_sub(root.bytes() + growth);
-    let share = free.saturating_mul(factor).max(quota / 16).max(SHARE_BYTES_MIN);
-    if growth == 0 || starts_deletion || root.namespace_bytes(namespace) + growth <= share {
+    let free = quota.saturating_sub(state.bytes() + growth);
+    let share = free.saturating_mul(factor).max(quota / 16).max(MIN_SHARE_BYTES);
+    if growth == 0 || starts_deletion || state.namespace_bytes(namespace) + growth <= share {
         return Ok(());
     }
     Err(format!(
@@ -165,52 +169,52 @@ pub fn check_share(root: &State, put: &Put) -> Result<(), String> {
 ///
 /// # Errors
 /// A message that names the limit.
-pub(crate) fn check(root: &State, command: &Command) -> Result<(), String> {
-    if command_bytes(command) > COMMAND_BYTES_MAX {
-        return Err(format!("one change would write more than {COMMAND_BYTES_MAX} bytes"));
+pub(crate) fn check(state: &State, command: &Command) -> Result<(), String> {
+    if command_bytes(command) > MAX_COMMAND_BYTES {
+        return Err(format!("one change would write more than {MAX_COMMAND_BYTES} bytes"));
     }
     puts(command).try_for_each(|put| {
-        let allowed = root.get(&put.key).map_or(OBJECT_BYTES_MAX, |old| {
+        let allowed = state.get(&put.key).map_or(MAX_OBJECT_BYTES, |old| {
             let is_deletion = old.header.deletion_ms == 0 && put.header.deletion_ms != 0;
             let old_bytes = old.body.len() + old.managed_fields.len();
-            let limit = (OBJECT_BYTES_MAX + STATUS_HEADROOM_BYTES).max(old_bytes);
+            let limit = (MAX_OBJECT_BYTES + STATUS_HEADROOM_BYTES).max(old_bytes);
             if is_deletion { usize::MAX } else { limit }
         });
         if put.body.len() + put.managed_fields.len() > allowed {
             let resource = &put.key.resource;
-            return Err(format!("an object of {resource} would be larger than the limit of {OBJECT_BYTES_MAX} bytes"));
+            return Err(format!("an object of {resource} would be larger than the limit of {MAX_OBJECT_BYTES} bytes"));
         }
-        check_share(root, put)
+        check_share(state, put)
     })
 }
 
 /// Removes the commands that fail [`check`] from the plan of a namespaced object, with a Warning Event, and decides
 /// when a full plan continues. Cluster-scoped reconciles, such as that of a failed node, are never held up by a
 /// tenant's limits.
-pub(crate) fn enforce(root: &State, (controller, key): (&str, &Key), plan: &mut Plan, cx: &mut Context) {
+pub(crate) fn enforce(state: &State, (controller, key): (&str, &Key), plan: &mut Plan, cx: &mut ReconcileContext) {
     let mut rejection = None;
     let is_full = plan.commands.is_full();
     if !key.namespace.is_empty() {
-        let Commands { list, bytes } = &mut plan.commands;
+        let CommandList { list, bytes } = &mut plan.commands;
         list.retain(|command| {
-            let Err(reason) = check(root, command) else { return true };
+            let Err(reason) = check(state, command) else { return true };
             *bytes -= command_bytes(command);
             rejection.get_or_insert(reason);
             false
         });
     }
     if let Some(reason) = rejection {
-        let object = root.get(key).map(|present| record::parse(present));
+        let object = state.get(key).map(|current| record::parse(current));
         let event =
-            object.and_then(|object| emit::warn_once(root, &object, (controller, "LimitExceeded"), &reason, cx));
+            object.and_then(|object| emit::warn_once(state, &object, (controller, "LimitExceeded"), &reason, cx));
         plan.commands.push_status(event);
-        // What the controller wanted to continue with may be exactly what was rejected.
-        plan.again = plan.again.filter(|again| !again.is_zero());
-        plan.look_again(REJECTED_RETRY);
+        // The controller may have requested an immediate requeue for the very command that was rejected.
+        plan.requeue_after = plan.requeue_after.filter(|again| !again.is_zero());
+        plan.requeue_after(REJECTED_RETRY_DELAY);
     } else if is_full {
-        plan.look_again(Duration::ZERO);
-    } else if plan.commands.is_empty() && plan.again == Some(Duration::ZERO) {
+        plan.requeue_after(Duration::ZERO);
+    } else if plan.commands.is_empty() && plan.requeue_after == Some(Duration::ZERO) {
         // Nothing has changed, so an immediate reconcile would decide the same.
-        plan.again = Some(Duration::from_secs(1));
+        plan.requeue_after = Some(Duration::from_secs(1));
     }
 }

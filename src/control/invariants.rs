@@ -1,95 +1,99 @@
-//! The laws, as checks of one state, of a quiet state and of a change; used by tests, simulation and chaos. To add one: a
-//! function and a row.
+//! Cluster invariants, as checks on any state, on a quiescent state, and on a change. Tests, simulation and chaos tests
+//! all use them. To add an invariant, write a function and add it to one of the tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use objects::{Kinds, quota};
 use serde_json::Value;
-use state::{Bounds, Event, Key, Record, Revision, State, bounds};
+use state::{ChangeEvent, Key, QuotaLimits, Record, Revision, State, namespace_quota};
 
-use crate::controllers::gc;
-use crate::{emit, eviction, json, record};
+use crate::controllers::core::garbage_collector;
+use crate::eviction;
+use crate::object::{emit, json, record};
 
-/// One broken law.
+/// A violation of one cluster invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Violation {
-    pub law: &'static str,
-    pub what: String,
+pub struct InvariantViolation {
+    /// Name of the invariant that was violated.
+    pub invariant: &'static str,
+    /// Description of the objects that violate the invariant.
+    pub details: String,
 }
 
-impl std::fmt::Display for Violation {
+impl std::fmt::Display for InvariantViolation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}: {}", self.law, self.what)
+        write!(f, "{}: {}", self.invariant, self.details)
     }
 }
 
-type Law<T> = (&'static str, fn(&T) -> Vec<String>);
+type InvariantCheck<T> = (&'static str, fn(&T) -> Vec<String>);
 
-/// What holds in every state.
-const ALWAYS: &[Law<State>] = &[
+/// Invariants that hold in every state.
+const ALWAYS: &[InvariantCheck<State>] = &[
     ("one object per uid", one_object_per_uid),
-    ("a claim has one holder", one_holder_per_claim),
-    ("a record says its own revision", revisions_in_bounds),
+    ("an allocation has one holder", one_holder_per_allocation),
+    ("a record's revisions are in range", revisions_in_bounds),
     ("an object's namespace exists", namespaces_exist),
 ];
 
-/// What holds once there is nothing left to plan.
-const QUIESCENT: &[Law<State>] = &[
+/// Invariants that hold once all controllers have converged.
+const QUIESCENT: &[InvariantCheck<State>] = &[
     ("a bound pod's node exists", nodes_exist),
     ("a dependent has a living owner", owners_exist),
     ("a ReplicaSet has its pods", replicas_reached),
     ("a Deployment runs its template", deployments_complete),
-    ("a ResourceQuota says what is used", quotas_told),
-    ("a PodDisruptionBudget allows what its healthy pods leave", budgets_told),
+    ("a ResourceQuota reports its usage", quota_status_is_current),
+    ("a PodDisruptionBudget allows no more disruptions than it can afford", disruption_budgets_are_safe),
 ];
 
-/// What holds of every change.
-const CHANGES: &[Law<Event>] = &[
+/// Invariants that hold for every change to an object.
+const CHANGES: &[InvariantCheck<ChangeEvent>] = &[
     ("a bound pod never moves", pods_stay),
     ("a key changes its uid only by deletion", uids_stay),
     ("a pod's phase never goes back", phases_advance),
-    ("a deletion is never taken back", deletions_stay),
+    ("a deletion is never undone", deletions_stay),
 ];
 
-/// The laws that hold in every state.
-pub fn check(root: &State) -> Vec<Violation> {
-    judge(ALWAYS, root)
+/// Checks the invariants that hold in every state.
+pub fn check(state: &State) -> Vec<InvariantViolation> {
+    run_checks(ALWAYS, state)
 }
 
-/// The laws that hold once nothing is left to plan, all pods are ready and nodes suffice.
-pub fn check_quiescent(root: &State) -> Vec<Violation> {
-    let mut violations = check(root);
-    violations.extend(judge(QUIESCENT, root));
+/// Checks the invariants that hold once all controllers have converged, all pods are ready and there are enough nodes.
+pub fn check_quiescent(state: &State) -> Vec<InvariantViolation> {
+    let mut violations = check(state);
+    violations.extend(run_checks(QUIESCENT, state));
     violations
 }
 
-/// The laws of one change.
-pub fn check_event(event: &Event) -> Vec<Violation> {
-    judge(CHANGES, event)
+/// Checks the invariants that hold for a single change to an object.
+pub fn check_event(event: &ChangeEvent) -> Vec<InvariantViolation> {
+    run_checks(CHANGES, event)
 }
 
-/// The law of changes one after another: none after `since` takes more than the quotas of its namespace leave. Changes made
-/// under rules older than [`bounds::VERSION`] do not belong here. Nothing where history no longer reaches back that far.
-pub fn check_history(root: &State, since: Revision) -> Vec<Violation> {
-    let events: Vec<&Arc<Event>> = root.events_after(since).into_iter().flatten().collect();
-    let bounds = |record: &Arc<Record>| Bounds::of(&record.header).is_some();
-    let concerned = |event: &Event| {
-        root.bounding(&event.key.namespace).next().is_some()
+/// Checks that no change after revision `since` exceeded a ResourceQuota of its namespace. The range must not contain
+/// changes made before the state version that enforces quotas. Reports nothing if the history has been compacted past
+/// `since`.
+pub fn check_history(state: &State, since: Revision) -> Vec<InvariantViolation> {
+    let events: Vec<&Arc<ChangeEvent>> = state.events_after(since).into_iter().flatten().collect();
+    let bounds = |record: &Arc<Record>| QuotaLimits::from_header(&record.header).is_some();
+    let concerned = |event: &ChangeEvent| {
+        state.namespace_quotas(&event.key.namespace).next().is_some()
             || [&event.old, &event.new].into_iter().flatten().any(bounds)
     };
     let namespaces: BTreeSet<&str> =
         events.iter().filter(|event| concerned(event)).map(|event| event.key.namespace.as_str()).collect();
-    let broken = namespaces.into_iter().flat_map(|namespace| beyond_quota(root, namespace, &events));
-    broken.map(|what| Violation { law: "no quota is ever exceeded", what }).collect()
+    let broken = namespaces.into_iter().flat_map(|namespace| quota_violations(state, namespace, &events));
+    broken.map(|details| InvariantViolation { invariant: "no quota is ever exceeded", details }).collect()
 }
 
-/// Goes back to before the events, and through them once more, adding up object by object.
-fn beyond_quota(root: &State, namespace: &str, events: &[&Arc<Event>]) -> Vec<String> {
+/// Rewinds the namespace to before the events and replays them, recomputing quota usage object by object.
+fn quota_violations(state: &State, namespace: &str, events: &[&Arc<ChangeEvent>]) -> Vec<String> {
     let namespaced = Kinds::builtin().all().filter(|kind| kind.namespaced);
-    let all = namespaced.flat_map(|kind| root.list(kind.group, kind.plural, Some(namespace)));
+    let all = namespaced.flat_map(|kind| state.list(kind.group, kind.plural, Some(namespace)));
     let mut objects: BTreeMap<&Key, &Arc<Record>> = all.collect();
-    let events: Vec<&&Arc<Event>> = events.iter().filter(|event| event.key.namespace == namespace).collect();
+    let events: Vec<&&Arc<ChangeEvent>> = events.iter().filter(|event| event.key.namespace == namespace).collect();
     let put = |objects: &mut BTreeMap<_, _>, key, record| match record {
         Some(record) => objects.insert(key, record),
         None => objects.remove(key),
@@ -100,18 +104,19 @@ fn beyond_quota(root: &State, namespace: &str, events: &[&Arc<Event>]) -> Vec<St
     let mut found = Vec::new();
     for event in events {
         let others = objects.iter().filter(|(by, _)| **by != &event.key);
-        let quotas: Vec<_> = others.filter_map(|(by, record)| Some((*by, Bounds::of(&record.header)?))).collect();
+        let quotas: Vec<_> =
+            others.filter_map(|(by, record)| Some((*by, QuotaLimits::from_header(&record.header)?))).collect();
         put(&mut objects, &event.key, event.new.as_ref());
         for (by, quota) in quotas {
-            let takes = |record: Option<&Arc<Record>>, thing| {
-                record.map_or(0, |record| takes(&event.key, record, &quota, thing))
+            let takes = |record: Option<&Arc<Record>>, resource_name| {
+                record.map_or(0, |record| object_usage(&event.key, record, &quota, resource_name))
             };
-            for bound in &quota.all {
-                let thing = bound.thing.as_str();
-                if takes(event.new.as_ref(), thing) <= takes(event.old.as_ref(), thing) {
+            for bound in &quota.limits {
+                let resource_name = bound.resource.as_str();
+                if takes(event.new.as_ref(), resource_name) <= takes(event.old.as_ref(), resource_name) {
                     continue;
                 }
-                let taken = taken(&objects, &quota, thing);
+                let taken = total_usage(&objects, &quota, resource_name);
                 if taken > u128::from(bound.limit) {
                     let (revision, name, limit) = (event.revision, &bound.name, bound.limit);
                     found.push(format!("{by}: {name} at {taken} of {limit} by {} at revision {revision}", event.key));
@@ -122,39 +127,40 @@ fn beyond_quota(root: &State, namespace: &str, events: &[&Arc<Event>]) -> Vec<St
     found
 }
 
-fn takes(key: &Key, record: &Record, quota: &Bounds, thing: &str) -> u128 {
-    if !quota.count(bounds::class(&record.header)) {
+fn object_usage(key: &Key, record: &Record, quota: &QuotaLimits, resource_name: &str) -> u128 {
+    if !quota.matches_scope(namespace_quota::scope_tags(&record.header)) {
         return 0;
     }
-    let used = bounds::uses(&record.header).find(|(used, _)| *used == thing).map_or(0, |(_, n)| n);
-    u128::from(used) + u128::from(bounds::count(key) == thing)
+    let used = namespace_quota::usage(&record.header).find(|(used, _)| *used == resource_name).map_or(0, |(_, n)| n);
+    u128::from(used) + u128::from(namespace_quota::count_resource(key) == resource_name)
 }
 
-fn taken(objects: &BTreeMap<&Key, &Arc<Record>>, quota: &Bounds, thing: &str) -> u128 {
-    objects.iter().map(|(key, record)| takes(key, record, quota, thing)).sum()
+fn total_usage(objects: &BTreeMap<&Key, &Arc<Record>>, quota: &QuotaLimits, resource_name: &str) -> u128 {
+    objects.iter().map(|(key, record)| object_usage(key, record, quota, resource_name)).sum()
 }
 
-fn quotas_told(root: &State) -> Vec<String> {
+fn quota_status_is_current(state: &State) -> Vec<String> {
     let mut found = Vec::new();
-    for (key, present) in root.list("", "resourcequotas", None).filter(|(_, quota)| quota.header.deletion_ms == 0) {
-        let (object, all) = (record::parse(present), Bounds::of(&present.header).unwrap_or_default());
-        for bound in &all.all {
-            let used = quota::quantity(&bound.name, root.taken(&key.namespace, &all, &bound.thing)).to_string();
-            let told = json::entry(&object, "status.used", &bound.name);
-            if told != Some(used.as_str()) {
-                found.push(format!("{key}: {} is {used}, told {told:?}", bound.name));
+    for (key, current) in state.list("", "resourcequotas", None).filter(|(_, quota)| quota.header.deletion_ms == 0) {
+        let (object, all) = (record::parse(current), QuotaLimits::from_header(&current.header).unwrap_or_default());
+        for bound in &all.limits {
+            let used =
+                quota::quantity(&bound.name, state.quota_used(&key.namespace, &all, &bound.resource)).to_string();
+            let reported = json::entry(&object, "status.used", &bound.name);
+            if reported != Some(used.as_str()) {
+                found.push(format!("{key}: {} is {used}, reported {reported:?}", bound.name));
             }
         }
     }
     found
 }
 
-fn budgets_told(root: &State) -> Vec<String> {
+fn disruption_budgets_are_safe(state: &State) -> Vec<String> {
     let mut found = Vec::new();
-    for (key, present) in root.list(eviction::GROUP, eviction::BUDGETS, None) {
-        let budget = record::parse(present);
+    for (key, current) in state.list(eviction::GROUP, eviction::BUDGETS, None) {
+        let budget = record::parse(current);
         let selector = eviction::selector(&budget);
-        let pods = root.list("", "pods", Some(&key.namespace)).filter(|(_, pod)| emit::is_selected(&selector, pod));
+        let pods = state.list("", "pods", Some(&key.namespace)).filter(|(_, pod)| emit::is_selected(&selector, pod));
         let healthy =
             pods.filter(|(_, pod)| pod.header.deletion_ms == 0 && emit::field(pod, "ready") == "true").count();
         let count = |name: &str| json::count(&budget, &format!("status.{name}"));
@@ -167,14 +173,19 @@ fn budgets_told(root: &State) -> Vec<String> {
     found
 }
 
-fn judge<T>(laws: &'static [Law<T>], of: &T) -> Vec<Violation> {
-    laws.iter().flat_map(|(law, check)| check(of).into_iter().map(|what| Violation { law, what })).collect()
+fn run_checks<T>(invariants: &'static [InvariantCheck<T>], subject: &T) -> Vec<InvariantViolation> {
+    invariants
+        .iter()
+        .flat_map(|(invariant, check)| {
+            check(subject).into_iter().map(|details| InvariantViolation { invariant, details })
+        })
+        .collect()
 }
 
-fn one_object_per_uid(root: &State) -> Vec<String> {
+fn one_object_per_uid(state: &State) -> Vec<String> {
     let mut holders: BTreeMap<&str, &Key> = BTreeMap::new();
     let mut found = Vec::new();
-    for (key, object) in emit::everything(root) {
+    for (key, object) in emit::all_objects(state) {
         let uid = object.header.uid.as_str();
         if uid.is_empty() {
             found.push(format!("{key} has no uid"));
@@ -185,96 +196,97 @@ fn one_object_per_uid(root: &State) -> Vec<String> {
     found
 }
 
-fn one_holder_per_claim(root: &State) -> Vec<String> {
+fn one_holder_per_allocation(state: &State) -> Vec<String> {
     let mut holders: BTreeMap<&str, &Key> = BTreeMap::new();
     let mut found = Vec::new();
-    for (key, object) in emit::everything(root) {
-        for claim in &object.header.claims {
+    for (key, object) in emit::all_objects(state) {
+        for claim in &object.header.allocations {
             if let Some(other) = holders.insert(claim, key) {
                 found.push(format!("{claim} is held by {other} and {key}"));
             }
-            if root.claimed(claim) != Some(key) {
-                found.push(format!("{claim} of {key} is indexed for {:?}", root.claimed(claim)));
+            if state.allocation_holder(claim) != Some(key) {
+                found.push(format!("{claim} of {key} is indexed for {:?}", state.allocation_holder(claim)));
             }
         }
     }
     found
 }
 
-fn revisions_in_bounds(root: &State) -> Vec<String> {
-    emit::everything(root)
-        .filter(|(_, object)| object.revision > root.revision() || object.created > object.revision)
+fn revisions_in_bounds(state: &State) -> Vec<String> {
+    emit::all_objects(state)
+        .filter(|(_, object)| object.revision > state.revision() || object.created > object.revision)
         .map(|(key, object)| {
-            format!("{key} at {} created at {} in a store at {}", object.revision, object.created, root.revision())
+            format!("{key} at {} created at {} in a store at {}", object.revision, object.created, state.revision())
         })
         .collect()
 }
 
-fn namespaces_exist(root: &State) -> Vec<String> {
-    emit::everything(root)
-        .filter(|(key, _)| !key.namespace.is_empty() && root.get(&Key::namespace(&key.namespace)).is_none())
+fn namespaces_exist(state: &State) -> Vec<String> {
+    emit::all_objects(state)
+        .filter(|(key, _)| !key.namespace.is_empty() && state.get(&Key::namespace(&key.namespace)).is_none())
         .map(|(key, _)| key.to_string())
         .collect()
 }
 
-fn nodes_exist(root: &State) -> Vec<String> {
-    root.list("", "pods", None)
-        .filter(|(_, pod)| !pod.header.node.is_empty() && root.get(&Key::node(&pod.header.node)).is_none())
+fn nodes_exist(state: &State) -> Vec<String> {
+    state
+        .list("", "pods", None)
+        .filter(|(_, pod)| !pod.header.node.is_empty() && state.get(&Key::node(&pod.header.node)).is_none())
         .map(|(key, pod)| format!("{key} on {}", pod.header.node))
         .collect()
 }
 
-fn owners_exist(root: &State) -> Vec<String> {
-    emit::everything(root)
+fn owners_exist(state: &State) -> Vec<String> {
+    emit::all_objects(state)
         .filter(|(_, object)| object.header.deletion_ms == 0 && !object.header.owners.is_empty())
-        .filter(|(_, object)| object.header.owners.iter().all(|owner| root.by_uid(&owner.uid).is_none()))
-        .filter(|(key, object)| !gc::has_unknown_owner(key, object))
+        .filter(|(_, object)| object.header.owners.iter().all(|owner| state.by_uid(&owner.uid).is_none()))
+        .filter(|(key, object)| !garbage_collector::has_unknown_owner(key, object))
         .map(|(key, _)| key.to_string())
         .collect()
 }
 
-fn replicas_reached(root: &State) -> Vec<String> {
+fn replicas_reached(state: &State) -> Vec<String> {
     let mut found = Vec::new();
-    for (key, present) in root.list("apps", "replicasets", None).filter(|(_, set)| set.header.deletion_ms == 0) {
-        let wanted = json::int(&record::parse(present), "spec.replicas").unwrap_or(1);
-        let has = root
-            .owned_by(&present.header.uid)
+    for (key, current) in state.list("apps", "replicasets", None).filter(|(_, set)| set.header.deletion_ms == 0) {
+        let desired = json::int(&record::parse(current), "spec.replicas").unwrap_or(1);
+        let has = state
+            .owned_by(&current.header.uid)
             .filter(|key| key.resource == "pods")
-            .filter_map(|key| root.get(key))
+            .filter_map(|key| state.get(key))
             .filter(|pod| pod.header.deletion_ms == 0 && !emit::is_finished(pod))
             .count();
-        if i64::try_from(has) != Ok(wanted) {
-            found.push(format!("{key} has {has} of {wanted}"));
+        if i64::try_from(has) != Ok(desired) {
+            found.push(format!("{key} has {has} of {desired}"));
         }
     }
     found
 }
 
-fn deployments_complete(root: &State) -> Vec<String> {
+fn deployments_complete(state: &State) -> Vec<String> {
     let mut found = Vec::new();
-    for (key, present) in root.list("apps", "deployments", None).filter(|(_, d)| d.header.deletion_ms == 0) {
-        let deployment: Value = record::parse(present);
+    for (key, current) in state.list("apps", "deployments", None).filter(|(_, d)| d.header.deletion_ms == 0) {
+        let deployment: Value = record::parse(current);
         if json::flag(&deployment, "spec.paused") {
             continue;
         }
-        let wanted = json::int(&deployment, "spec.replicas").unwrap_or(1);
+        let desired = json::int(&deployment, "spec.replicas").unwrap_or(1);
         let counts = ["replicas", "updatedReplicas", "availableReplicas"]
             .map(|name| json::count(&deployment, &format!("status.{name}")));
-        let observed = json::count(&deployment, "status.observedGeneration") == present.header.generation;
-        if !observed || counts.iter().any(|count| *count != wanted) {
-            found.push(format!("{key} wants {wanted}, has (all, updated, available) {counts:?}"));
+        let observed = json::count(&deployment, "status.observedGeneration") == current.header.generation;
+        if !observed || counts.iter().any(|count| *count != desired) {
+            found.push(format!("{key} wants {desired}, has (all, updated, available) {counts:?}"));
         }
     }
     found
 }
 
-/// Old and new version of a changed object that stayed the same object.
-fn versions(event: &Event) -> Option<(&Record, &Record)> {
+/// Returns the old and new version of an object if the event is an update that keeps its UID.
+fn versions(event: &ChangeEvent) -> Option<(&Record, &Record)> {
     let (old, new) = (event.old.as_ref()?, event.new.as_ref()?);
     (old.header.uid == new.header.uid).then_some((old, new))
 }
 
-fn pods_stay(event: &Event) -> Vec<String> {
+fn pods_stay(event: &ChangeEvent) -> Vec<String> {
     versions(event)
         .filter(|(old, new)| !old.header.node.is_empty() && old.header.node != new.header.node)
         .map(|(old, new)| format!("{} from {} to {:?}", event.key, old.header.node, new.header.node))
@@ -282,14 +294,14 @@ fn pods_stay(event: &Event) -> Vec<String> {
         .collect()
 }
 
-fn uids_stay(event: &Event) -> Vec<String> {
+fn uids_stay(event: &ChangeEvent) -> Vec<String> {
     match (&event.old, &event.new) {
         (Some(old), Some(new)) if old.header.uid != new.header.uid => vec![event.key.to_string()],
         _ => Vec::new(),
     }
 }
 
-fn phases_advance(event: &Event) -> Vec<String> {
+fn phases_advance(event: &ChangeEvent) -> Vec<String> {
     let finished = |(old, new): &(&Record, &Record)| emit::is_finished(old) && !emit::is_finished(new);
     let pod = event.key.group.is_empty() && event.key.resource == "pods";
     versions(event)
@@ -302,7 +314,7 @@ fn phases_advance(event: &Event) -> Vec<String> {
         .collect()
 }
 
-fn deletions_stay(event: &Event) -> Vec<String> {
+fn deletions_stay(event: &ChangeEvent) -> Vec<String> {
     versions(event)
         .filter(|(old, new)| old.header.deletion_ms != 0 && new.header.deletion_ms == 0)
         .map(|_| event.key.to_string())
@@ -313,15 +325,15 @@ fn deletions_stay(event: &Event) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use state::{Command, EntryId, Op, RaiseVersion, op};
+    use state::{Command, CommandOp, RaftEntryId, RaiseVersionOp, op};
 
     use super::*;
 
     #[test]
     fn a_quota_that_was_exceeded_is_found_and_one_set_below_what_is_used_is_not() {
-        let raise = |version: u32| Op { kind: Some(op::Kind::RaiseVersion(RaiseVersion { version })) };
+        let raise = |version: u32| CommandOp { kind: Some(op::OpKind::RaiseVersion(RaiseVersionOp { version })) };
         let put = |resource: &str, object: Value| {
-            Op::put(record::put(emit::kind("", resource).expect("a kind"), &object).expect("complete"))
+            CommandOp::put(record::put(emit::kind("", resource).expect("a kind"), &object).expect("complete"))
         };
         let named = |name: &str| json!({ "metadata": { "name": name, "namespace": "x", "uid": name } });
         let quota = |room: u32| {
@@ -329,9 +341,9 @@ mod tests {
             quota["spec"]["hard"]["configmaps"] = room.to_string().into();
             put("resourcequotas", quota)
         };
-        // Rules older than quotas let through what is to be found.
-        for (version, found) in [(bounds::VERSION, 0), (bounds::VERSION - 1, 1)] {
-            let mut root = State::default();
+        // A state version that does not enforce quotas admits the violation that the check must find.
+        for (version, found) in [(namespace_quota::VERSION, 0), (namespace_quota::VERSION - 1, 1)] {
+            let mut state = State::default();
             let ops = [
                 raise(version),
                 put("namespaces", json!({ "metadata": { "name": "x", "uid": "x" } })),
@@ -343,13 +355,13 @@ mod tests {
                 put("configmaps", named("a")),
             ];
             for op in ops {
-                let entry = EntryId { term: 1, index: root.applied().index + 1 };
-                root.apply(entry, &Command { ops: vec![op], ..Command::default() });
+                let entry = RaftEntryId { term: 1, index: state.applied().index + 1 };
+                state.apply(entry, &Command { ops: vec![op], ..Command::default() });
             }
-            let broken = check_history(&root, 0);
+            let broken = check_history(&state, 0);
             assert_eq!(broken.len(), found, "{broken:?}");
             assert!(
-                broken.iter().all(|broken| broken.what.contains("configmaps at 3 of 1 by configmaps/x/c")),
+                broken.iter().all(|broken| broken.details.contains("configmaps at 3 of 1 by configmaps/x/c")),
                 "{broken:?}"
             );
         }

@@ -1,47 +1,18 @@
-//! What should happen next: controllers, scheduler, node life, admission and authorization rules, and the invariants
-//! that judge them. Every decision is a plain function of a state and a [`Context`]; nothing here waits, reads a clock,
-//! draws a random number or writes. The leader loop (`master/leader.rs`) carries plans out.
+//! The decision logic of the control plane: controllers, the scheduler, node health, admission, authorization, and the
+//! invariants that check them. Every decision is a pure function of the cluster state and a `ReconcileContext`. This
+//! crate never waits, reads a clock, uses system randomness or writes. The leader loop in the `master` crate executes
+//! the plans.
 //!
 //! ```text
-//! event ─ Row::keys ─▶ key ─ Row::plan(root, key, cx) ─▶ Plan { commands, again } ────────── propose ─▶ outcomes
+//! event ─── keys ────▶ key ─ reconcile(state, key, cx) ─▶ Plan { commands, requeue_after } ─ propose ─▶ outcomes
 //!                       ▲                                                                      │
-//!                       └──────── only after every outcome is applied to the local root ───────┘
+//!                       └──────── only after every outcome is applied to the local state ──────┘
 //! ```
 //!
-//! **Invariant:** a plan depends on the state and the clock alone. What a controller needs to remember it writes into an
-//! object, so a new leader misses nothing, and planning again after the plan was applied yields nothing.
+//! **Invariant:** a plan depends only on the state and the clock. A controller stores whatever it must remember in an
+//! object, so a new leader misses nothing, and reconciling again after a plan was applied yields no commands.
 //!
-//! # Glossary
-//!
-//! | Word | Means |
-//! |---|---|
-//! | root | one immutable `state::State` at one revision |
-//! | record | one stored version of one object: header and body |
-//! | key | where an object stands: group, resource, namespace, name. Some rows use the key of no object, with an empty name, for "all of them" |
-//! | plan | a pure function that returns what to do; also its result |
-//! | command | one atomic change with its preconditions; the only way anything changes |
-//! | claim | a name held by at most one object of the store: a cluster IP, a node port, a pod CIDR |
-//! | row | one controller: what wakes it, which keys, its plan |
-//! | effect | something to do outside the cluster, journalled as a command first |
-//! | group, pool | the nodes that one entry of the cloud's spec asks for; and those of them that are equal, as the cloud keeps them |
-//! | placement | the scheduler's answer for one pod: a node, or a reason per filter |
-//! | resident | a pod on a node, as it concerns the placement of others; derived from the root and its events, never stored |
-//! | tally | how many pods of some sort each zone, node or other domain holds |
-//! | heard | how long each node has been silent, as the sessions of all masters report it |
-//! | grace | a silence or a termination time that is still forgiven |
-//! | grant | the right of a node to run a pod that runs at most once, for some seconds |
-//! | fence | what ends such a pod in the state once it is certain to have stopped |
-//! | mirror | the Pod object that shows a static pod, which its node runs out of a file |
-//! | backend | a pod behind a Service, with what the Service's ports mean on it |
-//! | claimed pods | the pods whose controller is this ReplicaSet, whatever their labels |
-//! | victims | the pods a ReplicaSet that has too many deletes, in order |
-//! | uses | what an object takes of its namespace: so much cpu, a node port, one of its kind |
-//! | bounds | how much of a thing all objects of a namespace may take together: what a ResourceQuota says |
-//! | budget | a PodDisruptionBudget: how many of the pods it selects evictions leave standing |
-//! | rule | what a role allows: verbs on resources, or on paths that are none |
-//! | held | the rules that some binding gives a user, in a namespace or everywhere |
-//! | index | roles and bindings of one root by whom they bind; derived, never stored |
-//! | new, old ReplicaSet | the one whose template equals the Deployment's, and the others |
+//! A controller that reconciles a whole resource at once uses a key with an empty name.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -49,129 +20,123 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use jiff::Timestamp;
-use state::{Event, Key, State};
+use state::{ChangeEvent, Key, State};
 
 pub mod admission;
-pub mod authz;
+pub mod auth;
 pub mod autoscaler;
-mod backends;
-pub mod bootstraptokens;
 pub mod budget;
-pub mod certificates;
 pub mod cloud;
 pub mod controllers;
-pub mod emit;
 pub mod eviction;
 #[cfg(test)]
-mod extreme_tests;
-pub mod grants;
-#[cfg(test)]
 mod harness;
-pub mod ingress_claims;
 pub mod invariants;
 #[cfg(test)]
 #[path = "../../tests/support/budget.rs"]
 mod item_budget;
-pub mod json;
-mod lease;
 pub mod network;
-pub mod nodelife;
-pub mod outage;
-pub mod placement;
-pub mod rbac;
-pub mod record;
+pub mod node;
+pub mod object;
 pub mod scheduler;
-pub mod seal;
 pub mod storage;
-pub mod tokens;
-pub mod tokensecrets;
-pub mod traffic;
 
-/// What the cluster's operator chose, and what the leader knows of the masters. Cheap to share.
+/// Cluster-wide configuration for controllers and admission, together with the masters' addresses and keys. Cheap to
+/// share.
 #[derive(Clone, Debug)]
-pub struct Settings {
-    /// Silence after which a node's readiness is Unknown.
-    pub node_grace: Duration,
-    /// `tolerationSeconds` that admission gives pods for not-ready and unreachable nodes.
-    pub toleration_s: i64,
-    /// Failed nodes of one zone whose pods are given up within ten seconds.
+pub struct ControlSettings {
+    /// Time without a heartbeat after which a Node's Ready condition becomes Unknown, like
+    /// `--node-monitor-grace-period`.
+    pub node_monitor_grace_period: Duration,
+    /// Default `tolerationSeconds` that admission adds to pods for the not-ready and unreachable taints.
+    pub default_toleration_seconds: i64,
+    /// Maximum number of failed nodes per zone whose pods are evicted within ten seconds.
     pub eviction_nodes: usize,
-    /// Pod addresses; each node gets one /24 of it.
+    /// CIDR for pod addresses. Each node is allocated one /24 of it.
     pub cluster_cidr: Ipv4Net,
-    /// Addresses of Services; the first one is the API's.
+    /// CIDR for the cluster IPs of Services. The first address belongs to the Service `kubernetes`.
     pub service_cidr: Ipv4Net,
-    pub network: network::Settings,
-    /// `None`: on bare metal.
-    pub cloud: Option<cloud::Settings>,
-    /// How long Event objects live.
+    /// Settings for the pod network, load balancer addresses and DNS.
+    pub network: network::NetworkSettings,
+    /// Settings of the cloud provider; `None` on bare metal.
+    pub cloud: Option<cloud::CloudSettings>,
+    /// Time after which Event objects are deleted, like kube-apiserver's `--event-ttl`.
     pub event_ttl: Duration,
     /// The API addresses of all masters, for the endpoints of the Service `kubernetes`.
     pub masters: Vec<std::net::SocketAddr>,
-    /// The certificates (PEM) a client trusts the API by: ConfigMap `kube-root-ca.crt` of every namespace.
+    /// PEM certificates with which clients verify the API server. They are published in the ConfigMap
+    /// `kube-root-ca.crt` of every namespace.
     pub root_ca_pem: String,
-    /// Pods are given a token of their ServiceAccount; not where no key signs any (tests, simulations).
+    /// Whether admission mounts ServiceAccount tokens into pods. It is false in tests and simulations, which have no
+    /// signing key.
     pub mount_tokens: bool,
-    /// Seals Secrets; absent where nothing is kept (tests, simulations).
-    pub sealer: Option<Arc<dyn seal::Sealer>>,
-    /// Signs certificates of users; absent where nobody logs in (tests, simulations).
-    pub issuer: Option<Arc<dyn certificates::Issuer>>,
+    /// Encrypts Secrets at rest; `None` in tests and simulations that store nothing.
+    pub encryptor: Option<Arc<dyn object::encryption::SecretEncryptor>>,
+    /// Signs the client certificates of users; `None` in tests and simulations without users.
+    pub certificate_signer: Option<Arc<dyn auth::csr::ClientCertificateSigner>>,
 }
 
-impl Default for Settings {
+impl Default for ControlSettings {
     fn default() -> Self {
         Self {
-            node_grace: Duration::from_secs(5),
-            toleration_s: 5,
+            node_monitor_grace_period: Duration::from_secs(5),
+            default_toleration_seconds: 5,
             eviction_nodes: 5,
             cluster_cidr: Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 244, 0, 0), 16),
             service_cidr: Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 96, 0, 0), 16),
-            network: network::Settings::default(),
+            network: network::NetworkSettings::default(),
             cloud: None,
             event_ttl: Duration::from_secs(3600),
             masters: Vec::new(),
             root_ca_pem: String::new(),
             mount_tokens: false,
-            sealer: None,
-            issuer: None,
+            encryptor: None,
+            certificate_signer: None,
         }
     }
 }
 
-/// Seeds for contexts, one after another, that none of them repeats: two objects of one uid would refuse each other.
+/// Generates a distinct seed for each reconcile context, so that no two objects get the same UID.
 ///
-/// A context walks on from its seed in steps of its own. The steps here are of another length, so that no walk of
-/// thousands of steps meets another one's within 10¹⁵ contexts.
+/// A context advances its seed by a fixed increment. This generator uses a different increment, so that sequences of
+/// thousands of draws do not overlap within 10¹⁵ contexts.
 #[derive(Debug)]
-pub struct Seeds(AtomicU64);
+pub struct SeedGenerator(AtomicU64);
 
-impl Seeds {
+impl SeedGenerator {
     const STEP: u64 = 0xa076_1d64_78bd_642f;
 
+    /// Creates a generator whose first seed is `first`.
     pub fn new(first: u64) -> Self {
         Self(AtomicU64::new(first))
     }
 
-    /// The next seed.
-    pub fn draw(&self) -> u64 {
+    /// Returns the seed for the next reconcile context.
+    pub fn next_seed(&self) -> u64 {
         self.0.fetch_add(Self::STEP, Ordering::Relaxed)
     }
 }
 
-/// What a plan may depend on beside the state: the time, a seed for uids and names, and the settings.
+/// The inputs of a reconciliation other than the cluster state: the time, a random seed for UIDs and names, and the
+/// settings.
 #[derive(Clone, Debug)]
-pub struct Context {
+pub struct ReconcileContext {
+    /// The current time, fixed for the whole reconciliation.
     pub now: Timestamp,
+    /// State of the pseudo-random generator for UIDs and name suffixes.
     pub seed: u64,
-    pub settings: Arc<Settings>,
+    /// The cluster-wide settings for controllers and admission.
+    pub settings: Arc<ControlSettings>,
 }
 
-impl Context {
-    pub fn new(now: Timestamp, seed: u64, settings: Arc<Settings>) -> Self {
+impl ReconcileContext {
+    /// Creates a reconcile context from the current time, a random seed and the cluster settings.
+    pub fn new(now: Timestamp, seed: u64, settings: Arc<ControlSettings>) -> Self {
         Self { now, seed, settings }
     }
 
-    /// The next number of the seeded sequence (splitmix64).
-    pub fn draw(&mut self) -> u64 {
+    /// Returns the next pseudo-random number of the seeded sequence (splitmix64).
+    pub fn next_random(&mut self) -> u64 {
         self.seed = self.seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.seed;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -179,81 +144,88 @@ impl Context {
         z ^ (z >> 31)
     }
 
-    /// A fresh uid: a version 4 UUID.
+    /// Generates an object UID, which is a version 4 UUID.
     pub fn uid(&mut self) -> String {
-        objects::meta::uuid(self.draw(), self.draw())
+        objects::meta::uuid(self.next_random(), self.next_random())
     }
 
-    /// Five characters for the end of a generated name.
+    /// Generates the five random characters that are appended to `metadata.generateName`.
     pub fn suffix(&mut self) -> String {
-        objects::meta::suffix(self.draw())
+        objects::meta::suffix(self.next_random())
     }
 
+    /// Returns the current time in milliseconds since the Unix epoch.
     pub fn now_ms(&self) -> i64 {
         self.now.as_millisecond()
     }
 
-    /// The time as `metadata` and conditions have it: RFC 3339 in whole seconds.
+    /// Returns the current time as RFC 3339 in whole seconds, the format of `metadata` timestamps and conditions.
     pub fn time(&self) -> String {
         objects::meta::format_time(self.now)
     }
 
-    /// The time as Leases have it: RFC 3339 with microseconds.
+    /// Returns the current time as RFC 3339 with microseconds, the format of Lease timestamps.
     pub fn micro_time(&self) -> String {
         objects::meta::format_micro_time(self.now)
     }
 }
 
-/// What to do for one key.
+/// The result of reconciling one key: the commands to propose, and when to requeue the key.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// Each is proposed on its own and has its own outcome; the proposer stamps proposal id, term and time. They stand in
-    /// an order in which the earlier ones matter most, because those beyond the budget are left to the next reconcile.
-    pub commands: budget::Commands,
-    /// Look again after this time even if nothing changes.
-    pub again: Option<Duration>,
+    /// The commands to propose, most important first, because those beyond the budget are left to the next
+    /// reconciliation. Each is proposed separately and has its own outcome. The proposer adds the proposal ID, term and
+    /// time.
+    pub commands: budget::CommandList,
+    /// Delay after which the key is reconciled again even if nothing changes.
+    pub requeue_after: Option<Duration>,
 }
 
 impl Plan {
-    /// Whether this time, in milliseconds since 1970, has come. Else looks again then.
-    pub(crate) fn is_due(&mut self, at_ms: i64, cx: &Context) -> bool {
+    /// Returns whether the time `at_ms`, in Unix milliseconds, has been reached. If not, requeues the key for that
+    /// time.
+    pub(crate) fn is_due(&mut self, at_ms: i64, cx: &ReconcileContext) -> bool {
         let left_ms = at_ms.saturating_sub(cx.now_ms());
         if left_ms > 0 {
-            self.look_again(Duration::from_millis(left_ms.unsigned_abs()));
+            self.requeue_after(Duration::from_millis(left_ms.unsigned_abs()));
         }
         left_ms <= 0
     }
 
-    /// The earlier of the present time to look again and `after`; at least once a day, however far off that is.
-    pub(crate) fn look_again(&mut self, after: Duration) {
+    /// Requeues the key after this delay, unless an earlier requeue is set. The delay is capped at one day.
+    pub(crate) fn requeue_after(&mut self, after: Duration) {
         let after = after.min(Duration::from_secs(24 * 3600));
-        self.again = Some(self.again.map_or(after, |present| present.min(after)));
+        self.requeue_after = Some(self.requeue_after.map_or(after, |current| current.min(after)));
     }
 }
 
-/// One controller. The leader loop keeps a queue of keys per row, plans one key at a time, and does not plan a key again
-/// before every outcome of its last plan is applied to the local root.
+/// A controller: the resources that it watches and its reconcile function.
+///
+/// The leader loop keeps a work queue of keys per controller and reconciles one key at a time. It does not reconcile a
+/// key again until all outcomes of the last plan are applied to the local state.
 #[derive(Clone, Copy)]
-pub struct Row {
+pub struct Controller {
+    /// Name of the controller, as shown in logs, metrics and Events.
     pub name: &'static str,
-    /// The (group, resource) pairs whose events wake it; none means all.
+    /// The (group, resource) pairs whose changes trigger the controller. An empty list means all resources.
     pub watches: &'static [(&'static str, &'static str)],
-    /// The keys one event concerns. Only a hint: what changed is never passed on.
-    pub keys: fn(&State, &Event) -> Vec<Key>,
-    pub plan: fn(&State, &Key, &mut Context) -> Plan,
-    /// Every key there is something to look at for: planned when a term begins.
+    /// Maps a watch event to the keys to enqueue. The event itself is never passed to the reconcile function.
+    pub keys: fn(&State, &ChangeEvent) -> Vec<Key>,
+    /// Computes the plan that moves the object at one key towards its desired state.
+    pub reconcile: fn(&State, &Key, &mut ReconcileContext) -> Plan,
+    /// Returns all keys of the controller. They are enqueued when a master becomes the leader.
     pub resync: fn(&State) -> Vec<Key>,
 }
 
-impl Row {
+impl Controller {
     /// Reconciles one key within the limits of [`budget`].
-    pub fn reconcile(&self, root: &State, key: &Key, cx: &mut Context) -> Plan {
-        let mut plan = (self.plan)(root, key, cx);
-        budget::enforce(root, (self.name, key), &mut plan, cx);
+    pub fn reconcile_within_budget(&self, state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
+        let mut plan = (self.reconcile)(state, key, cx);
+        budget::enforce(state, (self.name, key), &mut plan, cx);
         plan
     }
 
-    /// Whether events of this resource wake the row.
+    /// Returns whether changes to this resource trigger the controller.
     pub fn watches(&self, group: &str, resource: &str) -> bool {
         self.watches.is_empty() || self.watches.iter().any(|(g, r)| *g == group && *r == resource)
     }
@@ -264,12 +236,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_contexts_draw_the_same() {
-        let seeds = Seeds::new(7);
+    fn contexts_generate_distinct_random_numbers() {
+        let seeds = SeedGenerator::new(7);
         let mut drawn = std::collections::BTreeSet::new();
         for _ in 0..2000 {
-            let mut context = Context::new(Timestamp::UNIX_EPOCH, seeds.draw(), Arc::default());
-            assert!((0..50).all(|_| drawn.insert(context.draw())), "drawn before");
+            let mut context = ReconcileContext::new(Timestamp::UNIX_EPOCH, seeds.next_seed(), Arc::default());
+            assert!((0..50).all(|_| drawn.insert(context.next_random())), "drawn before");
         }
     }
 }

@@ -1,6 +1,7 @@
-//! What `hactl bench` needs of a node: hollow ones, of which one process can be thousands, and the engine's own speed.
+//! Node-side support for `hactl bench`: hollow nodes, and a baseline for the speed of Docker itself.
 //!
-//! A hollow node is a whole kubelet with its certificate and session, over an engine that runs nothing.
+//! As in kubemark, a hollow node is a complete kubelet with its certificate and session, on a fake container runtime.
+//! One process can run thousands of them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,50 +15,62 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::runtime::docker::Docker;
-use crate::runtime::hollow::Hollow;
-use crate::runtime::{self, Bridge, Network, Runtime, Spec, label};
-use crate::{Config, Downs, Error, Figures, Host, Identity, Uplink, Ways, guard, images, network, podspec};
+use crate::fencing::guard;
+use crate::image::builtin;
+use crate::runtime::docker::DockerRuntime;
+use crate::runtime::hollow::HollowRuntime;
+use crate::runtime::{self, ContainerConfig, ContainerNetworkMode, ContainerRuntime, PodBridgeConfig, label};
+use crate::spec::podspec;
+use crate::{
+    Config, Error, HostIdentity, HostMachine, HostStats, IncomingMasterMessages, KubeletDependencies, MasterConnector,
+    network,
+};
 
-/// Set aside for benchmarks (RFC 2544).
+/// Pod subnet for benchmarks, from the range that RFC 2544 reserves for them.
 const SUBNET: ipnet::Ipv4Net = ipnet::Ipv4Net::new_assert(std::net::Ipv4Addr::new(198, 18, 0, 0), 24);
 
 /// Runs a hollow node until `shutdown`.
 ///
 /// # Errors
-/// As [`crate::run`].
+/// Returns the same errors as the kubelet's `run`.
 pub async fn run_hollow(config: Config, shutdown: CancellationToken) -> Result<(), Error> {
-    let engine = Arc::new(Hollow::new(&config.cluster_id, &config.node_uid));
-    engine.publish("*");
-    let guard = Arc::new(guard::Task::start(engine.clone()));
-    let ways = |masters| Ways { runtime: engine, uplink: Arc::new(Hollowing(masters)), host: Arc::new(Roomy), guard };
-    crate::run::run_on(config, ways, shutdown).await
+    let runtime = Arc::new(HollowRuntime::new(&config.cluster_id, &config.node_uid));
+    runtime.publish("*");
+    let guard = Arc::new(guard::HollowGuard::start(runtime.clone()));
+    let dependencies = |masters| KubeletDependencies {
+        runtime,
+        uplink: Arc::new(HollowUplink(masters)),
+        host: Arc::new(HollowHost),
+        guard,
+    };
+    crate::run::run_with_certificates(config, dependencies, shutdown).await
 }
 
-struct Roomy;
+struct HollowHost;
 
-impl Host for Roomy {
-    fn figures(&self, _: &Path) -> Figures {
-        Figures {
+impl HostMachine for HollowHost {
+    fn stats(&self, _: &Path) -> HostStats {
+        HostStats {
             cores: 32,
             memory_bytes: 128 << 30,
             disk_bytes: 1 << 40,
             disk_free_bytes: 1 << 40,
-            ..Figures::default()
+            ..HostStats::default()
         }
     }
 
-    fn identity(&self) -> Identity {
-        Identity::default()
+    fn identity(&self) -> HostIdentity {
+        HostIdentity::default()
     }
 }
 
-/// Takes out of pods what would touch this machine or its network: volumes, probes, hooks.
-struct Hollowing(Arc<dyn Uplink>);
+/// Uplink of a hollow node. Strips volumes, probes and hooks from assigned pods, since they would use this machine or
+/// its network.
+struct HollowUplink(Arc<dyn MasterConnector>);
 
-fn hollow_out(mut message: pb::MasterMessage) -> pb::MasterMessage {
+fn strip_host_access(mut message: pb::MasterMessage) -> pb::MasterMessage {
     let Some(Down::Assignment(assignment)) = &mut message.message else { return message };
-    // No packet is ever sent to such an address, and a cluster has ranges for fewer nodes.
+    // No packet is ever sent to these addresses, and the cluster CIDR has too few ranges for so many nodes.
     assignment.pod_cidr = SUBNET.to_string();
     for object in
         assignment.objects.iter_mut().filter(|object| object.name.as_ref().is_some_and(|name| name.resource == "pods"))
@@ -77,17 +90,18 @@ fn hollow_out(mut message: pb::MasterMessage) -> pb::MasterMessage {
 }
 
 #[async_trait]
-impl Uplink for Hollowing {
-    async fn open(&self, up: mpsc::Receiver<pb::NodeMessage>) -> Result<(String, Downs), String> {
-        // Machines shake hands on processors of their own. Here thousands share them, and all would run out of time together.
-        static DIALLING: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(64);
-        let _turn = DIALLING.try_acquire().map_err(|_| "other hollow nodes are dialling")?;
+impl MasterConnector for HollowUplink {
+    async fn open(&self, up: mpsc::Receiver<pb::NodeMessage>) -> Result<(String, IncomingMasterMessages), String> {
+        // Limit concurrent TLS handshakes. Thousands of hollow nodes share the same CPUs and would all time out
+        // together.
+        static HANDSHAKE_PERMITS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(64);
+        let _turn = HANDSHAKE_PERMITS.try_acquire().map_err(|_| "other hollow nodes are dialling")?;
         let (address, down) = self.0.open(up).await?;
-        Ok((address, down.map_ok(hollow_out).boxed()))
+        Ok((address, down.map_ok(strip_host_access).boxed()))
     }
 
-    fn move_on(&self) {
-        self.0.move_on();
+    fn switch_master(&self) {
+        self.0.switch_master();
     }
 
     fn addresses(&self) -> Vec<String> {
@@ -98,54 +112,70 @@ impl Uplink for Hollowing {
         self.0.set_addresses(addresses);
     }
 
-    fn dialler(&self) -> Option<rpc::client::Masters> {
-        self.0.dialler()
+    fn client(&self) -> Option<rpc::client::MasterFailoverClient> {
+        self.0.client()
     }
 }
 
-/// Pods made by the bare calls that they need of Docker, on a bridge and under labels of their own.
-pub struct Bare {
-    docker: Docker,
-    bridge: Bridge,
+/// Starts pods with the minimal Docker calls and no kubelet, as a benchmark baseline. Uses its own bridge and labels.
+pub struct DockerBaseline {
+    docker: DockerRuntime,
+    bridge: PodBridgeConfig,
     image: String,
 }
 
-impl Bare {
-    /// Of an image that is built into hactl.
+impl DockerBaseline {
+    /// Loads the images and creates the bridge for the baseline. `image` must be built into hactl.
+    ///
+    /// # Errors
+    /// Fails if a Docker call fails.
     pub async fn new(docker_host: &str, image: &str) -> runtime::Result<Self> {
         const OWNER: &str = "bench";
-        let docker = Docker::new(docker_host, OWNER, OWNER);
+        let docker = DockerRuntime::new(docker_host, OWNER, OWNER);
         let bridge = network::bridge(OWNER, &podspec::short_hash(OWNER, OWNER), SUBNET);
-        images::load(&docker, &images::sandbox()).await?;
-        images::load(&docker, image).await?;
+        builtin::load(&docker, &builtin::sandbox()).await?;
+        builtin::load(&docker, image).await?;
         docker.ensure_bridge(&bridge).await?;
         let bare = Self { docker, bridge, image: image.to_owned() };
-        // What a run left that was killed.
+        // Remove containers left over from a run that was killed.
         bare.clear().await?;
         Ok(bare)
     }
 
-    /// Creates and starts a sandbox and a container; `number` is below 250, and another for each.
+    /// Creates and starts a sandbox and one container. `number` must be unique and below 250.
+    ///
+    /// # Errors
+    /// Fails if a Docker call fails.
     pub async fn start(&self, number: u32) -> runtime::Result<()> {
         let address = (u32::from(SUBNET.network()) + 2 + number).into();
-        let mut network = Network::Bridge { name: self.bridge.name.clone(), address };
-        for (name, image) in [(label::SANDBOX, images::sandbox()), ("app", self.image.clone())] {
-            let spec =
-                Spec { name: format!("{}_{number}_{name}", self.bridge.name), image, network, ..Spec::default() };
+        let mut network = ContainerNetworkMode::Bridge { name: self.bridge.name.clone(), address };
+        for (name, image) in [(label::SANDBOX, builtin::sandbox()), ("app", self.image.clone())] {
+            let spec = ContainerConfig {
+                name: format!("{}_{number}_{name}", self.bridge.name),
+                image,
+                network,
+                ..ContainerConfig::default()
+            };
             let id = self.docker.create(&spec).await?;
             self.docker.start(&id).await?;
-            network = Network::Of(id);
+            network = ContainerNetworkMode::Container(id);
         }
         Ok(())
     }
 
-    /// Removes their containers.
+    /// Removes all containers of the baseline.
+    ///
+    /// # Errors
+    /// Fails if a Docker call fails.
     pub async fn clear(&self) -> runtime::Result<()> {
         let all = self.docker.list(None).await?;
         futures::future::try_join_all(all.iter().map(|one| self.docker.remove(&one.id))).await.map(drop)
     }
 
-    /// And the bridge.
+    /// Removes all containers and the bridge of the baseline.
+    ///
+    /// # Errors
+    /// Fails if a Docker call fails.
     pub async fn remove(self) -> runtime::Result<()> {
         self.clear().await?;
         self.docker.remove_networks().await

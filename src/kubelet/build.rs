@@ -1,5 +1,5 @@
-//! Compiles the programs of the embedded images: static, without std or libc, about a kilobyte each. They are sources outside all
-//! targets because their panic handler would clash with std's in dev builds.
+//! Compiles the programs of the built-in images: static binaries of about a kilobyte each, without std or libc. They
+//! are not Cargo targets because their panic handler would conflict with std's in dev builds.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -9,7 +9,7 @@ fn main() {
     let rustc = std::env::var_os("RUSTC").expect("cargo sets RUSTC");
     let target = std::env::var("TARGET").expect("cargo sets TARGET");
     for (source, name, page) in [("pause", "pause", ""), ("sample", "sample-1", "1"), ("sample", "sample-2", "2")] {
-        let path = format!("images/{source}.rs");
+        let path = format!("image/builtin/{source}.rs");
         println!("cargo:rerun-if-changed={path}");
         let status = Command::new(&rustc)
             .args(["--edition", "2024", "--crate-type", "bin", "--crate-name", source, "--target", &target])

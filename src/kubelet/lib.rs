@@ -1,4 +1,5 @@
-//! One node: runs the pods that the masters assign to it on the local Docker Engine and reports what became of them.
+//! The kubelet: runs the pods that the masters assign to this node on the local container runtime and reports their
+//! status.
 //!
 //! ```text
 //!   masters ──session──► assignment ──► plan (pure) ──► sync ──► runtime (Docker)
@@ -6,153 +7,118 @@
 //!      └──────────── status ◄──────────────┴──── observed ◄─────────┘
 //! ```
 //!
-//! Not here: what should run where (the masters decide), Service traffic and DNS (the proxy). Invariant: this crate lists and
-//! touches only what carries both its cluster's and its node's label; only absence from a confirmed full assignment, or a
-//! deletion, stops a pod.
+//! The masters decide which pods run where, and the proxy handles Service traffic and DNS.
+//!
+//! **Invariants:** this crate lists and changes only resources that carry the labels of both its cluster and its node.
+//! A pod is stopped only when it is deleted or is absent from a confirmed full assignment.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-mod address;
-mod admission;
-mod allocation;
 pub mod bench;
-mod blocking;
-mod certificate;
-mod claims;
-mod containment;
-mod disk_usage;
-mod disks;
-mod endpoint;
-mod env;
-#[cfg(test)]
-mod extreme_tests;
-mod grants;
-pub mod guard;
-mod history;
-mod hook;
-mod host;
-mod image_reference;
-mod images;
-pub mod interfaces;
-mod lease_timeout;
-mod limiter;
-mod limits;
-mod naming;
-mod nested_mounts;
+mod client;
+mod context;
+pub mod fencing;
+mod image;
 mod network;
-mod node;
-mod node_claim;
-mod node_problems;
-mod outbox;
-mod ping;
-mod plan;
-mod podspec;
-mod pressure;
-mod probe;
-mod projected;
-mod proxy;
-mod pull;
-mod pulled;
-mod recorder;
-mod registry;
-mod restart;
-mod roles;
+pub mod node;
+mod pod;
 mod run;
 pub mod runtime;
-mod saved;
-mod security;
-mod session;
-mod shared;
-mod shutdown;
-mod statics;
-mod status;
+mod spec;
+mod stats;
 mod streams;
-mod subpath;
-mod sweep;
-mod sync;
-mod tokens;
-pub mod tree;
-mod unpack;
-mod uplink;
-mod usage;
-mod verdict;
+pub mod util;
 mod volumes;
-mod withheld;
-mod worker;
 
-pub use claims::provisioned as provisioned_volumes;
-pub use host::{Figures, Host, Identity};
+pub use client::restart_announcement::RestartAnnouncement;
+pub use client::uplink::{IncomingMasterMessages, MasterConnector};
+pub use image::image_gc::ImageGcPolicy;
 pub use network::bridge_interface;
-pub use node_claim::{is_copy, machine_id};
-pub use pressure::Thresholds;
-pub use restart::RestartAnnouncement;
-pub use run::{Ways, kill_containers, known_masters_of, release_volumes, run, run_over, teardown};
-pub use sweep::Bounds as ImageBounds;
-pub use uplink::{Downs, Uplink};
+pub use node::host::{HostIdentity, HostMachine, HostStats};
+pub use node::ownership::{is_copy, machine_id};
+pub use node::pressure::EvictionThresholds;
+pub use run::{
+    KubeletDependencies, checkpointed_masters, kill_containers, release_volumes, run, run_with_dependencies, teardown,
+};
+pub use volumes::pvc::provisioned as provisioned_volumes;
 
-/// What one kubelet needs to know. Certificates are read from `<data_dir>/pki` by `rpc::pki`.
+/// Configuration of one kubelet. Certificates are read from `<data_dir>/pki` by `rpc::pki`.
 #[derive(Clone, Debug, Default)]
 pub struct Config {
+    /// Directory that holds the node's certificates, checkpoint and pod volumes.
     pub data_dir: PathBuf,
+    /// ID of the cluster that this node belongs to.
     pub cluster_id: String,
-    /// The epoch this node joined in; a lower one is refused.
+    /// Cluster epoch at the time this node joined. Masters with a lower epoch are rejected.
     pub epoch: u64,
+    /// Name of this node's Node object.
     pub node_name: String,
+    /// UID of this node's Node object.
     pub node_uid: String,
-    /// `unix:///var/run/docker.sock`; empty means that default.
+    /// Address of the Docker Engine. Empty means `unix:///var/run/docker.sock`.
     pub docker_host: String,
     /// API addresses (host:port) of the masters known so far.
     pub masters: Vec<String>,
-    /// API addresses that the node keeps whatever the masters advertise, such as the one by which it joined. They may change
-    /// while it runs.
+    /// API addresses that the node keeps regardless of what the masters advertise, such as the address it joined
+    /// through. They may change while the kubelet runs.
     pub pinned_masters: tokio::sync::watch::Sender<Vec<String>>,
-    /// The address that the Node object shows as InternalIP; found out when absent.
+    /// Address that the Node object reports as InternalIP. Detected automatically when `None`.
     pub node_ip: Option<std::net::IpAddr>,
-    /// The way to this node's proxy; without one pods have no Services, policies or cluster DNS.
-    pub proxy: Option<std::sync::Arc<rpc::link::Link>>,
-    pub capacity: Capacity,
-    /// What of it is kept for the machine's own programs.
-    pub reserved: Reserved,
-    /// The folder with the manifests of static pods.
+    /// Link to this node's proxy. Without one, pods have no Services, network policies or cluster DNS.
+    pub proxy: Option<std::sync::Arc<rpc::link::KubeletProxyLink>>,
+    /// Overrides for the detected CPU, memory and pod capacity of the node.
+    pub capacity: NodeCapacity,
+    /// Resources reserved for system processes and subtracted from the node's allocatable amounts.
+    pub reserved: ReservedResources,
+    /// Directory that contains the manifests of static pods.
     pub static_pods: Option<PathBuf>,
-    /// How long all pods together have to end when the machine shuts down; `None`: that is not listened for.
+    /// Total time that pods get to terminate when the machine shuts down. `None` disables graceful node shutdown.
     pub shutdown_grace: Option<std::time::Duration>,
-    /// Told when the cloud is about to take the machine away.
+    /// Notified when the cloud provider is about to terminate this machine.
     pub interrupted: std::sync::Arc<tokio::sync::Notify>,
     /// Lets the caller announce a restart before it stops the kubelet.
     pub restart: RestartAnnouncement,
-    /// When images that are used no more are removed.
-    pub images: ImageBounds,
-    /// From when on the node takes no more pods, and ends some.
-    pub pressure: Thresholds,
-    /// Further labels of the Node object.
+    /// Thresholds for the garbage collection of unused images.
+    pub images: ImageGcPolicy,
+    /// Thresholds at which the node reports pressure, rejects new pods and evicts running ones.
+    pub pressure: EvictionThresholds,
+    /// Additional labels for the Node object.
     pub labels: BTreeMap<String, String>,
-    /// What this process records, in Prometheus' text format, for those who ask the node.
+    /// Renders this process's metrics in the Prometheus text format, for the kubelet's `/metrics` endpoint.
     pub metrics: Option<fn() -> String>,
 }
 
-/// Overrides of what the machine has: `hactl local` divides one machine between its nodes.
+/// Overrides for the detected capacity of a node. `hactl local` uses them to divide one machine between its nodes.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
-pub struct Capacity {
+pub struct NodeCapacity {
+    /// CPU capacity of the node, in millicores.
     pub cpu_millis: Option<u64>,
+    /// Memory capacity of the node, in bytes.
     pub memory_bytes: Option<u64>,
+    /// Maximum number of pods on the node.
     pub pods: Option<u32>,
 }
 
-/// What pods cannot request.
+/// Resources reserved for system processes, which pods cannot request (kubelet's `--system-reserved`).
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Reserved {
+pub struct ReservedResources {
+    /// Reserved CPU, in millicores.
     pub cpu_millis: u64,
+    /// Reserved memory, in bytes.
     pub memory_bytes: u64,
 }
 
+/// An error that prevents the kubelet from starting or from tearing down its node.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// The kubelet's configuration or certificate is invalid.
     #[error("{0}")]
     Invalid(String),
+    /// A request to the Docker Engine failed.
     #[error("{0}")]
     Docker(String),
+    /// A file in the data directory could not be read or written.
     #[error("{path}: {source}")]
     Io {
         path: PathBuf,

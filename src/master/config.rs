@@ -1,4 +1,4 @@
-//! What a master is told at start, and what it keeps for itself beside consensus: `<data-dir>/master.json`.
+//! The master's start-up configuration, and the local file that it keeps outside Raft: `<data-dir>/master.json`.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -7,17 +7,20 @@ use std::time::Duration;
 use rpc::pb::MemberInfo;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, PortLimits, StoreBounds};
+use crate::{Error, PortLimits, StoreLimits};
 
-/// How often a leader is heard and how long its silence is borne.
+/// The Raft heartbeat interval and election timeout range.
 #[derive(Clone, Copy, Debug)]
-pub struct Timing {
+pub struct RaftTimeoutConfig {
+    /// Interval between the Raft leader's heartbeats.
     pub heartbeat: Duration,
+    /// Lower limit of the randomized Raft election timeout.
     pub election_min: Duration,
+    /// Upper limit of the randomized Raft election timeout.
     pub election_max: Duration,
 }
 
-impl Default for Timing {
+impl Default for RaftTimeoutConfig {
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(60),
@@ -29,63 +32,80 @@ impl Default for Timing {
 
 /// The changes of a master's address since its start, as the process that runs it observes them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AddressState {
+pub struct AdvertisedAddressState {
     /// The `host:port` of the API and of the peer port, if they are no longer those in [`Config`].
     pub advertised: Option<(String, String)>,
-    /// When the address last changed, also before this start, in seconds since 1970.
+    /// The time at which the master's address last changed, possibly before this start, in Unix seconds.
     pub changed_at: Option<i64>,
-    /// The line for `cluster status` if the advertised address does not lead here. Its subject is the master.
+    /// The message for `cluster status` if the advertised address does not reach this master. It follows the master's
+    /// name.
     pub problem: Option<String>,
 }
 
-/// One master.
+/// The configuration of one master.
 #[derive(Clone, Debug)]
 pub struct Config {
+    /// Directory that holds this master's certificates, Raft log, state and snapshots.
     pub data_dir: PathBuf,
+    /// Unique ID of the cluster to which this master belongs.
     pub cluster_id: String,
+    /// The cluster epoch, which every restore or disaster recovery raises.
     pub epoch: u64,
+    /// This master's Raft member ID. IDs are never reused.
     pub member_id: u64,
+    /// This master's name, as shown by `hactl cluster status`.
     pub name: String,
-    /// host:port to listen on; port 0 takes a free one.
+    /// Listen address (`host:port`) of the API port. Port 0 picks a free port.
     pub listen_api: String,
+    /// Listen address (`host:port`) of the peer port, which carries Raft traffic. Port 0 picks a free port.
     pub listen_peer: String,
-    /// host:port that users and nodes, and that other masters, reach it at.
+    /// Address (`host:port`) at which users and nodes reach this master's API.
     pub advertise_api: String,
+    /// Address (`host:port`) at which other masters reach this master's peer port.
     pub advertise_peer: String,
-    /// Overrides these two while the master runs. Read the current addresses with [`Config::member`].
-    pub address: tokio::sync::watch::Sender<AddressState>,
-    /// `masters` and `root_ca_pem` are filled in here.
-    pub settings: control::Settings,
-    pub timing: Timing,
-    pub bounds: StoreBounds,
-    /// Snapshots that the leader saves by itself; none: it does not.
-    pub automatic_snapshots: Option<crate::snapshot::Plan>,
-    pub lifetimes: rpc::pki::Lifetimes,
-    /// How long after its end a node's certificate still gets the node a new one.
+    /// Overrides the two advertised addresses while the master runs. Read the current addresses with
+    /// [`Config::member`].
+    pub address: tokio::sync::watch::Sender<AdvertisedAddressState>,
+    /// Settings for controllers, the scheduler and admission. The master fills in `masters` and `root_ca_pem`.
+    pub settings: control::ControlSettings,
+    /// The Raft heartbeat interval and election timeouts.
+    pub timing: RaftTimeoutConfig,
+    /// Limits on the size of the store and of its history.
+    pub store_limits: StoreLimits,
+    /// Settings for the snapshots that the leader saves periodically; `None` disables them.
+    pub automatic_snapshots: Option<crate::snapshot::AutoSnapshotConfig>,
+    /// Validity periods of the certificates that this master issues.
+    pub lifetimes: rpc::pki::CertificateLifetimes,
+    /// Grace period during which a node may still renew an expired certificate.
     pub certificate_grace: Duration,
-    /// The administrator's kubeconfig in the data dir, which is kept valid.
+    /// Path of the administrator's kubeconfig in the data directory, whose certificate the master renews.
     pub kubeconfig: Option<PathBuf>,
-    /// A key for Secrets is not forgotten sooner after another took its place.
-    pub keys_settle: Duration,
-    /// Where the audit log goes; none: nowhere.
-    pub audit: Option<crate::audit::Plan>,
-    /// What the API takes on at once.
-    pub api_limits: apiserver::Limits,
+    /// Minimum time for which a Secret encryption key is kept after a new key has replaced it.
+    pub key_retirement_delay: Duration,
+    /// Settings of the audit log; `None` disables it.
+    pub audit: Option<crate::server::audit::AuditLogConfig>,
+    /// The API server's limits on concurrent requests.
+    pub api_limits: apiserver::ApiServerLimits,
+    /// Connection limits and timeouts of the API port.
     pub port_limits: PortLimits,
-    /// Further names and addresses of the API's certificate.
+    /// Additional DNS names and IP addresses for the API serving certificate.
     pub api_names: Vec<String>,
-    /// The setting `tls-san`: more such names, which masters that join take over.
+    /// Additional names for the API serving certificate from the `tls-san` setting. Joining masters inherit them.
     pub tls_sans: Vec<String>,
-    /// What `/readyz` says, for whoever holds the virtual address; kept current only where there is one.
+    /// Publishes the result of `/readyz` to the component that holds the virtual IP. It is updated only if there is a
+    /// virtual IP.
     pub ready: tokio::sync::watch::Sender<bool>,
-    /// See `rpc::join::to_founder`; empty but for the first master in a cloud.
+    /// Lets joining machines verify the first master of a cloud cluster (see `rpc::join::sign_founder_certificate`). Empty on all
+    /// other masters.
     pub founder: String,
+    /// The hactl version that this master reports.
     pub version: String,
+    /// The Git commit from which this binary was built, or empty if unknown.
     pub commit: String,
 }
 
 impl Config {
-    /// With defaults for everything but who it is and where it listens.
+    /// Creates a master configuration with the given identity and defaults for everything else.
     pub fn new(data_dir: impl Into<PathBuf>, cluster_id: impl Into<String>, member_id: u64) -> Self {
         Self {
             data_dir: data_dir.into(),
@@ -97,16 +117,16 @@ impl Config {
             listen_peer: "0.0.0.0:6444".into(),
             advertise_api: "127.0.0.1:6443".into(),
             advertise_peer: "127.0.0.1:6444".into(),
-            settings: control::Settings::default(),
-            timing: Timing::default(),
-            bounds: StoreBounds::default(),
+            settings: control::ControlSettings::default(),
+            timing: RaftTimeoutConfig::default(),
+            store_limits: StoreLimits::default(),
             automatic_snapshots: None,
-            lifetimes: rpc::pki::Lifetimes::default(),
+            lifetimes: rpc::pki::CertificateLifetimes::default(),
             certificate_grace: Duration::from_secs(30 * 24 * 3600),
             kubeconfig: None,
-            keys_settle: Duration::from_secs(60),
+            key_retirement_delay: Duration::from_secs(60),
             audit: None,
-            api_limits: apiserver::Limits::default(),
+            api_limits: apiserver::ApiServerLimits::default(),
             port_limits: PortLimits::default(),
             api_names: Vec::new(),
             tls_sans: Vec::new(),
@@ -118,7 +138,7 @@ impl Config {
         }
     }
 
-    /// This member as the others reach it.
+    /// Returns this master's ID, name and currently advertised addresses.
     pub fn member(&self) -> MemberInfo {
         let changed = self.address.borrow().advertised.clone();
         let (api_address, peer_address) =
@@ -127,41 +147,49 @@ impl Config {
     }
 
     /// Returns the names that this master's API certificate must have.
-    pub fn api_name(&self) -> rpc::pki::ApiName {
-        let mut hosts = crate::setup::api_hosts(&self.member().api_address, &self.api_names);
+    pub fn api_name(&self) -> rpc::pki::ApiCertSubject {
+        let mut hosts = crate::membership::bootstrap::api_hosts(&self.member().api_address, &self.api_names);
         hosts.extend(self.tls_sans.iter().cloned());
-        rpc::pki::ApiName { member: self.member_id, hosts, shared_ips: shared_ips(&self.settings) }
+        rpc::pki::ApiCertSubject { member: self.member_id, hosts, shared_ips: shared_ips(&self.settings) }
     }
 }
 
-/// What `create` or `join` left for the first start. Later starts take the members from consensus.
+/// The contents of `master.json`, which `create` or `join` writes for the first start. Later starts read the members
+/// from the Raft state.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MasterFile {
+    /// Unique ID of the cluster to which this data directory belongs.
     pub cluster_id: String,
+    /// The Raft member ID that owns this data directory.
     pub member_id: u64,
-    /// The members at the time of joining; empty for the first member, which makes the cluster.
-    pub members: Vec<Member>,
-    /// It has taken part: from now on its log exists, and a data dir without one must not begin anew under its id.
+    /// The members at the time of joining. Empty for the first master, which bootstraps the cluster.
+    pub members: Vec<InitialMember>,
+    /// Whether the member has participated in Raft. If so, it must never start under this ID without its log.
     #[serde(default)]
     pub started: bool,
 }
 
+/// A Raft member as stored in `master.json`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Member {
+pub struct InitialMember {
+    /// The Raft member ID.
     pub id: u64,
+    /// The master's name.
     pub name: String,
+    /// Address (`host:port`) of the master's peer port.
     pub peer_address: String,
+    /// Address (`host:port`) of the master's API port.
     pub api_address: String,
 }
 
-impl From<Member> for consensus::Member {
-    fn from(member: Member) -> Self {
-        let Member { id, name, peer_address, api_address } = member;
+impl From<InitialMember> for consensus::RaftMember {
+    fn from(member: InitialMember) -> Self {
+        let InitialMember { id, name, peer_address, api_address } = member;
         Self { id, name, peer_address, api_address }
     }
 }
 
-impl From<MemberInfo> for Member {
+impl From<MemberInfo> for InitialMember {
     fn from(info: MemberInfo) -> Self {
         let MemberInfo { id, name, peer_address, api_address } = info;
         Self { id, name, peer_address, api_address }
@@ -171,8 +199,10 @@ impl From<MemberInfo> for Member {
 impl MasterFile {
     const NAME: &str = "master.json";
 
+    /// Reads `master.json` from the data directory.
+    ///
     /// # Errors
-    /// When it is missing or damaged.
+    /// Fails if the file is missing, unreadable or corrupt.
     pub fn load(data_dir: &Path) -> Result<Self, Error> {
         let path = data_dir.join(Self::NAME);
         let bytes = match std::fs::read(&path) {
@@ -195,15 +225,17 @@ impl MasterFile {
         })
     }
 
+    /// Writes `master.json` to the data directory.
+    ///
     /// # Errors
-    /// When the disk refuses.
+    /// Fails if the file cannot be written.
     pub fn save(&self, data_dir: &Path) -> Result<(), Error> {
         let bytes = serde_json::to_vec_pretty(self).map_err(|cause| Error::Invalid(cause.to_string()))?;
         Ok(rpc::pki::files::write_private(&data_dir.join(Self::NAME), &bytes)?)
     }
 }
 
-/// The host of `host:port`, `[v6]:port` or a bare host.
+/// Returns the host part of `host:port`, `[v6]:port` or a bare host.
 pub fn host(address: &str) -> &str {
     if let Some(rest) = address.strip_prefix('[') {
         return rest.split(']').next().unwrap_or_default();
@@ -214,22 +246,23 @@ pub fn host(address: &str) -> &str {
     }
 }
 
-/// The addresses that stand for all masters: that of the Service `kubernetes`, and the virtual one.
-pub fn shared_ips(settings: &control::Settings) -> Vec<IpAddr> {
+/// Returns the IP addresses that all masters share: the ClusterIP of the `kubernetes` Service and the virtual IP.
+pub fn shared_ips(settings: &control::ControlSettings) -> Vec<IpAddr> {
     settings.service_cidr.hosts().take(1).chain(settings.network.virtual_ip).map(IpAddr::V4).collect()
 }
 
-/// How the cluster's network is laid out, by the names of docs/settings.md: what joiners are told and snapshots keep.
-pub fn network_settings(settings: &control::Settings) -> impl Iterator<Item = (String, String)> {
+/// Returns the cluster's network settings under their names in `docs/settings.md`. They are sent to joining machines
+/// and stored in snapshots.
+pub fn network_settings(settings: &control::ControlSettings) -> impl Iterator<Item = (String, String)> {
     let network = &settings.network;
     let all = [
         ("cluster-cidr", settings.cluster_cidr.to_string()),
         ("service-cidr", settings.service_cidr.to_string()),
         ("pod-network", network.mode.clone()),
-        ("load-balancer-pool", network.pool.to_string()),
+        ("load-balancer-pool", network.load_balancer_pool.to_string()),
         ("external-ips", network.external_ips.to_string()),
         ("virtual-ip", network.virtual_ip.map(|address| address.to_string()).unwrap_or_default()),
-        ("dns-forward", network.forwardings.to_string()),
+        ("dns-forward", network.dns_forwarders.to_string()),
     ];
     all.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name.to_owned(), value))
 }
@@ -247,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_of_addresses() {
+    fn host_strips_the_port_and_brackets() {
         for (address, want) in [
             ("10.0.0.1:6443", "10.0.0.1"),
             ("[::1]:6443", "::1"),

@@ -1,37 +1,45 @@
-//! Why a master could not be made or started: each message names the cause and the cure.
+//! Errors of creating, joining and starting a master. Each message names the cause and the remedy.
 
 use std::path::PathBuf;
 
+/// An error from creating, joining or running a master.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// A certificate or key could not be read, written or issued.
     #[error("{0}")]
-    Pki(#[from] rpc::pki::Error),
+    Pki(#[from] rpc::pki::PkiError),
+    /// The machine could not reach or verify the cluster that it tries to join.
     #[error(transparent)]
-    Join(#[from] rpc::join::Error),
-    /// The other side refused; its message says why.
+    Join(#[from] rpc::join::JoinConnectError),
+    /// The remote master rejected the request; the message gives its reason.
     #[error("{0}")]
-    Refused(String),
-    /// No answer: it may have happened or not.
-    #[error("the answer was lost ({0}); run the same command again: the masters then recognise this machine")]
-    Lost(String),
+    Rejected(String),
+    /// No response arrived, so the request may or may not have taken effect.
+    #[error("the response was lost ({0}); run the same command again: the masters then recognise this machine")]
+    ResponseLost(String),
+    /// The configuration, the input or the data directory is invalid; the message gives details.
     #[error("{0}")]
     Invalid(String),
-    /// This member must never take part again: it was removed, its epoch is over, or its files are lost, damaged or outdated.
+    /// This member must never participate in Raft again: it was removed, its epoch was superseded, or its files are
+    /// lost, corrupt or outdated.
     #[error("{0}")]
     Fenced(String),
     #[error(
-        "cannot listen on {address} for the {what} port: {source}; end what uses it, or choose another with `{setting}`"
+        "cannot listen on {address} for the {what} port: {source}; stop the process that uses it, or change `{setting}`"
     )]
+    /// The master could not listen on its API or peer port.
     Port { what: &'static str, setting: &'static str, address: String, source: std::io::Error },
+    /// A file could not be read or written.
     #[error("{path}: {source}")]
     File { path: PathBuf, source: std::io::Error },
+    /// Raft or its storage failed.
     #[error(transparent)]
     Consensus(#[from] consensus::Error),
 }
 
 impl Error {
-    /// Whether only `hactl cluster replace` makes this machine a master again. A restart does not help, and the machine's
-    /// other roles are not affected.
+    /// Returns whether only `hactl cluster replace` can make this machine a master again. A restart does not help, and
+    /// the machine's other roles are not affected.
     pub fn needs_replacement(&self) -> bool {
         matches!(self, Self::Fenced(_) | Self::Consensus(consensus::Error::Corrupt(_)))
     }

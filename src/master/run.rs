@@ -1,112 +1,136 @@
-//! The start-up of one master, in order, and its planned stop.
+//! Starts the components of a master in order, and shuts them down gracefully.
 
 use std::os::unix::fs::PermissionsExt;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use apiserver::Health;
-use control::Settings;
-use control::authz::Authorizer;
-use replica::watch::Filter;
-use rpc::Identity;
+use apiserver::HealthChecker;
+use control::ControlSettings;
+use control::auth::authorizer::RequestAuthorizer;
+use replica::watch::WatchFilter;
+use rpc::TlsIdentity;
 use rpc::pb;
 use rpc::peer::PeerClients;
-use rpc::pki::{Bundles, Dir, PeerName, files, inspect};
-use rpc::transport::{Tcp, Transport};
+use rpc::pki::{CaBundles, PeerCertSubject, PkiDir, files, inspect};
+use rpc::transport::{TcpTransport, Transport};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
-use crate::addresses::Addresses;
-use crate::bounds::PortLimits;
 use crate::config::{Config, MasterFile};
-use crate::health::MasterHealth;
-use crate::keys::{self, Keyring};
-use crate::leader::{Heard, Leader};
-use crate::network::NetworkService;
-use crate::peers::Wire;
-use crate::ports::{self, Admitted, Handlers, Port, Revoked};
-use crate::rotate::Rotations;
-use crate::service::{
-    Shared, acts, bench::BenchService, cluster::ClusterService, gate, node::NodeService, peer::PeerService,
-};
-use crate::sessions::{NodeStreams, OtherMasters, Parts, Sessions};
-use crate::signing::{self, Signer};
-use crate::streams::PeerRelay;
-use crate::trust::Trust;
-use crate::usage::NodeUsages;
-use crate::{
-    Error, agreement, audit, disk, fence, issuers, metrics, records, snapshot, tokensecrets, upkeep, versions,
-};
+use crate::grpc::bench::BenchGrpcService;
+use crate::grpc::cluster::ClusterGrpcService;
+use crate::grpc::node::NodeGrpcService;
+use crate::grpc::peer::PeerGrpcService;
+use crate::grpc::peer_transport::GrpcPeerTransport;
+use crate::grpc::stream_relay::PeerStreamRelay;
+use crate::grpc::usage::ClusterUsageCollector;
+use crate::grpc::{MasterContext, audit_layer, authorization};
+use crate::leader::{LeaderContext, NodeHeartbeats};
+use crate::membership::addresses::MemberAddresses;
+use crate::membership::{fence, hash_check, maintenance, versions};
+use crate::network::NetworkGrpcService;
+use crate::pki::encryption_keys::{self, EncryptionKeyring};
+use crate::pki::rotation::RotationLock;
+use crate::pki::token_signing::{self, ReplicatedTokenSigner};
+use crate::pki::trust::MasterCertificateManager;
+use crate::pki::{ca_rotation, token_secrets};
+use crate::server::health::MasterHealth;
+use crate::server::limits::PortLimits;
+use crate::server::listeners::{self, IdentityCheckFn, PortHandlers, RevocationWatchFn, TlsListener};
+use crate::server::{audit, metrics};
+use crate::sessions::{NodeSessionDependencies, NodeSessionManager, NodeStreamDialer, OtherMasterClients};
+use crate::storage::{disk_space, records};
+use crate::{Error, snapshot};
 
-/// The largest message on either port: a batch of commands, or an assignment of many large Secrets.
-const MESSAGE_MAX: usize = 64 << 20;
-/// The largest message of a node. It carries at most one object, which the store limits to 1.5 MiB.
-const NODE_MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// How long a planned stop waits for everything but consensus to end.
-const STOP_LIMIT: Duration = Duration::from_secs(3);
+/// Maximum size of a gRPC message on either port, in bytes: a batch of commands, or an assignment with many large
+/// Secrets.
+const MAX_MESSAGE_BYTES: usize = 64 << 20;
+/// Maximum size of a gRPC message from a node, in bytes. It carries at most one object, which the store limits to 1.5
+/// MiB.
+const MAX_NODE_MESSAGE_BYTES: usize = 4 << 20;
+/// Timeout for each stage of a graceful shutdown, except for stopping Raft.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs this master until `shutdown`, or until it cannot go on.
+/// Runs this master until `shutdown` or a fatal error.
 ///
 /// # Errors
-/// When it cannot start: each says the cause and the cure.
+/// Fails if the master cannot start, is fenced, finds its storage corrupt or loses an essential task. The error names
+/// the cause and the remedy.
 pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Error> {
     run_with(config, shutdown, |_| {}).await
 }
 
-/// Where the ports of a running master are.
+/// The socket addresses to which a running master's ports are bound.
 #[derive(Clone, Copy, Debug)]
-pub struct Bound {
+pub struct ListenAddresses {
+    /// Local address of the API port.
     pub api: std::net::SocketAddr,
+    /// Local address of the peer port.
     pub peer: std::net::SocketAddr,
 }
 
-/// As [`run`]; `bound` learns the ports before anything is served.
+/// Runs this master like `run`, and calls `on_listening` with the bound addresses before serving anything.
 pub(crate) async fn run_with(
     mut config: Config,
     shutdown: CancellationToken,
-    bound: impl FnOnce(Bound) + Send,
+    on_listening: impl FnOnce(ListenAddresses) + Send,
 ) -> Result<(), Error> {
     let now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync> = Arc::new(jiff::Timestamp::now);
     let file = MasterFile::load(&config.data_dir)?;
-    let dir = Dir::of(&config.data_dir);
+    let dir = PkiDir::new(&config.data_dir);
     check_owner(&config, &file, &dir, &dir.bundles()?)?;
-    fence::remembered(&config)?;
-    let keys = Keyring::load(dir.clone())?;
-    config.settings.sealer = Some(keys.clone());
-    let trust = Trust::load(dir, config.clone(), now().as_second())?;
+    fence::check_not_superseded(&config)?;
+    let keys = EncryptionKeyring::load(dir.clone())?;
+    config.settings.encryptor = Some(keys.clone());
+    let trust = MasterCertificateManager::load(dir, config.clone(), now().as_second())?;
     config.settings.root_ca_pem = trust.bundles().client;
     config.settings.mount_tokens = true;
-    config.settings.issuer = Some(trust.clone());
-    let audit = config.audit.clone().map(audit::Log::start).transpose()?;
+    config.settings.certificate_signer = Some(trust.clone());
+    let audit = config.audit.clone().map(audit::FileAuditLog::start).transpose()?;
 
     let prometheus = metrics::install();
-    let transport: Arc<dyn Transport> = Arc::new(Tcp);
-    let me = PeerName { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: config.member_id };
+    let transport: Arc<dyn Transport> = Arc::new(TcpTransport);
+    let me = PeerCertSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: config.member_id };
     let peers = PeerClients::new(transport.clone(), trust.peer_client.clone(), me);
-    fence::alone(&peers, &config).await.map_err(Error::Invalid)?;
-    // Both ports are taken before anything on disk changes.
+    fence::check_no_duplicate(&peers, &config).await.map_err(Error::Invalid)?;
+    // Bind both ports before opening the databases.
     let (api_tls, peer_tls, identifier) =
         (trust.api_server.clone(), trust.peer_server.clone(), trust.identifier.clone());
-    let api_port =
-        Port::bind(&transport, ports::API, &config.listen_api, api_tls, identifier.clone(), config.port_limits).await?;
-    let peer_port =
-        Port::bind(&transport, ports::PEER, &config.listen_peer, peer_tls, identifier, PortLimits::peers()).await?;
+    let api_port = TlsListener::bind(
+        &transport,
+        listeners::API,
+        &config.listen_api,
+        api_tls,
+        identifier.clone(),
+        config.port_limits,
+    )
+    .await?;
+    let peer_port = TlsListener::bind(
+        &transport,
+        listeners::PEER,
+        &config.listen_peer,
+        peer_tls,
+        identifier,
+        PortLimits::for_peer_port(),
+    )
+    .await?;
     let unknown = |source| Error::File { path: "the port's own address".into(), source };
-    let addresses = Bound { api: api_port.address().map_err(unknown)?, peer: peer_port.address().map_err(unknown)? };
-    take_free_ports(&mut config, addresses);
-    bound(addresses);
+    let addresses =
+        ListenAddresses { api: api_port.address().map_err(unknown)?, peer: peer_port.address().map_err(unknown)? };
+    fill_in_advertised_ports(&mut config, addresses);
+    on_listening(addresses);
 
     make_private(&config.data_dir)?;
-    let known = Addresses::new(Vec::new());
-    let wire = Arc::new(Wire::following(peers.clone(), known.clone()));
-    // A state that must come from another member is waited for, with certificates that hold.
+    let member_addresses = MemberAddresses::new(Vec::new());
+    let transport = Arc::new(GrpcPeerTransport::with_current_addresses(peers.clone(), member_addresses.clone()));
+    // Starting may wait for a state snapshot from another member, so keep renewing certificates meanwhile.
     let consensus = tokio::select! {
-        started = consensus::start(consensus_config(&config), wire) => started?,
-        why = fence::overtaken_by(&peers, &config) => return Err(Error::Fenced(why)),
-        () = trust.clone().keep(now.clone(), shutdown.clone()) => return Ok(()),
+        started = consensus::start(consensus_config(&config), transport) => started?,
+        reason = fence::wait_until_superseded(&peers, &config) => return Err(Error::Fenced(reason)),
+        () = trust.clone().run(now.clone(), shutdown.clone()) => return Ok(()),
     };
     if file.started && consensus.members().is_empty() {
         consensus.shutdown().await;
@@ -116,82 +140,87 @@ pub(crate) async fn run_with(
             config.data_dir.display()
         )));
     }
-    if let Err(why) = fence::welcome(&consensus, &peers, &config).await {
+    if let Err(reason) = fence::check_with_peers(&consensus, &peers, &config).await {
         consensus.shutdown().await;
-        return Err(Error::Fenced(why));
+        return Err(Error::Fenced(reason));
     }
 
     let replica = consensus.replica();
-    keys.follow(replica.clone());
-    let heard = Heard::default();
-    let seeds = Arc::new(control::Seeds::new(rand::random()));
-    known.set(upkeep::members(&consensus));
-    if known.api().is_empty() {
-        known.set(vec![config.member()]);
+    keys.attach_replica(replica.clone());
+    let heartbeats = NodeHeartbeats::default();
+    let seeds = Arc::new(control::SeedGenerator::new(rand::random()));
+    member_addresses.set(maintenance::members(&consensus));
+    if member_addresses.api().is_empty() {
+        member_addresses.set(vec![config.member()]);
     }
     let stop = CancellationToken::new();
     let serving = stop.child_token();
-    let sessions = Sessions::new(Parts {
+    let sessions = NodeSessionManager::new(NodeSessionDependencies {
         replica: replica.clone(),
-        heard: heard.clone(),
+        heartbeats: heartbeats.clone(),
         cluster_id: config.cluster_id.clone(),
         epoch: config.epoch,
-        masters: known.watch_api(),
-        trust: trust.told(),
+        masters: member_addresses.watch_api(),
+        trust: trust.watch_node_trust(),
         now: now.clone(),
         seeds: seeds.clone(),
-        sealer: keys.clone(),
-        epochs: Some(fence::Epochs {
+        encryptor: keys.clone(),
+        epochs: Some(fence::EpochProofs {
             trust: trust.clone(),
             cluster_id: config.cluster_id.clone(),
             peers: peers.clone(),
         }),
-        other_masters: Some(OtherMasters {
+        other_masters: Some(OtherMasterClients {
             own_id: config.member_id,
             clients: peers.clone(),
-            addresses: known.clone(),
+            addresses: member_addresses.clone(),
         }),
         shutdown: stop.clone(),
     });
-    config.settings.masters = upkeep::resolve(&known.api()).await;
+    config.settings.masters = maintenance::resolve(&member_addresses.api()).await;
     let (settings, watched_settings) = watch::channel(Arc::new(config.settings.clone()));
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(MasterContext {
         config: config.clone(),
         replica: replica.clone(),
         peers: peers.clone(),
         sessions: sessions.clone(),
-        heard: heard.clone(),
-        addresses: known.clone(),
+        heartbeats: heartbeats.clone(),
+        addresses: member_addresses.clone(),
         trust: trust.clone(),
         keys,
-        rotations: Rotations::default(),
-        instance_verifier: config.settings.cloud.as_ref().and_then(cloud::identity::Verifier::for_provider),
-        authorizer: Authorizer::default(),
+        rotations: RotationLock::default(),
+        instance_verifier: config
+            .settings
+            .cloud
+            .as_ref()
+            .and_then(cloud::identity::InstanceIdentityVerifier::for_provider),
+        authorizer: RequestAuthorizer::default(),
         now: now.clone(),
         consensus,
-        agreement: Default::default(),
+        hash_check: Default::default(),
         incarnation: rand::random(),
-        trouble: Default::default(),
+        snapshot_failure: Default::default(),
         runtime: tokio::runtime::Handle::current(),
     });
 
-    let usages = Arc::new(NodeUsages {
-        me: config.member_id,
+    let usages = Arc::new(ClusterUsageCollector {
+        member_id: config.member_id,
         sessions: sessions.clone(),
         peers: peers.clone(),
-        addresses: known.clone(),
+        addresses: member_addresses.clone(),
         now: now.clone(),
     });
-    let relay = Arc::new(PeerRelay { me: config.member_id, peers, addresses: known });
-    let health: Arc<dyn Health> = Arc::new(MasterHealth { shared: shared.clone() });
-    let signer = Arc::new(Signer { replica: replica.clone(), keys: shared.keys.clone(), now: now.clone() });
+    let relay = Arc::new(PeerStreamRelay { member_id: config.member_id, peers, addresses: member_addresses });
+    let health: Arc<dyn HealthChecker> = Arc::new(MasterHealth { shared: shared.clone() });
+    let signer =
+        Arc::new(ReplicatedTokenSigner { replica: replica.clone(), keys: shared.keys.clone(), now: now.clone() });
     let http = apiserver::service(apiserver::Config {
         replica: replica.clone(),
-        settings: Arc::new(Settings::clone(&config.settings)),
-        streams: Arc::new(NodeStreams { sessions, relay }),
+        settings: Arc::new(ControlSettings::clone(&config.settings)),
+        streams: Arc::new(NodeStreamDialer { sessions, relay }),
         usages: usages.clone(),
         tokens: Some(signer.clone()),
-        audit: audit.clone().map(|log| log as Arc<dyn apiserver::Audit>),
+        audit: audit.clone().map(|log| log as Arc<dyn apiserver::AuditBackend>),
         health,
         metrics: prometheus.clone(),
         limits: config.api_limits,
@@ -203,85 +232,106 @@ pub(crate) async fn run_with(
     });
 
     let (tasks, panicked) = (TaskTracker::new(), CancellationToken::new());
-    let admitted = admitted(&shared);
-    let revoked = revoked(&shared, admitted.clone());
-    let mut grpc = gate::gated(api_grpc(&shared, &stop), shared.clone());
+    let admitted = identity_check(&shared);
+    let revoked = revocation_watch(&shared, admitted.clone());
+    let mut grpc = authorization::with_authorization(api_grpc(&shared, &stop), shared.clone());
     if let Some(audit) = audit.clone() {
-        grpc = acts::audited(grpc, audit, now.clone());
+        grpc = audit_layer::with_audit_log(grpc, audit, now.clone());
     }
-    let api = Handlers { grpc, http: Some(http), admitted, revoked: revoked.clone(), bulk: None };
+    let api = PortHandlers {
+        grpc,
+        http: Some(http),
+        check_identity: admitted,
+        watch_revocation: revoked.clone(),
+        bulk: None,
+    };
     let bulk = Some(tokio::runtime::Handle::current());
-    let peer = Handlers { grpc: peer_grpc(&shared), http: None, admitted: Arc::new(|_| Ok(())), revoked, bulk };
+    let peer = PortHandlers {
+        grpc: peer_grpc(&shared),
+        http: None,
+        check_identity: Arc::new(|_| Ok(())),
+        watch_revocation: revoked,
+        bulk,
+    };
     tasks.spawn(essential(&panicked, api_port.serve(api, stop.clone())));
-    // On consensus' own runtime, so that no other work delays a heartbeat; but not what it relays. It ends last.
+    // The peer port runs on the Raft runtime, so that no other work delays a heartbeat; relayed streams do not. It
+    // stops last.
     let peer_stop = CancellationToken::new();
     let peer_port = shared.consensus.runtime().spawn(peer_port.serve(peer, peer_stop.clone()));
-    let leader =
-        Leader { replica, settings: watched_settings, heard, now: now.clone(), seeds, bounds: config.bounds, usages };
+    let leader = LeaderContext {
+        replica,
+        settings: watched_settings,
+        heartbeats,
+        now: now.clone(),
+        seeds,
+        store_limits: config.store_limits,
+        usages,
+    };
     tasks.spawn(essential(&panicked, leader.run(stop.clone())));
-    config.bounds.publish();
-    config.port_limits.publish();
+    config.store_limits.export_metrics();
+    config.port_limits.export_metrics();
     ::metrics::gauge!("hactl_bound", "setting" => "event-ttl").set(config.settings.event_ttl.as_secs_f64());
-    tasks.spawn(essential(&panicked, agreement::watch(shared.clone(), serving, stop.clone())));
-    tasks.spawn(essential(&panicked, disk::step_aside(shared.clone(), stop.clone())));
-    tasks.spawn(essential(&panicked, upkeep::follow(shared.clone(), settings, stop.clone())));
-    tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::ping_suspects(shared.clone())));
-    tasks.spawn(stop.clone().run_until_cancelled_owned(crate::relocation::keep(shared.clone())));
-    tasks.spawn(essential(&panicked, upkeep::take_part(shared.clone(), file, stop.clone())));
+    tasks.spawn(essential(&panicked, hash_check::run(shared.clone(), serving, stop.clone())));
+    tasks.spawn(essential(&panicked, disk_space::transfer_leadership_when_full(shared.clone(), stop.clone())));
+    tasks.spawn(essential(&panicked, maintenance::run(shared.clone(), settings, stop.clone())));
+    tasks.spawn(stop.clone().run_until_cancelled_owned(maintenance::ping_suspects(shared.clone())));
+    tasks.spawn(stop.clone().run_until_cancelled_owned(crate::membership::address_change::run(shared.clone())));
+    tasks.spawn(essential(&panicked, maintenance::become_voter(shared.clone(), file, stop.clone())));
     if config.settings.network.virtual_ip.is_some() {
         tasks.spawn(stop.clone().run_until_cancelled_owned(MasterHealth { shared: shared.clone() }.publish()));
     }
     if let Some(cloud) = config.settings.cloud.clone() {
-        tasks.spawn(stop.clone().run_until_cancelled_owned(crate::cloud::keep(shared.clone(), cloud)));
+        tasks
+            .spawn(stop.clone().run_until_cancelled_owned(crate::leader::cloud_controller::run(shared.clone(), cloud)));
     }
-    tasks.spawn(keys::keep(shared.clone(), stop.clone()));
-    tasks.spawn(signing::keep(shared.clone(), stop.clone()));
-    tasks.spawn(tokensecrets::keep(shared.clone(), signer, stop.clone()));
-    tasks.spawn(essential(&panicked, versions::keep(shared.clone(), stop.clone())));
-    tasks.spawn(essential(&panicked, trust.keep(now, stop.clone())));
-    tasks.spawn(issuers::keep(shared.clone(), stop.clone()));
-    if let Some(plan) = config.automatic_snapshots.clone() {
-        tasks.spawn(snapshot::auto::run(shared.clone(), plan, stop.clone()));
+    tasks.spawn(encryption_keys::run(shared.clone(), stop.clone()));
+    tasks.spawn(token_signing::run(shared.clone(), stop.clone()));
+    tasks.spawn(token_secrets::run(shared.clone(), signer, stop.clone()));
+    tasks.spawn(essential(&panicked, versions::run(shared.clone(), stop.clone())));
+    tasks.spawn(essential(&panicked, trust.run(now, stop.clone())));
+    tasks.spawn(ca_rotation::run(shared.clone(), stop.clone()));
+    if let Some(snapshot_config) = config.automatic_snapshots.clone() {
+        tasks.spawn(snapshot::auto::run(shared.clone(), snapshot_config, stop.clone()));
     }
     if let Some(handle) = prometheus {
-        tasks.spawn(metrics::upkeep(handle, stop.clone()));
+        tasks.spawn(metrics::run_upkeep(handle, stop.clone()));
     }
     tasks.close();
     tracing::info!(
-        api = %addresses.api, peer = %addresses.peer, member = config.member_id, cluster = config.cluster_id, "master runs"
+        api = %addresses.api, peer = %addresses.peer, member = config.member_id, cluster = config.cluster_id, "master started"
     );
 
-    // Of all that goes wrong with a disk only this ends the process: what is on it cannot be trusted any more.
+    // Corruption is the only disk problem that stops the process, because the data can no longer be trusted.
     let failed = tokio::select! {
         () = shutdown.cancelled() => None,
-        why = shared.consensus.failed() => Some(Error::Consensus(consensus::Error::Corrupt(why))),
-        error = fence::watch(shared.clone()) => Some(error),
+        reason = shared.consensus.failed() => Some(Error::Consensus(consensus::Error::Corrupt(reason))),
+        error = fence::run(shared.clone()) => Some(error),
         () = panicked.cancelled() => Some(Error::Invalid("an essential task panicked; see the log".into())),
     };
-    // Leadership goes first, while everything still answers; a single master has nobody to give it to.
+    // Transfer leadership first, while all components still respond. A single master has no successor.
     let leads = shared.replica.leadership().borrow().leading.is_some();
     let others = shared.consensus.members().into_iter().any(|m| m.voter && m.member.id != shared.config.member_id);
     if leads
         && others
         && let Err(error) = shared.consensus.transfer_leader(0).await
     {
-        tracing::warn!(%error, "stopping as leader: nobody took over in time");
+        tracing::warn!(%error, "failed to transfer leadership before shutdown");
     }
     stop.cancel();
-    if tokio::time::timeout(STOP_LIMIT, tasks.wait()).await.is_err() {
-        tracing::warn!("some tasks did not end in time");
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, tasks.wait()).await.is_err() {
+        tracing::warn!("timed out waiting for tasks to stop");
     }
     peer_stop.cancel();
-    let _ = tokio::time::timeout(STOP_LIMIT, peer_port).await;
+    let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, peer_port).await;
     shared.consensus.shutdown().await;
     if let Some(audit) = audit {
-        // On a thread that nobody waits for: its disk may hang.
+        // Close the audit log on a detached thread, because its disk may hang.
         let (closed, done) = tokio::sync::oneshot::channel();
         std::thread::spawn(move || {
             audit.close();
             let _ = closed.send(());
         });
-        let _ = tokio::time::timeout(STOP_LIMIT, done).await;
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, done).await;
     }
     tracing::info!("master stopped");
     match failed {
@@ -301,8 +351,9 @@ fn essential<F: Future>(panicked: &CancellationToken, task: F) -> impl Future<Ou
     })
 }
 
-/// The data dir, its certificates and the configuration speak of one member of one cluster.
-fn check_owner(config: &Config, file: &MasterFile, dir: &Dir, bundles: &Bundles) -> Result<(), Error> {
+/// Checks that the data directory, its peer certificate and the configuration all belong to the same member and
+/// cluster.
+fn check_owner(config: &Config, file: &MasterFile, dir: &PkiDir, bundles: &CaBundles) -> Result<(), Error> {
     let theirs = |what: &str, cluster: &str, member: u64| {
         Error::Invalid(format!(
             "{what} in {} is of member {member} of cluster {cluster}, this machine is configured as member {} of {}: the data dir \
@@ -317,12 +368,12 @@ fn check_owner(config: &Config, file: &MasterFile, dir: &Dir, bundles: &Bundles)
     }
     let pem = dir.credential(files::PEER)?.certificate_pem;
     match inspect::identity_of_pem(&pem, bundles)? {
-        Some(Identity::Peer { cluster_id, member, .. })
+        Some(TlsIdentity::Peer { cluster_id, member, .. })
             if cluster_id == config.cluster_id && member == config.member_id =>
         {
             Ok(())
         }
-        Some(Identity::Peer { cluster_id, member, .. }) => Err(theirs("pki/peer.pem", &cluster_id, member)),
+        Some(TlsIdentity::Peer { cluster_id, member, .. }) => Err(theirs("pki/peer.pem", &cluster_id, member)),
         _ => Err(Error::Fenced(format!(
             "{}/peer.pem was not issued by peer-issuer.pem beside it: restore both from one backup, or make this machine a \
              new member with `hactl cluster replace`",
@@ -331,7 +382,8 @@ fn check_owner(config: &Config, file: &MasterFile, dir: &Dir, bundles: &Bundles)
     }
 }
 
-/// Log, state and snapshots hold Secrets, and the storage makes its files readable for all: their directories are not.
+/// Restricts the log, state and snapshot directories to their owner, because they hold Secrets and RocksDB creates
+/// world-readable files.
 fn make_private(data_dir: &std::path::Path) -> Result<(), Error> {
     for name in ["log", "state", "snapshots"] {
         let dir = data_dir.join(name);
@@ -342,8 +394,8 @@ fn make_private(data_dir: &std::path::Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// An advertised port 0 means the one that was taken.
-fn take_free_ports(config: &mut Config, bound: Bound) {
+/// Replaces port 0 in the advertised addresses with the ports that were bound.
+fn fill_in_advertised_ports(config: &mut Config, bound: ListenAddresses) {
     let fill = |address: &mut String, port: u16| {
         if let Some(host) = address.strip_suffix(":0") {
             *address = format!("{host}:{port}");
@@ -355,57 +407,60 @@ fn take_free_ports(config: &mut Config, bound: Bound) {
 
 fn consensus_config(config: &Config) -> consensus::Config {
     let milliseconds = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let member = upkeep::member(config);
+    let member = maintenance::member(config);
     consensus::Config {
         heartbeat_ms: milliseconds(config.timing.heartbeat),
         election_ms_min: milliseconds(config.timing.election_min),
         election_ms_max: milliseconds(config.timing.election_max),
-        snapshot_entries: config.bounds.log_entries,
-        snapshot_bytes: config.bounds.log_bytes,
-        batch_bytes: usize::try_from(config.bounds.batch_bytes).unwrap_or(usize::MAX),
-        disk_reserve: config.bounds.disk_reserve,
-        keep_entries: (config.bounds.log_entries / 10).max(1),
+        snapshot_entries: config.store_limits.log_entries,
+        snapshot_bytes: config.store_limits.log_bytes,
+        batch_bytes: usize::try_from(config.store_limits.batch_bytes).unwrap_or(usize::MAX),
+        disk_reserve: config.store_limits.disk_reserve,
+        keep_entries: (config.store_limits.log_entries / 10).max(1),
         ..consensus::Config::new(&config.data_dir, &config.cluster_id, member, rand::random())
     }
 }
 
-fn api_grpc(shared: &Arc<Shared>, stop: &CancellationToken) -> axum::Router {
-    let network = pb::network_server::NetworkServer::new(NetworkService::new(shared.clone(), stop.clone()));
-    let cluster = pb::cluster_server::ClusterServer::new(ClusterService(shared.clone()));
-    let node = pb::node_session_server::NodeSessionServer::new(NodeService(shared.clone()))
-        .max_decoding_message_size(NODE_MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_MAX);
-    let bench = pb::bench_server::BenchServer::new(BenchService(shared.clone()));
+fn api_grpc(shared: &Arc<MasterContext>, stop: &CancellationToken) -> axum::Router {
+    let network = pb::network_server::NetworkServer::new(NetworkGrpcService::new(shared.clone(), stop.clone()));
+    let cluster = pb::cluster_server::ClusterServer::new(ClusterGrpcService(shared.clone()));
+    let node = pb::node_session_server::NodeSessionServer::new(NodeGrpcService(shared.clone()))
+        .max_decoding_message_size(MAX_NODE_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES);
+    let bench = pb::bench_server::BenchServer::new(BenchGrpcService(shared.clone()));
     Routes::new(cluster).add_service(node).add_service(network).add_service(bench).prepare().into_axum_router()
 }
 
-fn peer_grpc(shared: &Arc<Shared>) -> axum::Router {
-    let peer = pb::peer_server::PeerServer::new(PeerService(shared.clone()))
-        .max_decoding_message_size(MESSAGE_MAX)
-        .max_encoding_message_size(MESSAGE_MAX);
+fn peer_grpc(shared: &Arc<MasterContext>) -> axum::Router {
+    let peer = pb::peer_server::PeerServer::new(PeerGrpcService(shared.clone()))
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES);
     Routes::new(peer).prepare().into_axum_router()
 }
 
-/// A node's certificate counts for as long as its Node has that uid: deleting the Node revokes it.
-fn admitted(shared: &Arc<Shared>) -> Admitted {
+/// Returns a check that accepts a node certificate only while a Node with its UID exists, so that deleting the Node
+/// revokes it.
+fn identity_check(shared: &Arc<MasterContext>) -> IdentityCheckFn {
     let (replica, cluster) = (shared.replica.clone(), shared.config.cluster_id.clone());
     Arc::new(move |identity| {
-        let (Identity::Node { cluster_id, name, uid } | Identity::LateNode { cluster_id, name, uid }) = identity else {
+        let (TlsIdentity::Node { cluster_id, name, uid } | TlsIdentity::ExpiredNode { cluster_id, name, uid }) =
+            identity
+        else {
             return Ok(());
         };
         if *cluster_id != cluster {
             return Err(format!("node {name} belongs to cluster {cluster_id}, this is {cluster}"));
         }
-        // Before this master has caught up it cannot tell; what it then serves is refused elsewhere.
+        // A master that has not caught up cannot decide; its requests are rejected elsewhere.
         if !replica.leadership().borrow().serving {
             return Ok(());
         }
-        let root = replica.root();
-        match root.get(&state::Key::node(name)) {
+        let state = replica.local_state();
+        match state.get(&state::Key::node(name)) {
             Some(node) if node.header.uid == *uid => Ok(()),
             Some(_) => Err(format!("node {name} is another machine now; join again under another --node-name")),
             // The first machine's node can be early; its calls are rejected elsewhere as unavailable.
-            None if crate::records::is_cluster_being_created(&root) => Ok(()),
+            None if crate::storage::records::is_cluster_being_created(&state) => Ok(()),
             None => Err(format!(
                 "node {name} was deleted; run `hactl cluster leave` there, which keeps volume data, then join again"
             )),
@@ -413,32 +468,33 @@ fn admitted(shared: &Arc<Shared>) -> Admitted {
     })
 }
 
-/// Ends when a node's Node is deleted or another's, or a member is taken out: its connections are closed then.
-fn revoked(shared: &Arc<Shared>, admitted: Admitted) -> Revoked {
+/// Returns a watch that completes when a node's Node is deleted or replaced, or a member is removed, so that its
+/// connections are closed.
+fn revocation_watch(shared: &Arc<MasterContext>, admitted: IdentityCheckFn) -> RevocationWatchFn {
     let replica = shared.replica.clone();
     Arc::new(move |identity| {
         let filter = match identity {
-            Identity::Node { name, .. } | Identity::LateNode { name, .. } => {
-                Filter::resource("", "nodes").named(name.clone())
+            TlsIdentity::Node { name, .. } | TlsIdentity::ExpiredNode { name, .. } => {
+                WatchFilter::resource("", "nodes").named(name.clone())
             }
-            Identity::Peer { member, .. } => records::member_filter(*member),
-            Identity::User { .. } | Identity::Anonymous => return Some(Box::pin(std::future::pending())),
+            TlsIdentity::Peer { member, .. } => records::member_filter(*member),
+            TlsIdentity::User { .. } | TlsIdentity::Anonymous => return Some(Box::pin(std::future::pending())),
         };
-        still_in(identity, &replica, &admitted).ok()?;
+        check_not_revoked(identity, &replica, &admitted).ok()?;
         let (replica, admitted, identity) = (replica.clone(), admitted.clone(), identity.clone());
         Some(Box::pin(async move {
             let mut leadership = replica.leadership();
             loop {
-                let mut watcher = replica.watch(filter.clone(), replica.root().revision());
-                // Looked at after the watch began, so that nothing falls between.
+                let mut watcher = replica.watch(filter.clone(), replica.local_state().revision());
+                // Check after the watch has started, so that no change is missed.
                 loop {
-                    if let Err(why) = still_in(&identity, &replica, &admitted) {
-                        return why;
+                    if let Err(reason) = check_not_revoked(&identity, &replica, &admitted) {
+                        return reason;
                     }
                     tokio::select! {
-                        // Overtaken by compaction: begun anew.
+                        // The watch fell behind compaction; restart it.
                         next = watcher.next() => if next.is_err() { break },
-                        // A master that has just caught up knows more.
+                        // Check again when this master has caught up.
                         Ok(()) = leadership.changed() => {}
                     }
                 }
@@ -447,9 +503,13 @@ fn revoked(shared: &Arc<Shared>, admitted: Admitted) -> Revoked {
     })
 }
 
-fn still_in(identity: &Identity, replica: &replica::Replica, admitted: &Admitted) -> Result<(), String> {
+fn check_not_revoked(
+    identity: &TlsIdentity,
+    replica: &replica::Replica,
+    admitted: &IdentityCheckFn,
+) -> Result<(), String> {
     match identity {
-        Identity::Peer { member, .. } if records::is_removed(&replica.root(), *member) => {
+        TlsIdentity::Peer { member, .. } if records::is_removed(&replica.local_state(), *member) => {
             Err(format!("member {member} was removed from this cluster"))
         }
         identity => admitted(identity),

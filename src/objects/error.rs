@@ -1,4 +1,4 @@
-//! One thing wrong with one field, worded as Kubernetes words it.
+//! Field validation errors, in the wording of Kubernetes' `field.Error`.
 
 use std::collections::BTreeSet;
 
@@ -6,82 +6,95 @@ use serde_json::Value;
 
 use crate::size;
 
-/// The number of errors reported for one object. A request of a few megabytes can have millions.
-const ERRORS_MAX: usize = 100;
-/// The size of the field path, the message and the value of one error; the rest is left out.
-const TEXT_BYTES_MAX: usize = 4096;
+/// Maximum number of errors reported for one object. A request of a few megabytes can have millions.
+const MAX_ERRORS: usize = 100;
+/// Maximum size of an error's field path, message and value, in bytes each. Longer ones are truncated or omitted.
+const MAX_TEXT_BYTES: usize = 4096;
 
-/// What is wrong, as `Status.details.causes[].reason` names it.
+/// The type of a field validation error, reported in `Status.details.causes[].reason`. Upstream: `field.ErrorType`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reason {
+pub enum FieldErrorType {
+    /// A required field is missing or empty.
     Required,
+    /// The field's value is malformed or out of range.
     Invalid,
+    /// The field's value is not one of the allowed enum values.
     NotSupported,
+    /// The field refers to something that does not exist.
     NotFound,
+    /// The field's value is well formed but not permitted in this context.
     Forbidden,
+    /// The field repeats a value that must be unique.
     Duplicate,
+    /// The field's value exceeds its size limit.
     TooLong,
+    /// The list has more items than allowed.
     TooMany,
+    /// The field's value has the wrong JSON type.
     TypeInvalid,
 }
 
-impl Reason {
-    /// The cause's reason: `FieldValueRequired`.
+impl FieldErrorType {
+    /// Returns the error type as a `StatusCause` reason, such as `FieldValueRequired`.
     pub fn cause(self) -> &'static str {
         match self {
-            Reason::Required => "FieldValueRequired",
-            Reason::Invalid => "FieldValueInvalid",
-            Reason::NotSupported => "FieldValueNotSupported",
-            Reason::NotFound => "FieldValueNotFound",
-            Reason::Forbidden => "FieldValueForbidden",
-            Reason::Duplicate => "FieldValueDuplicate",
-            Reason::TooLong => "FieldValueTooLong",
-            Reason::TooMany => "FieldValueTooMany",
-            Reason::TypeInvalid => "FieldValueTypeInvalid",
+            FieldErrorType::Required => "FieldValueRequired",
+            FieldErrorType::Invalid => "FieldValueInvalid",
+            FieldErrorType::NotSupported => "FieldValueNotSupported",
+            FieldErrorType::NotFound => "FieldValueNotFound",
+            FieldErrorType::Forbidden => "FieldValueForbidden",
+            FieldErrorType::Duplicate => "FieldValueDuplicate",
+            FieldErrorType::TooLong => "FieldValueTooLong",
+            FieldErrorType::TooMany => "FieldValueTooMany",
+            FieldErrorType::TypeInvalid => "FieldValueTypeInvalid",
         }
     }
 
     fn text(self) -> &'static str {
         match self {
-            Reason::Required => "Required value",
-            Reason::Invalid | Reason::TypeInvalid => "Invalid value",
-            Reason::NotSupported => "Unsupported value",
-            Reason::NotFound => "Not found",
-            Reason::Forbidden => "Forbidden",
-            Reason::Duplicate => "Duplicate value",
-            Reason::TooLong => "Too long",
-            Reason::TooMany => "Too many",
+            FieldErrorType::Required => "Required value",
+            FieldErrorType::Invalid | FieldErrorType::TypeInvalid => "Invalid value",
+            FieldErrorType::NotSupported => "Unsupported value",
+            FieldErrorType::NotFound => "Not found",
+            FieldErrorType::Forbidden => "Forbidden",
+            FieldErrorType::Duplicate => "Duplicate value",
+            FieldErrorType::TooLong => "Too long",
+            FieldErrorType::TooMany => "Too many",
         }
     }
 }
 
-/// One error of validation or decoding. Prints as `spec.replicas: Invalid value: -1: must be …`.
+/// A validation or decoding error for one field. Prints as `spec.replicas: Invalid value: -1: must be …`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FieldError {
-    /// The path: `spec.containers[0].image`. Empty when the whole object is meant.
+    /// Path of the invalid field, such as `spec.containers[0].image`. Empty if the error is about the whole object.
     pub field: String,
-    pub reason: Reason,
-    /// The detail behind the reason; may be empty.
+    /// Type of the validation error, such as required or invalid.
+    pub reason: FieldErrorType,
+    /// Detail printed after the error type; may be empty.
     pub message: String,
-    /// The offending value, where the reason shows one.
+    /// The invalid value, for error types that print one.
     pub value: Option<Box<Value>>,
 }
 
 impl FieldError {
-    pub fn new(field: impl Into<String>, reason: Reason, message: impl Into<String>) -> Self {
+    /// Creates a field error without a value. Overlong paths and messages are truncated.
+    pub fn new(field: impl Into<String>, reason: FieldErrorType, message: impl Into<String>) -> Self {
         Self { field: truncated(&field.into()), reason, message: truncated(&message.into()), value: None }
     }
 
+    /// Attaches the invalid value to the error, abbreviated if it is large.
     pub fn with_value(mut self, value: Value) -> Self {
         self.value = Some(Box::new(abbreviated(&value)));
         self
     }
 
-    /// The cause's message, without the field: `Invalid value: -1: must be greater than or equal to 0`.
+    /// Returns the error message without the field path: `Invalid value: -1: must be greater than or equal to 0`.
     pub fn body(&self) -> String {
         let mut out = String::from(self.reason.text());
-        let silent = matches!(self.reason, Reason::Required | Reason::Forbidden | Reason::TooLong);
-        if let (false, Some(value)) = (silent, &self.value) {
+        let omits_value =
+            matches!(self.reason, FieldErrorType::Required | FieldErrorType::Forbidden | FieldErrorType::TooLong);
+        if let (false, Some(value)) = (omits_value, &self.value) {
             out.push_str(": ");
             out.push_str(&value.to_string());
         }
@@ -102,30 +115,32 @@ impl std::fmt::Display for FieldError {
 impl std::error::Error for FieldError {}
 
 fn truncated(text: &str) -> String {
-    if text.len() <= TEXT_BYTES_MAX {
+    if text.len() <= MAX_TEXT_BYTES {
         return text.to_owned();
     }
-    format!("{}...", &text[..text.floor_char_boundary(TEXT_BYTES_MAX - "...".len())])
+    format!("{}...", &text[..text.floor_char_boundary(MAX_TEXT_BYTES - "...".len())])
 }
 
 /// Returns the value to show in an error. The cost does not depend on the size of the value.
 pub(crate) fn abbreviated(value: &Value) -> Value {
     match value {
         Value::String(text) => truncated(text).into(),
-        _ if size::estimate(value, TEXT_BYTES_MAX) > TEXT_BYTES_MAX => "<value omitted>".into(),
+        _ if size::estimate(value, MAX_TEXT_BYTES) > MAX_TEXT_BYTES => "<value omitted>".into(),
         _ => value.clone(),
     }
 }
 
-/// The first 100 errors found in an object. Later ones are dropped: the object is invalid either way.
+/// The first 100 validation errors of an object. Later ones are dropped, since the object is invalid anyway. Upstream:
+/// `field.ErrorList`.
 #[derive(Clone, Debug, Default)]
-pub struct Errors {
+pub struct FieldErrors {
     errors: Vec<FieldError>,
-    /// Errors below `spec` are dropped, and do not use up the limit.
+    /// If set, errors under `spec` are dropped and do not count towards the error limit.
     ignores_spec: bool,
 }
 
-impl Errors {
+impl FieldErrors {
+    /// Adds a validation error, unless the list is full or errors for that field are ignored.
     pub fn push(&mut self, error: FieldError) {
         let is_ignored = self.ignores_spec && error.field.starts_with("spec");
         if !is_ignored && !self.is_full() {
@@ -137,23 +152,24 @@ impl Errors {
         self.ignores_spec = ignores_spec;
     }
 
+    /// Returns the collected validation errors in the order they were added.
     pub fn into_vec(self) -> Vec<FieldError> {
         self.errors
     }
 
-    /// Whether errors may have been dropped.
+    /// Returns whether the error limit is reached, so that further errors may have been dropped.
     pub(crate) fn is_full(&self) -> bool {
-        self.errors.len() >= ERRORS_MAX
+        self.errors.len() >= MAX_ERRORS
     }
 }
 
-impl Extend<FieldError> for Errors {
+impl Extend<FieldError> for FieldErrors {
     fn extend<I: IntoIterator<Item = FieldError>>(&mut self, errors: I) {
         errors.into_iter().for_each(|error| self.push(error));
     }
 }
 
-impl std::ops::Deref for Errors {
+impl std::ops::Deref for FieldErrors {
     type Target = [FieldError];
 
     fn deref(&self) -> &[FieldError] {
@@ -161,7 +177,7 @@ impl std::ops::Deref for Errors {
     }
 }
 
-/// Several errors in one message: one as it is, more in brackets, equal ones once.
+/// Joins field errors into one message without duplicates. Several errors are enclosed in brackets, as in Kubernetes.
 pub fn aggregate(errors: &[FieldError]) -> String {
     let mut seen = BTreeSet::new();
     let mut lines: Vec<String> =

@@ -1,21 +1,20 @@
-//! What ONE object means: the table of kinds with their defaults, validation, selectable fields and printed columns;
-//! label and field selectors, quantities, what quotas count, schedules, the patch types and server-side apply.
+//! Rules for a single Kubernetes object: the registry of kinds with their defaults, validation, selectable fields and
+//! table columns; label and field selectors, quantities, quota usage, cron schedules, patches and server-side apply.
 //!
-//! Objects are JSON values here: a client's fields survive exactly as it sent them, whatever this version knows of them.
-//! The typed structs of `k8s-openapi` say which fields and types exist ([`Kind::decode`]); nothing else uses them.
-//! Rules that need a second object stand in `control` (admission) or in `state` (apply).
+//! Objects are JSON values, so a client's fields are preserved exactly as sent. The typed structs of `k8s-openapi` are
+//! used only to check which fields and types exist ([`Kind::decode`]). Rules that involve a second object are in
+//! `control` (admission) or in `state` (apply).
 //!
 //! ```text
-//! decode ─▶ default ─▶ (admission) ─▶ default ─▶ prepare_create | prepare_update ─▶ validate ─▶ fields, claims
+//! decode ─▶ default ─▶ (admission) ─▶ default ─▶ prepare_create | prepare_update ─▶ validate ─▶ fields, allocations
 //! ```
 //!
 //! **Invariant:** every function is a pure function of its arguments; no clock, no randomness, no hash order.
 
 pub mod apply;
-mod at;
-mod enums;
 mod error;
 pub mod extreme;
+mod field_ref;
 pub mod kinds;
 pub mod meta;
 pub mod names;
@@ -27,6 +26,6 @@ pub mod schemas;
 pub mod selector;
 mod size;
 
-pub use at::At;
-pub use error::{Errors, FieldError, Reason, aggregate};
-pub use kinds::{Column, Kind, Kinds, Part, Requester, Review, Subresource, View};
+pub use error::{FieldError, FieldErrorType, FieldErrors, aggregate};
+pub use field_ref::FieldRef;
+pub use kinds::{Kind, Kinds, RequestingUser, ReviewKind, ServedVersion, Subresource, TableColumn, UpdateTarget};

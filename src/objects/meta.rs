@@ -1,4 +1,4 @@
-//! Reading and writing `metadata` and other well known places of an object held as a JSON value.
+//! Accessors for `metadata` and other well-known fields of an object held as a JSON value.
 
 use std::collections::BTreeMap;
 
@@ -8,44 +8,52 @@ use serde_json::{Map, Value, json};
 /// The alphabet of generated name suffixes: no vowels and no look-alikes.
 const SUFFIX_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 const SUFFIX_LENGTH: usize = 5;
-/// A generated name keeps this much of `generateName`, so that name and suffix fit a DNS label.
-const GENERATE_NAME_BASE_MAX: usize = 63 - SUFFIX_LENGTH;
+/// Maximum length of the `generateName` prefix, so that prefix and suffix together fit in a DNS label.
+const MAX_GENERATE_NAME_PREFIX_BYTES: usize = 63 - SUFFIX_LENGTH;
 
 /// One entry of `metadata.ownerReferences`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OwnerReference {
+    /// API group and version of the owner, such as `apps/v1`.
     pub api_version: String,
+    /// Kind of the owner, such as `ReplicaSet`.
     pub kind: String,
+    /// Name of the owner object.
     pub name: String,
+    /// UID of the owner object.
     pub uid: String,
+    /// Whether the owner is the dependent's managing controller.
     pub controller: bool,
+    /// Whether foreground deletion of the owner waits for this dependent.
     pub block_owner_deletion: bool,
 }
 
-/// The value at a path of member names: `at(pod, &["spec", "nodeName"])`.
+/// Returns the value at a path of field names, such as `&["spec", "nodeName"]`; `None` if it is absent or null.
 pub fn at<'a>(object: &'a Value, path: &[&str]) -> Option<&'a Value> {
     path.iter().try_fold(object, |value, name| value.get(*name)).filter(|value| !value.is_null())
 }
 
-/// The string at a path; "" where there is none.
+/// Returns the string at a field path, or `""` if there is none.
 pub fn text<'a>(object: &'a Value, path: &[&str]) -> &'a str {
     at(object, path).and_then(Value::as_str).unwrap_or("")
 }
 
+/// Returns the integer at a field path, or `None` if there is none.
 pub fn int(object: &Value, path: &[&str]) -> Option<i64> {
     at(object, path).and_then(Value::as_i64)
 }
 
+/// Returns the boolean at a field path, or false if there is none.
 pub fn flag(object: &Value, path: &[&str]) -> bool {
     at(object, path).and_then(Value::as_bool).unwrap_or(false)
 }
 
-/// The list at a path; empty where there is none.
+/// Returns the list at a field path, or an empty slice if there is none.
 pub fn list<'a>(object: &'a Value, path: &[&str]) -> &'a [Value] {
     at(object, path).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
-/// The list at a path, to be changed; empty where there is none.
+/// Returns the list at a field path for modification, or an empty slice if there is none.
 pub fn list_mut<'a>(object: &'a mut Value, path: &[&str]) -> &'a mut [Value] {
     match path.iter().try_fold(object, |value, name| value.get_mut(*name)) {
         Some(Value::Array(list)) => list,
@@ -53,7 +61,7 @@ pub fn list_mut<'a>(object: &'a mut Value, path: &[&str]) -> &'a mut [Value] {
     }
 }
 
-/// The map of strings at a path.
+/// Returns a copy of the string map at a field path, skipping values that are not strings.
 pub fn strings(object: &Value, path: &[&str]) -> BTreeMap<String, String> {
     at(object, path)
         .and_then(Value::as_object)
@@ -63,7 +71,7 @@ pub fn strings(object: &Value, path: &[&str]) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// Writes a value at a path, making the maps on the way. A value in the way that is no map is replaced by one.
+/// Sets the value at a field path, creating parent maps as needed. A parent that is not a map is replaced by one.
 pub fn set(object: &mut Value, path: &[&str], value: Value) {
     let Some((last, parents)) = path.split_last() else {
         *object = value;
@@ -76,28 +84,28 @@ pub fn set(object: &mut Value, path: &[&str], value: Value) {
     map_mut(here).insert((*last).to_owned(), value);
 }
 
-/// [`set`] where there is nothing yet.
-pub fn set_absent(object: &mut Value, path: &[&str], value: Value) {
+/// Sets the value at a field path only if the field is absent or null.
+pub fn set_if_absent(object: &mut Value, path: &[&str], value: Value) {
     if at(object, path).is_none() {
         set(object, path, value);
     }
 }
 
-/// [`set`] where there is nothing yet, or what Go calls the zero value.
-pub fn set_empty(object: &mut Value, path: &[&str], value: Value) {
+/// Sets the value at a field path only if the field is absent or has a Go zero value.
+pub fn set_if_empty(object: &mut Value, path: &[&str], value: Value) {
     if at(object, path).is_none_or(is_empty) {
         set(object, path, value);
     }
 }
 
-/// Removes the member at a path, keeping the order of the others.
+/// Removes and returns the field at a path, preserving the order of the other fields.
 pub fn remove(object: &mut Value, path: &[&str]) -> Option<Value> {
     let (last, parents) = path.split_last()?;
     let parent = parents.iter().try_fold(object, |value, name| value.get_mut(*name))?;
     parent.as_object_mut()?.shift_remove(*last)
 }
 
-/// Copies the member at a path from `from`; removes it where `from` has none.
+/// Copies the field at a path from `from` into `object`, or removes it from `object` if `from` lacks it.
 pub fn copy(object: &mut Value, from: &Value, path: &[&str]) {
     match at(from, path) {
         Some(value) => set(object, path, value.clone()),
@@ -111,12 +119,12 @@ fn map_mut(value: &mut Value) -> &mut Map<String, Value> {
     }
     match value {
         Value::Object(map) => map,
-        // Made an object just above.
+        // The value was replaced by an object above.
         _ => unreachable!(),
     }
 }
 
-/// Null, "", [], {}, false or 0: what Go calls the zero value, and clients send for "not set".
+/// Returns whether a value is a Go zero value (null, `""`, `[]`, `{}`, false or 0), which clients send for "not set".
 pub fn is_empty(value: &Value) -> bool {
     match value {
         Value::Null => true,
@@ -128,9 +136,9 @@ pub fn is_empty(value: &Value) -> bool {
     }
 }
 
-/// Members that Go holds by value, so that 0 and false are the same as nothing: typed clients leave them out where others
-/// write them, or write them where others leave them out.
-const BY_VALUE: &[&str] = &[
+/// Fields that are not pointers in Go, so that 0 and false mean the same as absent. Clients differ in whether they send
+/// the zero value or omit the field.
+const NON_POINTER_FIELDS: &[&str] = &[
     "chapAuthDiscovery",
     "chapAuthSession",
     "divisor",
@@ -153,27 +161,28 @@ const BY_VALUE: &[&str] = &[
     "unschedulable",
 ];
 
-/// Members that map names of the user's choice, in which an empty value is a value.
-const MAPS: &[&str] = &["annotations", "labels", "matchLabels", "nodeSelector", "parameters"];
+/// Map fields with user-defined keys, in which an empty value differs from an absent key.
+const FREE_FORM_MAPS: &[&str] = &["annotations", "labels", "matchLabels", "nodeSelector", "parameters"];
 
-/// Members that say something by being there, though they be empty: which volume it is, or that everything is selected.
-const SPEAKING: &[&str] = &["downwardAPI", "emptyDir", "labelSelector", "namespaceSelector", "projected"];
+/// Fields whose presence matters even if they are empty: they choose a volume type or select everything.
+const PRESENCE_SENSITIVE_FIELDS: &[&str] =
+    &["downwardAPI", "emptyDir", "labelSelector", "namespaceSelector", "projected"];
 
-/// Equal, but for what is empty on one side and absent on the other: the same to a client that decodes into Go's types. Of
-/// numbers and booleans, which may stand for pointers, only a few well known ones count as empty.
-pub fn alike(one: &Value, other: &Value) -> bool {
+/// Returns whether two values are equal after decoding into Go types, where an empty field equals an absent one.
+/// Numbers and booleans may be pointers in Go, so zero equals absent only for a fixed list of fields.
+pub fn semantic_eq(one: &Value, other: &Value) -> bool {
     match (one, other) {
         (Value::Object(one), Value::Object(other)) => {
-            // Visiting a member of both twice would double the work at every level.
+            // Visit a key that both maps have only once; otherwise the work doubles at every level.
             one.keys().chain(other.keys().filter(|key| !one.contains_key(*key))).all(|key| {
-                members_alike(key, one.get(key).unwrap_or(&Value::Null), other.get(key).unwrap_or(&Value::Null))
+                field_semantic_eq(key, one.get(key).unwrap_or(&Value::Null), other.get(key).unwrap_or(&Value::Null))
             })
         }
         (Value::Array(one), Value::Array(other)) => {
-            one.len() == other.len() && one.iter().zip(other).all(|(one, other)| alike(one, other))
+            one.len() == other.len() && one.iter().zip(other).all(|(one, other)| semantic_eq(one, other))
         }
         (Value::Object(map), Value::Null) | (Value::Null, Value::Object(map)) => {
-            map.iter().all(|(key, value)| members_alike(key, value, &Value::Null))
+            map.iter().all(|(key, value)| field_semantic_eq(key, value, &Value::Null))
         }
         (Value::Array(list), Value::Null) | (Value::Null, Value::Array(list)) => list.is_empty(),
         (Value::String(text), Value::Null) | (Value::Null, Value::String(text)) => text.is_empty(),
@@ -181,56 +190,66 @@ pub fn alike(one: &Value, other: &Value) -> bool {
     }
 }
 
-/// [`alike`] for what two objects have under one name.
-pub fn members_alike(key: &str, one: &Value, other: &Value) -> bool {
+/// Returns whether two values of the field named `key` are semantically equal; see `semantic_eq`.
+pub fn field_semantic_eq(key: &str, one: &Value, other: &Value) -> bool {
     let none = |value: &Value| value.as_object().map_or(value.is_null(), Map::is_empty);
-    if MAPS.contains(&key) {
+    if FREE_FORM_MAPS.contains(&key) {
         return one == other || (none(one) && none(other));
     }
-    if SPEAKING.contains(&key) && one.is_null() != other.is_null() {
+    if PRESENCE_SENSITIVE_FIELDS.contains(&key) && one.is_null() != other.is_null() {
         return false;
     }
-    // A quantity by value is "0".
+    // A non-pointer Quantity serializes its zero value as "0".
     let zero = |value: &Value| is_empty(value) || value == "0";
-    alike(one, other) || (BY_VALUE.contains(&key) && zero(one) && zero(other))
+    semantic_eq(one, other) || (NON_POINTER_FIELDS.contains(&key) && zero(one) && zero(other))
 }
 
+/// Returns the object's `metadata.name`, or `""` if unset.
 pub fn name(object: &Value) -> &str {
     text(object, &["metadata", "name"])
 }
 
+/// Returns the object's `metadata.namespace`, or `""` if unset.
 pub fn namespace(object: &Value) -> &str {
     text(object, &["metadata", "namespace"])
 }
 
+/// Returns the object's `metadata.uid`, or `""` if unset.
 pub fn uid(object: &Value) -> &str {
     text(object, &["metadata", "uid"])
 }
 
+/// Returns the object's `metadata.resourceVersion`, or `""` if unset.
 pub fn resource_version(object: &Value) -> &str {
     text(object, &["metadata", "resourceVersion"])
 }
 
+/// Returns the object's `metadata.generation`, or 0 if unset.
 pub fn generation(object: &Value) -> i64 {
     int(object, &["metadata", "generation"]).unwrap_or(0)
 }
 
+/// Returns a copy of the object's `metadata.labels`.
 pub fn labels(object: &Value) -> BTreeMap<String, String> {
     strings(object, &["metadata", "labels"])
 }
 
+/// Returns a copy of the object's `metadata.annotations`.
 pub fn annotations(object: &Value) -> BTreeMap<String, String> {
     strings(object, &["metadata", "annotations"])
 }
 
+/// Returns the value of the annotation `key`, or `""` if the object lacks it.
 pub fn annotation<'a>(object: &'a Value, key: &str) -> &'a str {
     text(object, &["metadata", "annotations", key])
 }
 
+/// Returns a copy of the object's `metadata.finalizers`.
 pub fn finalizers(object: &Value) -> Vec<String> {
     list(object, &["metadata", "finalizers"]).iter().filter_map(|f| f.as_str().map(str::to_owned)).collect()
 }
 
+/// Returns the object's `metadata.ownerReferences`.
 pub fn owners(object: &Value) -> Vec<OwnerReference> {
     list(object, &["metadata", "ownerReferences"])
         .iter()
@@ -245,12 +264,12 @@ pub fn owners(object: &Value) -> Vec<OwnerReference> {
         .collect()
 }
 
-/// The owner reference that says `controller: true`.
+/// Returns the object's owner reference that has `controller: true`, if any.
 pub fn controller(object: &Value) -> Option<OwnerReference> {
     owners(object).into_iter().find(|owner| owner.controller)
 }
 
-/// The reference by which `owner` controls a dependent.
+/// Builds the controller owner reference that a dependent of `owner` carries. Upstream: `metav1.NewControllerRef`.
 pub fn owner_reference(owner: &Value) -> Value {
     json!({
         "apiVersion": text(owner, &["apiVersion"]),
@@ -262,34 +281,37 @@ pub fn owner_reference(owner: &Value) -> Value {
     })
 }
 
-/// A time as objects hold it.
+/// Parses the RFC 3339 timestamp at a field path; `None` if it is absent or malformed.
 pub fn time(object: &Value, path: &[&str]) -> Option<Timestamp> {
     text(object, path).parse().ok()
 }
 
-pub fn creation(object: &Value) -> Option<Timestamp> {
+/// Returns the object's `metadata.creationTimestamp`.
+pub fn creation_timestamp(object: &Value) -> Option<Timestamp> {
     time(object, &["metadata", "creationTimestamp"])
 }
 
-pub fn deletion(object: &Value) -> Option<Timestamp> {
+/// Returns the object's `metadata.deletionTimestamp`, if it is being deleted.
+pub fn deletion_timestamp(object: &Value) -> Option<Timestamp> {
     time(object, &["metadata", "deletionTimestamp"])
 }
 
+/// Returns whether the object has a `metadata.deletionTimestamp`.
 pub fn is_deleting(object: &Value) -> bool {
     at(object, &["metadata", "deletionTimestamp"]).is_some()
 }
 
-/// A time as Kubernetes prints `metav1.Time`: RFC 3339 in whole seconds.
+/// Formats a timestamp like Kubernetes' `metav1.Time`: RFC 3339 in whole seconds.
 pub fn format_time(time: Timestamp) -> String {
     time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-/// A time as Kubernetes prints `metav1.MicroTime`.
+/// Formats a timestamp like Kubernetes' `metav1.MicroTime`: RFC 3339 with microseconds.
 pub fn format_micro_time(time: Timestamp) -> String {
     time.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string()
 }
 
-/// The five characters of a generated name, from a seed.
+/// Derives the five-character suffix of a generated name from a seed.
 pub fn suffix(seed: u64) -> String {
     let mut mixed = mix(seed);
     (0..SUFFIX_LENGTH)
@@ -302,16 +324,16 @@ pub fn suffix(seed: u64) -> String {
         .collect()
 }
 
-/// The name that `generateName` and a seed make.
+/// Builds an object name from a `generateName` prefix and a suffix derived from `seed`.
 pub fn generated_name(base: &str, seed: u64) -> String {
-    let mut end = base.len().min(GENERATE_NAME_BASE_MAX);
+    let mut end = base.len().min(MAX_GENERATE_NAME_PREFIX_BYTES);
     while !base.is_char_boundary(end) {
         end -= 1;
     }
     format!("{}{}", &base[..end], suffix(seed))
 }
 
-/// Gives the object a name out of `metadata.generateName` where it has none.
+/// Sets `metadata.name` from `metadata.generateName` if the object has no name.
 pub fn generate_name(object: &mut Value, seed: u64) {
     let base = text(object, &["metadata", "generateName"]).to_owned();
     if name(object).is_empty() && !base.is_empty() {
@@ -319,7 +341,7 @@ pub fn generate_name(object: &mut Value, seed: u64) {
     }
 }
 
-/// A version 4 UUID made of two seeds.
+/// Derives a version 4 UUID from two seeds.
 pub fn uuid(high: u64, low: u64) -> String {
     let high = (mix(high) & 0xffff_ffff_ffff_0fff) | 0x4000;
     let low = (mix(low ^ 0x5bd1_e995_9e37_79b9) & 0x3fff_ffff_ffff_ffff) | 0x8000_0000_0000_0000;
@@ -333,7 +355,7 @@ pub fn uuid(high: u64, low: u64) -> String {
     )
 }
 
-/// The finisher of splitmix64: neighbouring seeds give unrelated values.
+/// Applies the splitmix64 finalizer, so that adjacent seeds give unrelated values.
 pub(crate) fn mix(seed: u64) -> u64 {
     let mut z = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -341,8 +363,8 @@ pub(crate) fn mix(seed: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Stamps a new object with what the server owns: uid and creation time; whatever the client sent there is dropped.
-pub fn stamp(object: &mut Value, uid: &str, now: Timestamp) {
+/// Sets the UID and creation timestamp of a new object, and drops the server-owned metadata that the client sent.
+pub fn init_system_fields(object: &mut Value, uid: &str, now: Timestamp) {
     for field in ["deletionTimestamp", "deletionGracePeriodSeconds", "selfLink", "managedFields", "resourceVersion"] {
         remove(object, &["metadata", field]);
     }
@@ -350,20 +372,20 @@ pub fn stamp(object: &mut Value, uid: &str, now: Timestamp) {
     set(object, &["metadata", "creationTimestamp"], format_time(now).into());
 }
 
-/// As JSON that is the same however members were ordered, and whether nulls were written.
+/// Serializes a value as canonical JSON, with sorted keys and without null fields.
 pub fn canonical(mut value: Value) -> String {
-    fn tidy(value: &mut Value) {
+    fn normalize(value: &mut Value) {
         match value {
             Value::Object(map) => {
                 map.retain(|_, value| !value.is_null());
                 map.sort_keys();
-                map.values_mut().for_each(tidy);
+                map.values_mut().for_each(normalize);
             }
-            Value::Array(list) => list.iter_mut().for_each(tidy),
+            Value::Array(list) => list.iter_mut().for_each(normalize),
             _ => {}
         }
     }
-    tidy(&mut value);
+    normalize(&mut value);
     value.to_string()
 }
 
@@ -381,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_alike() {
+    fn semantic_equality_treats_zero_values_as_absent() {
         for (one, other, expected) in [
             (json!({"resources": {}, "args": [], "tty": false, "value": ""}), json!({}), true),
             (json!({"securityContext": {"capabilities": {}}}), json!({}), true),
@@ -399,8 +421,8 @@ mod tests {
             (json!({"labelSelector": {}}), json!({}), false),
             (json!({"labelSelector": {"matchLabels": {}}}), json!({"labelSelector": {}}), true),
         ] {
-            assert_eq!(alike(&one, &other), expected, "{one} {other}");
-            assert_eq!(alike(&other, &one), expected, "{other} {one}");
+            assert_eq!(semantic_eq(&one, &other), expected, "{one} {other}");
+            assert_eq!(semantic_eq(&other, &one), expected, "{other} {one}");
         }
     }
 

@@ -1,38 +1,43 @@
-//! Which names, label keys and values Kubernetes accepts, and how it words a refusal. Each check returns its messages;
-//! none means good.
+//! Validation of names, label keys and label values, with Kubernetes' error messages
+//! (`k8s.io/apimachinery/pkg/util/validation`). Each check returns a list of messages, which is empty if the input is
+//! valid.
 
-use crate::{At, Errors};
+use crate::{FieldErrors, FieldRef};
 
-const LABEL_MAX: usize = 63;
-const SUBDOMAIN_MAX: usize = 253;
-/// Of all annotations of one object together.
-const ANNOTATIONS_BYTES_MAX: usize = 256 * 1024;
+const MAX_LABEL_BYTES: usize = 63;
+const MAX_SUBDOMAIN_BYTES: usize = 253;
+/// Maximum total size of an object's annotations, in bytes.
+const MAX_ANNOTATIONS_BYTES: usize = 256 * 1024;
 
-const SUBDOMAIN: &str = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
-const WILDCARD: &str = "a wildcard DNS-1123 subdomain must start with '*.', followed by a valid DNS subdomain, which must consist of lower case alphanumeric characters, '-' or '.' and end with an alphanumeric character (e.g. '*.example.com', regex used for validation is '\\*\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
-const LABEL: &str = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')";
-const QUALIFIED: &str = "name part must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
-const VALUE: &str = "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')";
-const CONFIG_KEY: &str = "a valid config key must consist of alphanumeric characters, '-', '_' or '.' (e.g. 'key.name',  or 'KEY_NAME',  or 'key-name', regex used for validation is '[-._a-zA-Z0-9]+')";
-const PERCENT: &str = "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', regex used for validation is '[0-9]+%')";
+const SUBDOMAIN_MESSAGE: &str = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
+const WILDCARD_MESSAGE: &str = "a wildcard DNS-1123 subdomain must start with '*.', followed by a valid DNS subdomain, which must consist of lower case alphanumeric characters, '-' or '.' and end with an alphanumeric character (e.g. '*.example.com', regex used for validation is '\\*\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
+const LABEL_MESSAGE: &str = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')";
+const QUALIFIED_NAME_MESSAGE: &str = "name part must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
+const LABEL_VALUE_MESSAGE: &str = "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')";
+const CONFIG_KEY_MESSAGE: &str = "a valid config key must consist of alphanumeric characters, '-', '_' or '.' (e.g. 'key.name',  or 'KEY_NAME',  or 'key-name', regex used for validation is '[-._a-zA-Z0-9]+')";
+const PERCENT_MESSAGE: &str = "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', regex used for validation is '[0-9]+%')";
 
 fn too_long(max: usize) -> String {
     format!("must be no more than {max} bytes")
 }
 
-fn lower(c: u8) -> bool {
+fn is_lower_alphanumeric(c: u8) -> bool {
     c.is_ascii_lowercase() || c.is_ascii_digit()
 }
 
 fn is_label(text: &str) -> bool {
     let bytes = text.as_bytes();
     match (bytes.first(), bytes.last()) {
-        (Some(&first), Some(&last)) => lower(first) && lower(last) && bytes.iter().all(|&c| lower(c) || c == b'-'),
+        (Some(&first), Some(&last)) => {
+            is_lower_alphanumeric(first)
+                && is_lower_alphanumeric(last)
+                && bytes.iter().all(|&c| is_lower_alphanumeric(c) || c == b'-')
+        }
         _ => false,
     }
 }
 
-/// Letters, digits, `-`, `_` and `.`, beginning and ending with a letter or digit.
+/// Returns whether `text` has only letters, digits, `-`, `_` and `.`, and begins and ends with a letter or digit.
 fn is_name_part(text: &str) -> bool {
     let bytes = text.as_bytes();
     match (bytes.first(), bytes.last()) {
@@ -45,32 +50,32 @@ fn is_name_part(text: &str) -> bool {
     }
 }
 
-/// A DNS-1123 subdomain: the name of most objects.
+/// Validates a DNS-1123 subdomain, the name format of most objects.
 pub fn subdomain(text: &str) -> Vec<String> {
     let mut messages = Vec::new();
-    if text.len() > SUBDOMAIN_MAX {
-        messages.push(too_long(SUBDOMAIN_MAX));
+    if text.len() > MAX_SUBDOMAIN_BYTES {
+        messages.push(too_long(MAX_SUBDOMAIN_BYTES));
     }
     if !text.split('.').all(is_label) {
-        messages.push(SUBDOMAIN.to_owned());
+        messages.push(SUBDOMAIN_MESSAGE.to_owned());
     }
     messages
 }
 
-/// A DNS-1123 label: the name of a Namespace, a Service or a container.
+/// Validates a DNS-1123 label, the name format of Namespaces, Services and containers.
 pub fn label(text: &str) -> Vec<String> {
     let mut messages = Vec::new();
-    if text.len() > LABEL_MAX {
-        messages.push(too_long(LABEL_MAX));
+    if text.len() > MAX_LABEL_BYTES {
+        messages.push(too_long(MAX_LABEL_BYTES));
     }
     if !is_label(text) {
         let dotted = text.split('.').all(is_label);
-        messages.push(if dotted { "must not contain dots" } else { LABEL }.to_owned());
+        messages.push(if dotted { "must not contain dots" } else { LABEL_MESSAGE }.to_owned());
     }
     messages
 }
 
-/// A label or annotation key: `[prefix/]name`.
+/// Validates a label or annotation key of the form `[prefix/]name`.
 pub fn qualified_name(text: &str) -> Vec<String> {
     let mut messages = Vec::new();
     let parts: Vec<&str> = text.split('/').collect();
@@ -92,34 +97,35 @@ pub fn qualified_name(text: &str) -> Vec<String> {
     };
     if name.is_empty() {
         messages.push("name part must be non-empty".to_owned());
-    } else if name.len() > LABEL_MAX {
-        messages.push(format!("name part {}", too_long(LABEL_MAX)));
+    } else if name.len() > MAX_LABEL_BYTES {
+        messages.push(format!("name part {}", too_long(MAX_LABEL_BYTES)));
     }
     if !is_name_part(name) {
-        messages.push(QUALIFIED.to_owned());
+        messages.push(QUALIFIED_NAME_MESSAGE.to_owned());
     }
     messages
 }
 
+/// Validates a label value: empty, or up to 63 letters, digits, `-`, `_` and `.`.
 pub fn label_value(text: &str) -> Vec<String> {
     let mut messages = Vec::new();
-    if text.len() > LABEL_MAX {
-        messages.push(too_long(LABEL_MAX));
+    if text.len() > MAX_LABEL_BYTES {
+        messages.push(too_long(MAX_LABEL_BYTES));
     }
     if !text.is_empty() && !is_name_part(text) {
-        messages.push(VALUE.to_owned());
+        messages.push(LABEL_VALUE_MESSAGE.to_owned());
     }
     messages
 }
 
-/// A key of a ConfigMap or Secret.
+/// Validates a data key of a ConfigMap or Secret.
 pub fn config_key(text: &str) -> Vec<String> {
     let mut messages = Vec::new();
-    if text.len() > SUBDOMAIN_MAX {
-        messages.push(too_long(SUBDOMAIN_MAX));
+    if text.len() > MAX_SUBDOMAIN_BYTES {
+        messages.push(too_long(MAX_SUBDOMAIN_BYTES));
     }
     if text.is_empty() || !text.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_.".contains(&c)) {
-        messages.push(CONFIG_KEY.to_owned());
+        messages.push(CONFIG_KEY_MESSAGE.to_owned());
     }
     if text == "." {
         messages.push("must not be '.'".to_owned());
@@ -131,7 +137,7 @@ pub fn config_key(text: &str) -> Vec<String> {
     messages
 }
 
-/// The name of an environment variable: printable ASCII without `=`.
+/// Validates the name of an environment variable: printable ASCII without `=`.
 pub fn env_name(text: &str) -> Vec<String> {
     if text.is_empty() || !text.bytes().all(|c| (0x20..0x7f).contains(&c) && c != b'=') {
         return vec![
@@ -142,19 +148,19 @@ pub fn env_name(text: &str) -> Vec<String> {
     Vec::new()
 }
 
-/// A DNS-1123 subdomain whose first label may be `*`.
+/// Validates a wildcard DNS-1123 subdomain, such as `*.example.com`.
 pub fn wildcard_subdomain(text: &str) -> Vec<String> {
     let mut messages = Vec::new();
-    if text.len() > SUBDOMAIN_MAX {
-        messages.push(too_long(SUBDOMAIN_MAX));
+    if text.len() > MAX_SUBDOMAIN_BYTES {
+        messages.push(too_long(MAX_SUBDOMAIN_BYTES));
     }
     if !text.strip_prefix("*.").is_some_and(|rest| rest.split('.').all(is_label)) {
-        messages.push(WILDCARD.to_owned());
+        messages.push(WILDCARD_MESSAGE.to_owned());
     }
     messages
 }
 
-/// A name that only has to fit a path of the API: of RBAC's objects, `system:node`.
+/// Validates a name that only has to be usable as a URL path segment, such as the RBAC name `system:node`.
 pub fn path_segment(text: &str) -> Vec<String> {
     if matches!(text, "." | "..") {
         return vec![format!("may not be '{text}'")];
@@ -162,7 +168,7 @@ pub fn path_segment(text: &str) -> Vec<String> {
     ['/', '%'].iter().filter(|c| text.contains(**c)).map(|c| format!("may not contain '{c}'")).collect()
 }
 
-/// `example.com/some/path`.
+/// Validates a domain-prefixed path, such as `example.com/some/path`.
 pub fn domain_path(text: &str) -> Vec<String> {
     let (domain, path) = text.split_once('/').unwrap_or((text, ""));
     if domain.is_empty() || path.is_empty() {
@@ -178,13 +184,13 @@ pub fn domain_path(text: &str) -> Vec<String> {
     messages
 }
 
-/// The name of a port (IANA_SVC_NAME).
+/// Validates a port name (`IANA_SVC_NAME`).
 pub fn port_name(text: &str) -> Vec<String> {
     let mut messages = Vec::new();
     if text.len() > 15 {
         messages.push(too_long(15));
     }
-    if text.is_empty() || !text.bytes().all(|c| lower(c) || c == b'-') {
+    if text.is_empty() || !text.bytes().all(|c| is_lower_alphanumeric(c) || c == b'-') {
         messages.push("must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)".to_owned());
     }
     if !text.bytes().any(|c| c.is_ascii_lowercase()) {
@@ -199,21 +205,22 @@ pub fn port_name(text: &str) -> Vec<String> {
     messages
 }
 
-/// A port number.
+/// Validates that a port number is between 1 and 65535.
 pub fn port(number: i64) -> Vec<String> {
     if (1..=65535).contains(&number) { Vec::new() } else { vec!["must be between 1 and 65535, inclusive".to_owned()] }
 }
 
+/// Validates a percentage string, such as `25%`.
 pub fn percent(text: &str) -> Vec<String> {
     let digits = text.strip_suffix('%').unwrap_or("");
     if digits.is_empty() || !digits.bytes().all(|c| c.is_ascii_digit()) {
-        return vec![PERCENT.to_owned()];
+        return vec![PERCENT_MESSAGE.to_owned()];
     }
     Vec::new()
 }
 
-/// The keys and values of a map of labels.
-pub fn check_labels(at: &At<'_>, errors: &mut Errors) {
+/// Validates the keys and values of a label map.
+pub fn check_labels(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     for (key, value) in at.entries() {
         for message in qualified_name(key) {
             errors.push(at.invalid_value(key, message));
@@ -224,8 +231,8 @@ pub fn check_labels(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// The keys and the size of a map of annotations.
-pub fn check_annotations(at: &At<'_>, errors: &mut Errors) {
+/// Validates the keys and the total size of an annotation map.
+pub fn check_annotations(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut bytes = 0;
     for (key, value) in at.entries() {
         for message in qualified_name(&key.to_ascii_lowercase()) {
@@ -233,8 +240,8 @@ pub fn check_annotations(at: &At<'_>, errors: &mut Errors) {
         }
         bytes += key.len() + value.text().len();
     }
-    if bytes > ANNOTATIONS_BYTES_MAX {
-        errors.push(at.too_long(ANNOTATIONS_BYTES_MAX));
+    if bytes > MAX_ANNOTATIONS_BYTES {
+        errors.push(at.too_long(MAX_ANNOTATIONS_BYTES));
     }
 }
 
@@ -246,12 +253,13 @@ pub fn is_unconfined_profile(name: &str) -> bool {
     name.split(|c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c)).any(|part| part == "unconfined")
 }
 
-/// Whether a resource is one that a node's owner counts, such as `example.com/gpu`: in whole numbers, never overcommitted.
+/// Returns whether `name` is an extended resource such as `example.com/gpu`, which is counted in integers and never
+/// overcommitted.
 pub fn is_extended_resource(name: &str) -> bool {
     name.contains('/') && !name.contains("kubernetes.io/")
 }
 
-/// Labels of Kubernetes' own that a node may set on itself.
+/// Labels under `kubernetes.io` that a kubelet may set on its own Node.
 const KUBELET_LABELS: &[&str] = &[
     "kubernetes.io/hostname",
     "kubernetes.io/os",
@@ -265,8 +273,8 @@ const KUBELET_LABELS: &[&str] = &[
     "failure-domain.beta.kubernetes.io/region",
 ];
 
-/// Whether a node may set the label on itself. As Kubernetes' plugin NodeRestriction has it: labels of others are free, those
-/// of Kubernetes are not, but for a few.
+/// Returns whether a kubelet may set the label on its own Node. As in the NodeRestriction admission plugin, labels
+/// under `kubernetes.io` and `k8s.io` are forbidden except for an allow list.
 pub fn is_kubelet_label(label: &str) -> bool {
     let Some((prefix, _)) = label.split_once('/') else { return true };
     let below = |root: &str| prefix == root || prefix.strip_suffix(root).is_some_and(|rest| rest.ends_with('.'));
@@ -279,9 +287,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn which_names_pass() {
-        type Check = fn(&str) -> Vec<String>;
-        let cases: &[(Check, &str, bool)] = &[
+    fn validators_accept_only_valid_names() {
+        type NameValidator = fn(&str) -> Vec<String>;
+        let cases: &[(NameValidator, &str, bool)] = &[
             (subdomain, "web-1.example", true),
             (subdomain, "Web", false),
             (subdomain, "a..b", false),

@@ -1,7 +1,7 @@
 //! The patch types of the API: JSON Patch, merge patch and strategic merge patch.
 //!
-//! Strategic merge knows which lists merge, and by which key, from one table of types below; what the table does not
-//! name merges as a map or is replaced as a list. Directives: `$patch`, `$retainKeys`, `$setElementOrder/<list>`,
+//! Strategic merge takes the lists to merge, and their merge keys, from the schema table below. Other maps are merged
+//! and other lists are replaced. Supported directives: `$patch`, `$retainKeys`, `$setElementOrder/<list>`,
 //! `$deleteFromPrimitiveList/<list>`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,31 +11,31 @@ use serde_json::{Map, Value};
 
 use crate::{Kind, meta, size};
 
-/// A JSON Patch of more operations is refused.
-const OPERATIONS_MAX: usize = 10_000;
-/// Bytes that the `copy` operations of one JSON Patch copy together: each may double the object.
-const COPIED_MAX: usize = 3 << 20;
-/// Items that the operations of one JSON Patch push aside together: one that comes first moves all others of its list.
-const MOVED_MAX: usize = 20_000_000;
+/// Maximum number of operations in a JSON Patch.
+const MAX_OPERATIONS: usize = 10_000;
+/// Maximum total bytes copied by the `copy` operations of one JSON Patch. Each copy can double the object.
+const MAX_COPIED_BYTES: usize = 3 << 20;
+/// Maximum total number of list items shifted by one JSON Patch. An insert at the front of a list shifts all its items.
+const MAX_SHIFTED_ITEMS: usize = 20_000_000;
 
-/// Bytes of list items that one strategic merge patch changes again, because several of its items have the same key.
-const REMERGED_BYTES_MAX: usize = 3 << 20;
+/// Maximum total bytes of list items that one strategic merge patch merges repeatedly because it repeats a merge key.
+const MAX_REMERGED_BYTES: usize = 3 << 20;
 
 const DIRECTIVE: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
 const ELEMENT_ORDER: &str = "$setElementOrder/";
 const DELETE_FROM: &str = "$deleteFromPrimitiveList/";
 
-/// Why a patch cannot be applied.
+/// The reason a patch cannot be applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PatchError {
-    /// It is no patch (400).
+    /// The patch is malformed (HTTP 400).
     #[error("{0}")]
     Malformed(String),
-    /// It has too many operations (413).
-    #[error("the allowed maximum operations in a JSON patch is {OPERATIONS_MAX}, got {0}")]
+    /// The JSON Patch has too many operations (HTTP 413).
+    #[error("the allowed maximum operations in a JSON patch is {MAX_OPERATIONS}, got {0}")]
     TooMany(usize),
-    /// It does not fit this object: a failed `test`, a missing path (422).
+    /// The patch does not apply to this object, for example because a `test` failed or a path is missing (HTTP 422).
     #[error("the server rejected our request due to an error in our request: {0}")]
     Failed(String),
 }
@@ -44,30 +44,30 @@ fn malformed(message: impl Into<String>) -> PatchError {
     PatchError::Malformed(message.into())
 }
 
-/// How one member of a type merges.
-enum Member {
-    /// A map with members of its own.
-    Object(&'static Type),
-    /// A list of maps, merged by a key.
-    Merge(&'static str, &'static Type),
-    /// A list of scalars used as a set.
+/// The way a strategic merge patch merges one field.
+enum PatchStrategy {
+    /// A nested object whose fields have their own patch strategies.
+    Object(&'static PatchSchema),
+    /// A list of objects that is merged by a merge key.
+    Merge(&'static str, &'static PatchSchema),
+    /// A list of scalars that is merged as a set.
     Set,
 }
 
-/// The members of a type that do not simply merge as maps or replace as lists.
-pub(crate) struct Type(&'static [(&'static str, Member)]);
+/// The strategic merge rules of an API type: its fields that differ from the default (merge maps, replace lists).
+pub(crate) struct PatchSchema(&'static [(&'static str, PatchStrategy)]);
 
-use Member::{Merge, Object, Set};
+use PatchStrategy::{Merge, Object, Set};
 
-static PLAIN: Type = Type(&[]);
-static META: Type = Type(&[("ownerReferences", Merge("uid", &PLAIN)), ("finalizers", Set)]);
-static CONTAINER: Type = Type(&[
+static PLAIN: PatchSchema = PatchSchema(&[]);
+static META: PatchSchema = PatchSchema(&[("ownerReferences", Merge("uid", &PLAIN)), ("finalizers", Set)]);
+static CONTAINER: PatchSchema = PatchSchema(&[
     ("ports", Merge("containerPort", &PLAIN)),
     ("env", Merge("name", &PLAIN)),
     ("volumeMounts", Merge("mountPath", &PLAIN)),
     ("volumeDevices", Merge("devicePath", &PLAIN)),
 ]);
-static POD_SPEC: Type = Type(&[
+static POD_SPEC: PatchSchema = PatchSchema(&[
     ("containers", Merge("name", &CONTAINER)),
     ("initContainers", Merge("name", &CONTAINER)),
     ("ephemeralContainers", Merge("name", &CONTAINER)),
@@ -78,76 +78,82 @@ static POD_SPEC: Type = Type(&[
     ("resourceClaims", Merge("name", &PLAIN)),
     ("schedulingGates", Merge("name", &PLAIN)),
 ]);
-static POD_STATUS: Type = Type(&[
+static POD_STATUS: PatchSchema = PatchSchema(&[
     ("conditions", Merge("type", &PLAIN)),
     ("podIPs", Merge("ip", &PLAIN)),
     ("hostIPs", Merge("ip", &PLAIN)),
     ("resourceClaimStatuses", Merge("name", &PLAIN)),
 ]);
-static TEMPLATE: Type = Type(&[("metadata", Object(&META)), ("spec", Object(&POD_SPEC))]);
-static TEMPLATED_SPEC: Type = Type(&[("template", Object(&TEMPLATE))]);
-static JOB_TEMPLATE: Type = Type(&[("metadata", Object(&META)), ("spec", Object(&TEMPLATED_SPEC))]);
-static CRON_JOB_SPEC: Type = Type(&[("jobTemplate", Object(&JOB_TEMPLATE))]);
-static CONDITIONS: Type = Type(&[("conditions", Merge("type", &PLAIN))]);
-static NODE_SPEC: Type = Type(&[("podCIDRs", Set)]);
-static NODE_STATUS: Type = Type(&[("conditions", Merge("type", &PLAIN)), ("addresses", Merge("type", &PLAIN))]);
-static SERVICE_SPEC: Type = Type(&[("ports", Merge("port", &PLAIN))]);
+static TEMPLATE: PatchSchema = PatchSchema(&[("metadata", Object(&META)), ("spec", Object(&POD_SPEC))]);
+static TEMPLATED_SPEC: PatchSchema = PatchSchema(&[("template", Object(&TEMPLATE))]);
+static JOB_TEMPLATE: PatchSchema = PatchSchema(&[("metadata", Object(&META)), ("spec", Object(&TEMPLATED_SPEC))]);
+static CRON_JOB_SPEC: PatchSchema = PatchSchema(&[("jobTemplate", Object(&JOB_TEMPLATE))]);
+static CONDITIONS: PatchSchema = PatchSchema(&[("conditions", Merge("type", &PLAIN))]);
+static NODE_SPEC: PatchSchema = PatchSchema(&[("podCIDRs", Set)]);
+static NODE_STATUS: PatchSchema =
+    PatchSchema(&[("conditions", Merge("type", &PLAIN)), ("addresses", Merge("type", &PLAIN))]);
+static SERVICE_SPEC: PatchSchema = PatchSchema(&[("ports", Merge("port", &PLAIN))]);
 
-/// A kind of which nothing but metadata has lists that merge.
-pub(crate) static OBJECT: Type = Type(&[("metadata", Object(&META))]);
-pub(crate) static POD: Type =
-    Type(&[("metadata", Object(&META)), ("spec", Object(&POD_SPEC)), ("status", Object(&POD_STATUS))]);
-/// Deployment, ReplicaSet and whatever else holds a pod template and conditions.
-pub(crate) static WORKLOAD: Type =
-    Type(&[("metadata", Object(&META)), ("spec", Object(&TEMPLATED_SPEC)), ("status", Object(&CONDITIONS))]);
-pub(crate) static NODE: Type =
-    Type(&[("metadata", Object(&META)), ("spec", Object(&NODE_SPEC)), ("status", Object(&NODE_STATUS))]);
-pub(crate) static SERVICE: Type =
-    Type(&[("metadata", Object(&META)), ("spec", Object(&SERVICE_SPEC)), ("status", Object(&CONDITIONS))]);
-/// A kind with conditions, and no other list that merges.
-pub(crate) static CONDITIONED: Type = Type(&[("metadata", Object(&META)), ("status", Object(&CONDITIONS))]);
-pub(crate) static POD_TEMPLATE: Type = Type(&[("metadata", Object(&META)), ("template", Object(&TEMPLATE))]);
-pub(crate) static CRON_JOB: Type = Type(&[("metadata", Object(&META)), ("spec", Object(&CRON_JOB_SPEC))]);
-pub(crate) static SERVICE_ACCOUNT: Type = Type(&[("metadata", Object(&META)), ("secrets", Merge("name", &PLAIN))]);
+/// Patch schema of kinds that have mergeable lists only in `metadata`.
+pub(crate) static OBJECT: PatchSchema = PatchSchema(&[("metadata", Object(&META))]);
+pub(crate) static POD: PatchSchema =
+    PatchSchema(&[("metadata", Object(&META)), ("spec", Object(&POD_SPEC)), ("status", Object(&POD_STATUS))]);
+/// Patch schema of Deployment, ReplicaSet and other kinds with a pod template and status conditions.
+pub(crate) static WORKLOAD: PatchSchema =
+    PatchSchema(&[("metadata", Object(&META)), ("spec", Object(&TEMPLATED_SPEC)), ("status", Object(&CONDITIONS))]);
+pub(crate) static NODE: PatchSchema =
+    PatchSchema(&[("metadata", Object(&META)), ("spec", Object(&NODE_SPEC)), ("status", Object(&NODE_STATUS))]);
+pub(crate) static SERVICE: PatchSchema =
+    PatchSchema(&[("metadata", Object(&META)), ("spec", Object(&SERVICE_SPEC)), ("status", Object(&CONDITIONS))]);
+/// Patch schema of kinds whose only mergeable list outside `metadata` is `status.conditions`.
+pub(crate) static WITH_CONDITIONS: PatchSchema =
+    PatchSchema(&[("metadata", Object(&META)), ("status", Object(&CONDITIONS))]);
+pub(crate) static POD_TEMPLATE: PatchSchema =
+    PatchSchema(&[("metadata", Object(&META)), ("template", Object(&TEMPLATE))]);
+pub(crate) static CRON_JOB: PatchSchema = PatchSchema(&[("metadata", Object(&META)), ("spec", Object(&CRON_JOB_SPEC))]);
+pub(crate) static SERVICE_ACCOUNT: PatchSchema =
+    PatchSchema(&[("metadata", Object(&META)), ("secrets", Merge("name", &PLAIN))]);
 
-impl Type {
-    fn member(&self, name: &str) -> Option<&'static Member> {
+impl PatchSchema {
+    fn strategy(&self, name: &str) -> Option<&'static PatchStrategy> {
         self.0.iter().find(|(member, _)| *member == name).map(|(_, member)| member)
     }
 
-    /// Whether the list `name` merges, and by which key; a set has none.
-    pub(crate) fn merges(&self, name: &str) -> Option<Option<&'static str>> {
-        match self.member(name)? {
+    /// Returns the merge key of the list field `name`: `None` if the list is replaced, `Some(None)` if it merges as a
+    /// set.
+    pub(crate) fn list_merge_key(&self, name: &str) -> Option<Option<&'static str>> {
+        match self.strategy(name)? {
             Merge(key, _) => Some(Some(key)),
             Set => Some(None),
             Object(_) => None,
         }
     }
 
-    /// The type of the map `name`, or of the items of the list.
-    pub(crate) fn below(&self, name: &str) -> &'static Type {
-        match self.member(name) {
-            Some(Object(of) | Merge(_, of)) => of,
+    /// Returns the patch schema of the object field `name`, or of its items if it is a list.
+    pub(crate) fn child(&self, name: &str) -> &'static PatchSchema {
+        match self.strategy(name) {
+            Some(Object(schema) | Merge(_, schema)) => schema,
             _ => &PLAIN,
         }
     }
 
-    /// The type of the map `name`; of an unknown one nothing special is known.
-    fn object(&self, name: &str) -> &'static Type {
-        match self.member(name) {
-            Some(Object(of)) => of,
+    /// Returns the patch schema of the object field `name`, or the default schema if the field is not listed.
+    fn object(&self, name: &str) -> &'static PatchSchema {
+        match self.strategy(name) {
+            Some(Object(schema)) => schema,
             _ => &PLAIN,
         }
     }
 }
 
-/// Applies a JSON Patch (RFC 6902): all of it or nothing.
+/// Applies a JSON Patch (RFC 6902) atomically.
 ///
 /// # Errors
-/// See [`PatchError`]; the document is unchanged then.
+/// Returns a [`PatchError`] and leaves the document unchanged if the patch is malformed, exceeds a limit or does not
+/// apply.
 pub fn json_patch(doc: &mut Value, patch: &Value) -> Result<(), PatchError> {
     let Value::Array(operations) = patch else { return Err(malformed("a JSON patch must be an array of operations")) };
-    if operations.len() > OPERATIONS_MAX {
+    if operations.len() > MAX_OPERATIONS {
         return Err(PatchError::TooMany(operations.len()));
     }
     let patch: json_patch::Patch =
@@ -162,19 +168,19 @@ pub fn json_patch(doc: &mut Value, patch: &Value) -> Result<(), PatchError> {
         if let PatchOperation::Move(from) = operation {
             moved += length(&from.from);
         }
-        if moved > MOVED_MAX {
-            return Err(PatchError::Failed("the patch changes long lists too often".to_owned()));
+        if moved > MAX_SHIFTED_ITEMS {
+            return Err(PatchError::Failed("the patch shifts too many list items".to_owned()));
         }
         let levels = operation.path().count();
-        // A move to a deeper place is paid for like a copy, because the moved value has to be measured.
+        // A move to a deeper path counts as a copy, because the moved value has to be measured.
         let source = match operation {
             PatchOperation::Copy(copy) => changed.pointer(copy.from.as_str()),
             PatchOperation::Move(shift) if levels > shift.from.count() => changed.pointer(shift.from.as_str()),
             _ => None,
         };
-        copied += source.map_or(0, |value| size::estimate(value, COPIED_MAX));
-        if copied > COPIED_MAX {
-            return Err(PatchError::Failed("the patch copies more than fits an object".to_owned()));
+        copied += source.map_or(0, |value| size::estimate(value, MAX_COPIED_BYTES));
+        if copied > MAX_COPIED_BYTES {
+            return Err(PatchError::Failed("the patch copies more data than the object size limit".to_owned()));
         }
         let placed = match operation {
             PatchOperation::Add(add) => Some(&add.value),
@@ -182,10 +188,10 @@ pub fn json_patch(doc: &mut Value, patch: &Value) -> Result<(), PatchError> {
             _ => source,
         };
         // Cloning or dropping a value recurses, so the depth is limited after every operation.
-        if placed.is_some_and(|value| levels + size::depth(value) > size::DEPTH_MAX) {
-            return Err(PatchError::Failed(format!("the patch nests more than {} levels deep", size::DEPTH_MAX)));
+        if placed.is_some_and(|value| levels + size::depth(value) > size::MAX_DEPTH) {
+            return Err(PatchError::Failed(format!("the patch nests more than {} levels deep", size::MAX_DEPTH)));
         }
-        // Clients test so that a member is absent.
+        // Clients test against null to check that a field is absent.
         if let PatchOperation::Test(test) = operation
             && test.value.is_null()
             && changed.pointer(test.path.as_str()).is_none()
@@ -203,7 +209,7 @@ pub fn json_patch(doc: &mut Value, patch: &Value) -> Result<(), PatchError> {
 /// Applies a merge patch (RFC 7386).
 ///
 /// # Errors
-/// [`PatchError::Malformed`] for a patch that is no object.
+/// Returns [`PatchError::Malformed`] if the patch is not a JSON object.
 pub fn merge(doc: &mut Value, patch: &Value) -> Result<(), PatchError> {
     if !patch.is_object() {
         return Err(malformed("a merge patch must be an object"));
@@ -227,7 +233,7 @@ fn merge_value(doc: &mut Value, patch: &Value) {
     }
 }
 
-/// Removes the members that the patch sets to null, in one pass: removing one member moves all that follow it.
+/// Removes the fields that the patch sets to null. Uses one pass, because each single removal shifts all later fields.
 fn remove_nulled(doc: &mut Map<String, Value>, patch: &Map<String, Value>) {
     if patch.values().any(Value::is_null) {
         doc.retain(|key, _| !patch.get(key).is_some_and(Value::is_null));
@@ -237,21 +243,21 @@ fn remove_nulled(doc: &mut Map<String, Value>, patch: &Map<String, Value>) {
 /// Applies a strategic merge patch to an object of `kind`.
 ///
 /// # Errors
-/// [`PatchError::Malformed`] for directives or list items that mean nothing; the document is unchanged then.
+/// Returns [`PatchError::Malformed`] and leaves the document unchanged if a directive or list item is invalid.
 pub fn strategic(kind: &Kind, doc: &mut Value, patch: &Value) -> Result<(), PatchError> {
     let (Value::Object(original), Value::Object(patch)) = (&*doc, patch) else {
         return Err(malformed("a strategic merge patch must be an object"));
     };
-    let merged = merge_map(original.clone(), patch, kind.lists(), &mut 0)?;
+    let merged = merge_map(original.clone(), patch, kind.patch_schema(), &mut 0)?;
     *doc = Value::Object(merged);
     Ok(())
 }
 
-/// `remerged` counts towards [`REMERGED_BYTES_MAX`].
+/// Merges a strategic merge patch into a map. `remerged` accumulates the bytes limited by `MAX_REMERGED_BYTES`.
 fn merge_map(
     mut doc: Map<String, Value>,
     patch: &Map<String, Value>,
-    of: &Type,
+    schema: &PatchSchema,
     remerged: &mut usize,
 ) -> Result<Map<String, Value>, PatchError> {
     match patch.get(DIRECTIVE).map(|directive| directive.as_str().unwrap_or("")) {
@@ -264,7 +270,7 @@ fn merge_map(
         retain_keys(&mut doc, patch, keys)?;
     }
     for (directive, order) in patch.iter().filter(|(key, _)| key.starts_with(ELEMENT_ORDER)) {
-        set_element_order(&mut doc, patch, &directive[ELEMENT_ORDER.len()..], order, of, remerged)?;
+        set_element_order(&mut doc, patch, &directive[ELEMENT_ORDER.len()..], order, schema, remerged)?;
     }
     remove_nulled(&mut doc, patch);
     for (key, value) in patch {
@@ -276,23 +282,23 @@ fn merge_map(
         if key.starts_with('$') || value.is_null() || (ordered && value.is_array()) {
             continue;
         }
-        let place = doc.entry(key.as_str()).or_insert(Value::Null);
-        *place = match (place.take(), value) {
+        let slot = doc.entry(key.as_str()).or_insert(Value::Null);
+        *slot = match (slot.take(), value) {
             (Value::Object(original), Value::Object(value)) => {
-                merge_map(original, value, of.object(key), remerged)?.into()
+                merge_map(original, value, schema.object(key), remerged)?.into()
             }
-            (_, Value::Object(value)) => merge_map(Map::new(), value, of.object(key), remerged)?.into(),
+            (_, Value::Object(value)) => merge_map(Map::new(), value, schema.object(key), remerged)?.into(),
             (Value::Array(original), Value::Array(value)) => {
-                merge_list(&original, value, of.member(key), remerged)?.into()
+                merge_list(&original, value, schema.strategy(key), remerged)?.into()
             }
-            (_, Value::Array(value)) => merge_list(&[], value, of.member(key), remerged)?.into(),
+            (_, Value::Array(value)) => merge_list(&[], value, schema.strategy(key), remerged)?.into(),
             (_, scalar) => scalar.clone(),
         };
     }
     Ok(doc)
 }
 
-/// A map of a patch that replaces: no directives, no nulls, and its lists without deletions.
+/// Returns the replacement map of a `$patch: replace`: the patch without its directives and null fields.
 fn without_directives(patch: &Map<String, Value>) -> Map<String, Value> {
     let keep = |(key, value): (&String, &Value)| match value {
         _ if key.starts_with('$') => None,
@@ -318,24 +324,24 @@ fn retain_keys(doc: &mut Map<String, Value>, patch: &Map<String, Value>, keys: &
 
 fn delete_from(doc: &mut Map<String, Value>, list: &str, values: &Value) -> Result<(), PatchError> {
     let values = values.as_array().ok_or_else(|| malformed(format!("{DELETE_FROM}{list} must be a list")))?;
-    if let Some(Value::Array(present)) = doc.get_mut(list) {
+    if let Some(Value::Array(current)) = doc.get_mut(list) {
         let values: BTreeSet<_> = values.iter().map(|value| identity(value, None)).collect();
-        present.retain(|item| !values.contains(&identity(item, None)));
+        current.retain(|item| !values.contains(&identity(item, None)));
     }
     Ok(())
 }
 
-/// Merges the list `key` with the patch's, then puts it in the order the directive gives.
+/// Merges the patch into the list `key`, then sorts the list as the `$setElementOrder` directive specifies.
 fn set_element_order(
     doc: &mut Map<String, Value>,
     patch: &Map<String, Value>,
     key: &str,
     order: &Value,
-    of: &Type,
+    schema: &PatchSchema,
     remerged: &mut usize,
 ) -> Result<(), PatchError> {
     let order = order.as_array().ok_or_else(|| malformed(format!("{ELEMENT_ORDER}{key} must be a list")))?;
-    let member = of.member(key);
+    let member = schema.strategy(key);
     let original = doc.get(key).and_then(Value::as_array).cloned();
     let change = patch.get(key).and_then(Value::as_array);
     if original.is_none() && change.is_none() {
@@ -346,12 +352,12 @@ fn set_element_order(
         Some(change) => merge_list(&original, change, member, remerged)?,
         None => original.clone(),
     };
-    let merged = if member.is_some() { in_order(merged, order, &original, merge_key(member)) } else { merged };
+    let merged = if member.is_some() { sort_merged_list(merged, order, &original, merge_key(member)) } else { merged };
     doc.insert(key.to_owned(), Value::Array(merged));
     Ok(())
 }
 
-fn merge_key(member: Option<&Member>) -> Option<&'static str> {
+fn merge_key(member: Option<&PatchStrategy>) -> Option<&'static str> {
     match member {
         Some(Merge(key, _)) => Some(*key),
         _ => None,
@@ -361,30 +367,30 @@ fn merge_key(member: Option<&Member>) -> Option<&'static str> {
 fn merge_list(
     original: &[Value],
     patch: &[Value],
-    member: Option<&Member>,
+    member: Option<&PatchStrategy>,
     remerged: &mut usize,
 ) -> Result<Vec<Value>, PatchError> {
     match member {
-        Some(Merge(key, of)) => {
-            let merged = merge_items(original, patch, key, of, remerged)?;
+        Some(Merge(key, schema)) => {
+            let merged = merge_items(original, patch, key, schema, remerged)?;
             match merged {
-                Merged::Replaced(list) => Ok(list),
-                Merged::Items(list, changed) => Ok(in_order(list, &changed, original, Some(key))),
+                MergedList::Replaced(list) => Ok(list),
+                MergedList::Items(list, changed) => Ok(sort_merged_list(list, &changed, original, Some(key))),
             }
         }
         Some(Set) => {
             let mut seen = BTreeSet::new();
             let merged =
                 original.iter().chain(patch).filter(|item| seen.insert(identity(item, None))).cloned().collect();
-            Ok(in_order(merged, patch, original, None))
+            Ok(sort_merged_list(merged, patch, original, None))
         }
         _ => Ok(patch.to_vec()),
     }
 }
 
-enum Merged {
+enum MergedList {
     Replaced(Vec<Value>),
-    /// The list, and the items of the patch that were merged into it.
+    /// The merged list, and the patch items that were merged into it.
     Items(Vec<Value>, Vec<Value>),
 }
 
@@ -392,9 +398,9 @@ fn merge_items(
     original: &[Value],
     patch: &[Value],
     key: &str,
-    of: &Type,
+    schema: &PatchSchema,
     remerged: &mut usize,
-) -> Result<Merged, PatchError> {
+) -> Result<MergedList, PatchError> {
     let mut deleted = BTreeSet::new();
     let mut changes = Vec::new();
     let mut replace = false;
@@ -405,50 +411,51 @@ fn merge_items(
         match directive {
             Some("replace") => replace = true,
             Some("delete") => {
-                deleted.insert(key_of(item, key)?);
+                deleted.insert(merge_key_value(item, key)?);
             }
             Some("merge") | None => changes.push(item.clone()),
             Some(other) => return Err(malformed(format!("unknown patch type found: {other}"))),
         }
     }
     if replace {
-        return Ok(Merged::Replaced(changes));
+        return Ok(MergedList::Replaced(changes));
     }
     let is_kept = |item: &&Value| identity(item, Some(key)).is_none_or(|identity| !deleted.contains(&identity));
     let mut list: Vec<Value> = original.iter().filter(is_kept).cloned().collect();
     let mut positions = positions(&list, Some(key));
     let mut changed = BTreeSet::new();
     for item in &changes {
-        let position = *positions.entry(key_of(item, key)?).or_insert(list.len());
+        let position = *positions.entry(merge_key_value(item, key)?).or_insert(list.len());
         if position == list.len() {
             list.push(Map::new().into());
         }
         if !changed.insert(position) {
-            *remerged += size::estimate(&list[position], REMERGED_BYTES_MAX);
-            if *remerged > REMERGED_BYTES_MAX {
+            *remerged += size::estimate(&list[position], MAX_REMERGED_BYTES);
+            if *remerged > MAX_REMERGED_BYTES {
                 return Err(malformed(format!(
-                    "items with the same {key} change more than {REMERGED_BYTES_MAX} bytes repeatedly"
+                    "items with the same {key} change more than {MAX_REMERGED_BYTES} bytes repeatedly"
                 )));
             }
         }
-        if let (Value::Object(present), Value::Object(change)) = (&mut list[position], item) {
-            *present = merge_map(std::mem::take(present), change, of, remerged)?;
+        if let (Value::Object(current), Value::Object(change)) = (&mut list[position], item) {
+            *current = merge_map(std::mem::take(current), change, schema, remerged)?;
         }
     }
-    Ok(Merged::Items(list, changes))
+    Ok(MergedList::Items(list, changes))
 }
 
-/// What an item is known by. One that is null would be another item each time the patch is applied.
-fn key_of(item: &Value, key: &str) -> Result<String, PatchError> {
+/// Returns a patch item's merge key value. Null is rejected, because each application of the patch would add another
+/// item.
+fn merge_key_value(item: &Value, key: &str) -> Result<String, PatchError> {
     let value = identity(item, Some(key)).filter(|_| !item[key].is_null());
     value.ok_or_else(|| malformed(format!("map: {item} does not contain declared merge key: {key}")))
 }
 
-/// Orders a merged list: items that `order` names stand in its order; the others keep the server's order among
-/// themselves, each standing before the first named item that the server had behind it.
-fn in_order(list: Vec<Value>, order: &[Value], server: &[Value], key: Option<&str>) -> Vec<Value> {
+/// Sorts a merged list. Items named in `order` follow that order. The others keep their order in `server`, and each
+/// goes before the first named item that followed it there.
+fn sort_merged_list(list: Vec<Value>, order: &[Value], server: &[Value], key: Option<&str>) -> Vec<Value> {
     let (order, server) = (positions(order, key), positions(server, key));
-    // Each item with its position on the server.
+    // Pair each item with its position in the live list.
     let (mut named, mut others) = (Vec::new(), Vec::new());
     for item in list {
         let identity = identity(&item, key);
@@ -477,7 +484,8 @@ fn in_order(list: Vec<Value>, order: &[Value], server: &[Value], key: Option<&st
     }
 }
 
-/// Returns the text that identifies an item: its merge key, or in a set all of it. `None` if it lacks the key.
+/// Returns the text that identifies a list item: its merge key value, or the whole item in a set. `None` if it lacks
+/// the key.
 fn identity(item: &Value, key: Option<&str>) -> Option<String> {
     key.map_or(Some(item), |key| item.get(key)).cloned().map(meta::canonical)
 }
@@ -501,38 +509,38 @@ mod tests {
         Ok(doc)
     }
 
-    /// A pod with these containers, of names and images.
+    /// Builds a pod with containers of the given names and images.
     fn containers(all: &[(&str, &str)]) -> Value {
         let list: Vec<Value> = all.iter().map(|(name, image)| json!({"name": name, "image": image})).collect();
         json!({"spec": {"containers": list}})
     }
 
-    /// Merge keys and the list types of server-side apply say the same of a list, but where Kubernetes itself does not.
+    /// Strategic merge keys agree with server-side apply's list types, except where they differ in Kubernetes too.
     #[test]
     fn merge_keys_agree_with_list_types() {
-        const APART: &[&str] = &["Pod.status.hostIPs", "Job.status.conditions"];
-        fn check(of: &Type, typed: crate::apply::Type<'_>, path: &str) {
-            for (name, member) in of.0 {
+        const KNOWN_DIFFERENCES: &[&str] = &["Pod.status.hostIPs", "Job.status.conditions"];
+        fn check(schema: &PatchSchema, typed: crate::apply::ApplySchemaType<'_>, path: &str) {
+            for (name, member) in schema.0 {
                 let (path, typed) = (format!("{path}.{name}"), typed.descend(name));
                 let keys = typed.list_keys();
                 match member {
-                    _ if APART.contains(&path.as_str()) => assert_eq!(keys, None, "{path}"),
-                    Object(of) => check(of, typed, &path),
+                    _ if KNOWN_DIFFERENCES.contains(&path.as_str()) => assert_eq!(keys, None, "{path}"),
+                    Object(schema) => check(schema, typed, &path),
                     Set => assert_eq!(keys, Some(vec![]), "{path}"),
-                    Merge(key, of) => {
+                    Merge(key, schema) => {
                         assert_eq!(keys.and_then(|keys| keys.first().copied()), Some(*key), "{path}");
-                        typed.item_type().into_iter().for_each(|items| check(of, items, &path));
+                        typed.item_type().into_iter().for_each(|items| check(schema, items, &path));
                     }
                 }
             }
         }
         for kind in Kinds::builtin().all() {
-            check(kind.lists(), crate::apply::Type::of(kind), kind.kind);
+            check(kind.patch_schema(), crate::apply::ApplySchemaType::for_kind(kind), kind.kind);
         }
     }
 
     #[test]
-    fn one_large_item_is_not_merged_again_and_again() {
+    fn repeated_merges_into_a_large_item_are_rejected() {
         let doc = json!({"spec": {"containers": [{"name": "c", "args": vec!["x"; 100_000]}]}});
         let patch = |times| json!({"spec": {"containers": vec![json!({"name": "c", "env": []}); times]}});
         assert!(apply("", "pods", doc.clone(), &patch(3)).is_ok());
@@ -558,7 +566,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_do_not_multiply() {
+    fn exponential_copies_are_rejected() {
         let mut doc = json!({"metadata": {"annotations": {"a": "x".repeat(1000)}}});
         let before = doc.clone();
         let double =
@@ -570,7 +578,7 @@ mod tests {
     }
 
     #[test]
-    fn an_item_is_known_by_something() {
+    fn list_item_without_a_merge_key_is_rejected() {
         for item in
             [json!({"image": "1"}), json!({"name": null, "image": "1"}), json!({"name": null, "$patch": "delete"})]
         {
@@ -580,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn long_lists_are_not_moved_again_and_again() {
+    fn repeated_shifts_of_a_long_list_are_rejected() {
         let mut doc = json!({"data": vec![0; 100_000]});
         let insert = json!({"op": "add", "path": "/data/0", "value": 1});
         assert_eq!(json_patch(&mut doc, &vec![insert.clone(); 10].into()), Ok(()));
@@ -654,7 +662,7 @@ mod tests {
                 json!({"metadata": {"finalizers": ["a", "b", "c"]}}),
             ),
             (
-                "and lose members",
+                "finalizers are deleted from the set",
                 json!({"metadata": {"finalizers": ["a", "b"]}}),
                 json!({"metadata": {"$deleteFromPrimitiveList/finalizers": ["a"], "$setElementOrder/finalizers": ["b"]}}),
                 json!({"metadata": {"finalizers": ["b"]}}),
@@ -666,7 +674,7 @@ mod tests {
                 json!({"spec": {"volumes": [{"name": "v", "hostPath": {"path": "/x"}}]}}),
             ),
             (
-                "directives do not stay in what is new",
+                "directives are stripped from new values",
                 json!({}),
                 json!({"spec": {"containers": [{"name": "a", "image": null, "$patch": "merge"}, {"$patch": "delete", "name": "b"}], "$setElementOrder/containers": [{"name": "a"}]}}),
                 json!({"spec": {"containers": [{"name": "a"}]}}),
@@ -745,7 +753,7 @@ mod tests {
     }
 
     proptest! {
-        /// Every kind of patch by an object itself, or by nothing, changes nothing.
+        /// For every patch type, an empty patch or a patch equal to the object changes nothing.
         #[test]
         fn identities(names in names(), labels in proptest::collection::btree_map("[a-c]", "[x-z]", 0..3)) {
             let list: Vec<Value> = names.iter().map(|name| json!({"name": name, "args": [name]})).collect();
@@ -759,7 +767,7 @@ mod tests {
             prop_assert_eq!(&merged, &doc);
         }
 
-        /// A patched list holds each key once, and what the patch names stands in its order.
+        /// A patched list has unique merge keys, and the items that the patch names are in the patch's order.
         #[test]
         fn lists_stay_maps(original in names(), changed in names(), order in Just(()).prop_perturb(|(), mut rng| rng.random::<u64>())) {
             let item = |name: &String| json!({"name": name});

@@ -1,43 +1,46 @@
 //! Kubernetes quantities (`100m`, `1.5Gi`, `2e3`): exact arithmetic and the canonical form.
 //!
-//! A value counts nano units in an `i128`; finer ones are rounded away from zero and larger ones capped at 2^63-1, as
-//! Kubernetes does. No floating point anywhere.
+//! A value is stored as nano units in an `i128`. As in Kubernetes, finer values are rounded away from zero and larger
+//! ones are capped at 2^63-1. No floating point is used.
 
 use std::cmp::Ordering;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 
 const NANO: i128 = 1_000_000_000;
 const MILLI: i128 = 1_000_000;
-const VALUE_MAX: i128 = i64::MAX as i128 * NANO;
+const MAX_NANOS: i128 = i64::MAX as i128 * NANO;
 
 const WRONG_FORMAT: &str =
     "quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'";
 const WRONG_SUFFIX: &str = "unable to parse quantity's suffix";
 const WRONG_NUMBER: &str = "unable to parse numeric part of quantity";
 
-/// Which family of suffixes a quantity is printed with; it keeps the one it was written with.
+/// The suffix family used to print a quantity. A parsed quantity keeps the family it was written in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
-    /// `Ki`, `Mi`, …
+pub enum QuantityFormat {
+    /// Powers of 1024, with suffixes such as `Ki` and `Mi`.
     Binary,
-    /// `m`, `k`, `M`, …
+    /// Powers of 1000, with suffixes such as `m`, `k` and `M`.
     Decimal,
-    /// `e3`, `e6`, …
+    /// Powers of ten, with suffixes such as `e3` and `e6`.
     Exponent,
 }
 
-/// One exact amount. Compares by value; prints canonically.
+/// An exact resource amount, like Kubernetes' `resource.Quantity`. Compares by value and prints in canonical form.
 #[derive(Clone, Copy, Debug)]
 pub struct Quantity {
     nano: i128,
-    format: Format,
+    format: QuantityFormat,
 }
 
 impl Quantity {
-    pub const ZERO: Quantity = Quantity { nano: 0, format: Format::Decimal };
+    /// The zero quantity, in decimal format.
+    pub const ZERO: Quantity = Quantity { nano: 0, format: QuantityFormat::Decimal };
 
+    /// Parses a quantity such as `100m`, `1.5Gi` or `2e3`.
+    ///
     /// # Errors
-    /// The message Kubernetes gives.
+    /// Returns Kubernetes' error message if the text is malformed.
     pub fn parse(text: &str) -> Result<Self, String> {
         let (negative, unsigned) = match text.as_bytes().first() {
             Some(b'-') => (true, &text[1..]),
@@ -51,59 +54,63 @@ impl Quantity {
         if fraction.contains('.') || (whole.is_empty() && fraction.is_empty()) {
             return Err(WRONG_FORMAT.to_owned());
         }
-        let (format, base, exponent) = suffix_of(suffix)?;
-        let magnitude = scale(whole, fraction, base, exponent)?.min(VALUE_MAX);
+        let (format, base, exponent) = parse_suffix(suffix)?;
+        let magnitude = scale(whole, fraction, base, exponent)?.min(MAX_NANOS);
         Ok(Self { nano: if negative { -magnitude } else { magnitude }, format })
     }
 
-    /// Thousandths, rounded up: how cpu is counted.
+    /// Returns the quantity in thousandths, rounded up. CPU is counted in this unit.
     pub fn milli(&self) -> i128 {
         div_up(self.nano, MILLI)
     }
 
-    /// Whole units, rounded up: how bytes and pods are counted.
+    /// Returns the quantity in whole units, rounded up. Bytes and pods are counted in this unit.
     pub fn value(&self) -> i128 {
         div_up(self.nano, NANO)
     }
 
+    /// Creates a decimal quantity from thousandths of a unit.
     pub fn from_milli(milli: i128) -> Self {
-        Self { nano: milli.saturating_mul(MILLI).clamp(-VALUE_MAX, VALUE_MAX), format: Format::Decimal }
+        Self { nano: milli.saturating_mul(MILLI).clamp(-MAX_NANOS, MAX_NANOS), format: QuantityFormat::Decimal }
     }
 
+    /// Creates a decimal quantity from whole units.
     pub fn from_value(value: i128) -> Self {
-        Self { nano: value.saturating_mul(NANO).clamp(-VALUE_MAX, VALUE_MAX), format: Format::Decimal }
+        Self { nano: value.saturating_mul(NANO).clamp(-MAX_NANOS, MAX_NANOS), format: QuantityFormat::Decimal }
     }
 
-    /// An amount of bytes, printed in `Ki`, `Mi`, ….
+    /// Creates a quantity of bytes that prints with binary suffixes such as `Ki` and `Mi`.
     pub fn from_bytes(bytes: i128) -> Self {
-        Self { format: Format::Binary, ..Self::from_value(bytes) }
+        Self { format: QuantityFormat::Binary, ..Self::from_value(bytes) }
     }
 
+    /// Returns whether the quantity is zero.
     pub fn is_zero(&self) -> bool {
         self.nano == 0
     }
 
+    /// Returns whether the quantity is less than zero.
     pub fn is_negative(&self) -> bool {
         self.nano < 0
     }
 
-    /// Whether it is a number of whole units.
+    /// Returns whether the quantity is an integer.
     pub fn is_whole(&self) -> bool {
         self.nano % NANO == 0
     }
 }
 
-/// The canonical form of a quantity; a malformed one stays as it is.
+/// Returns the canonical form of a quantity string. A malformed string is returned unchanged.
 pub fn canonical(text: &str) -> String {
     Quantity::parse(text).map_or_else(|_| text.to_owned(), |q| q.to_string())
 }
 
-/// Thousandths of a quantity in an object; 0 where it is malformed.
+/// Parses a quantity string into thousandths of a unit; 0 if it is malformed.
 pub fn milli(text: &str) -> i64 {
     Quantity::parse(text).map_or(0, |q| i64::try_from(q.milli()).unwrap_or(i64::MAX))
 }
 
-/// Whole units of a quantity in an object; 0 where it is malformed.
+/// Parses a quantity string into whole units; 0 if it is malformed.
 pub fn value(text: &str) -> i64 {
     Quantity::parse(text).map_or(0, |q| i64::try_from(q.value()).unwrap_or(i64::MAX))
 }
@@ -117,73 +124,73 @@ fn div_up(n: i128, by: i128) -> i128 {
     }
 }
 
-/// Base and exponent of a suffix.
-fn suffix_of(suffix: &str) -> Result<(Format, u32, i32), String> {
+/// Parses a quantity suffix into its format, base and exponent.
+fn parse_suffix(suffix: &str) -> Result<(QuantityFormat, u32, i32), String> {
     Ok(match suffix {
-        "" => (Format::Decimal, 10, 0),
-        "n" => (Format::Decimal, 10, -9),
-        "u" => (Format::Decimal, 10, -6),
-        "m" => (Format::Decimal, 10, -3),
-        "k" => (Format::Decimal, 10, 3),
-        "M" => (Format::Decimal, 10, 6),
-        "G" => (Format::Decimal, 10, 9),
-        "T" => (Format::Decimal, 10, 12),
-        "P" => (Format::Decimal, 10, 15),
-        "E" => (Format::Decimal, 10, 18),
-        "Ki" => (Format::Binary, 2, 10),
-        "Mi" => (Format::Binary, 2, 20),
-        "Gi" => (Format::Binary, 2, 30),
-        "Ti" => (Format::Binary, 2, 40),
-        "Pi" => (Format::Binary, 2, 50),
-        "Ei" => (Format::Binary, 2, 60),
+        "" => (QuantityFormat::Decimal, 10, 0),
+        "n" => (QuantityFormat::Decimal, 10, -9),
+        "u" => (QuantityFormat::Decimal, 10, -6),
+        "m" => (QuantityFormat::Decimal, 10, -3),
+        "k" => (QuantityFormat::Decimal, 10, 3),
+        "M" => (QuantityFormat::Decimal, 10, 6),
+        "G" => (QuantityFormat::Decimal, 10, 9),
+        "T" => (QuantityFormat::Decimal, 10, 12),
+        "P" => (QuantityFormat::Decimal, 10, 15),
+        "E" => (QuantityFormat::Decimal, 10, 18),
+        "Ki" => (QuantityFormat::Binary, 2, 10),
+        "Mi" => (QuantityFormat::Binary, 2, 20),
+        "Gi" => (QuantityFormat::Binary, 2, 30),
+        "Ti" => (QuantityFormat::Binary, 2, 40),
+        "Pi" => (QuantityFormat::Binary, 2, 50),
+        "Ei" => (QuantityFormat::Binary, 2, 60),
         _ => {
             let exponent = suffix.strip_prefix(['e', 'E']).ok_or_else(|| {
                 let known = suffix.chars().all(|c| "eEinumkKMGTP+-0123456789".contains(c));
                 if known { WRONG_SUFFIX } else { WRONG_FORMAT }.to_owned()
             })?;
             let exponent: i32 = exponent.parse().map_err(|_| WRONG_SUFFIX.to_owned())?;
-            (Format::Exponent, 10, exponent)
+            (QuantityFormat::Exponent, 10, exponent)
         }
     })
 }
 
-/// `whole.fraction × base^exponent` in nano units, rounded up and capped.
+/// Computes `whole.fraction × base^exponent` in nano units, rounded up and capped.
 fn scale(whole: &str, fraction: &str, base: u32, exponent: i32) -> Result<i128, String> {
     let whole = whole.trim_start_matches('0');
     let fraction = fraction.trim_end_matches('0');
-    // Beyond these the value is capped or, in the last digits, rounded up all the same.
-    const DIGITS_MAX: usize = 30;
-    const FRACTION_MAX: usize = 30;
+    // With more digits than these limits, the value is capped or rounded up anyway.
+    const MAX_WHOLE_DIGITS: usize = 30;
+    const MAX_FRACTION_DIGITS: usize = 30;
     if whole.is_empty() && fraction.is_empty() {
         return Ok(0);
     }
-    if whole.len() > DIGITS_MAX {
-        return Ok(VALUE_MAX);
+    if whole.len() > MAX_WHOLE_DIGITS {
+        return Ok(MAX_NANOS);
     }
-    let (kept, lost) = fraction.split_at(fraction.len().min(FRACTION_MAX));
-    // The value is digits × 10^-kept.len() × base^exponent, where digits may have up to 60 of them: split in two.
+    let (kept, lost) = fraction.split_at(fraction.len().min(MAX_FRACTION_DIGITS));
+    // The number can have 60 digits, too many for an `i128`, so the whole and fractional parts are scaled separately.
     let whole: i128 = if whole.is_empty() { 0 } else { whole.parse().map_err(|_| WRONG_NUMBER.to_owned())? };
     let fraction: i128 = if kept.is_empty() { 0 } else { kept.parse().map_err(|_| WRONG_NUMBER.to_owned())? };
-    let whole = times(whole, base, exponent, 0);
-    let fraction = times(fraction, base, exponent, kept.len() as u32);
+    let whole = scale_to_nanos(whole, base, exponent, 0);
+    let fraction = scale_to_nanos(fraction, base, exponent, kept.len() as u32);
     let (whole, fraction) = match (whole, fraction) {
         (Some(whole), Some(fraction)) => (whole, fraction),
-        _ => return Ok(VALUE_MAX),
+        _ => return Ok(MAX_NANOS),
     };
     let sum = whole.0.saturating_add(fraction.0);
     let inexact = whole.1 || fraction.1 || !lost.is_empty();
     Ok(if inexact { sum.saturating_add(1) } else { sum })
 }
 
-/// `n × base^exponent × 10^9 / 10^decimals`, rounded down, and whether anything was lost; `None` when too large.
-fn times(n: i128, base: u32, exponent: i32, decimals: u32) -> Option<(i128, bool)> {
+/// Computes `n × base^exponent × 10^9 / 10^decimals`, rounded down, and whether it is inexact. `None` on overflow.
+fn scale_to_nanos(n: i128, base: u32, exponent: i32, decimals: u32) -> Option<(i128, bool)> {
     if n == 0 {
         return Some((0, false));
     }
     let mut value = n;
     let mut divide = decimals as i32 - 9;
     if base == 2 {
-        // Drop what the division takes anyway before multiplying, or thirty decimals of an exbibyte overflow.
+        // Divide before multiplying where needed; otherwise thirty decimals of an exbibyte overflow.
         let mut inexact = false;
         while divide > 0 && value.checked_mul(1i128 << exponent).is_none() {
             inexact |= value % 10 != 0;
@@ -199,7 +206,7 @@ fn times(n: i128, base: u32, exponent: i32, decimals: u32) -> Option<(i128, bool
     shift10(value, divide.checked_neg()?)
 }
 
-/// `n × 10^by`, rounded down, and whether anything was lost.
+/// Computes `n × 10^by`, rounded down, and whether it is inexact. `None` on overflow.
 fn shift10(n: i128, by: i32) -> Option<(i128, bool)> {
     if by >= 0 {
         return Some((n.checked_mul(10i128.checked_pow(by as u32)?)?, false));
@@ -223,7 +230,7 @@ impl std::fmt::Display for Quantity {
         if self.nano == 0 {
             return f.write_str("0");
         }
-        let binary = self.format == Format::Binary && self.is_whole() && self.nano.abs() >= 1024 * NANO;
+        let binary = self.format == QuantityFormat::Binary && self.is_whole() && self.nano.abs() >= 1024 * NANO;
         if binary {
             let mut mantissa = self.nano / NANO;
             let mut step = 0;
@@ -242,7 +249,7 @@ impl std::fmt::Display for Quantity {
         let exponent = step as i32 * 3 - 9;
         match (self.format, exponent) {
             (_, 0) => write!(f, "{mantissa}"),
-            (Format::Exponent, _) => write!(f, "{mantissa}e{exponent}"),
+            (QuantityFormat::Exponent, _) => write!(f, "{mantissa}e{exponent}"),
             _ => write!(f, "{mantissa}{}", ["n", "u", "m", "", "k", "M", "G", "T", "P", "E"][step]),
         }
     }
@@ -268,13 +275,13 @@ impl Ord for Quantity {
     }
 }
 
-/// The sum keeps the left side's format, or takes the right one's where the left is zero.
+/// The sum has the left operand's format, or the right operand's if the left is zero.
 impl Add for Quantity {
     type Output = Quantity;
 
     fn add(self, other: Quantity) -> Quantity {
         let format = if self.is_zero() { other.format } else { self.format };
-        Quantity { nano: (self.nano + other.nano).clamp(-VALUE_MAX, VALUE_MAX), format }
+        Quantity { nano: (self.nano + other.nano).clamp(-MAX_NANOS, MAX_NANOS), format }
     }
 }
 
@@ -283,7 +290,7 @@ impl Sub for Quantity {
 
     fn sub(self, other: Quantity) -> Quantity {
         let format = if self.is_zero() { other.format } else { self.format };
-        Quantity { nano: (self.nano - other.nano).clamp(-VALUE_MAX, VALUE_MAX), format }
+        Quantity { nano: (self.nano - other.nano).clamp(-MAX_NANOS, MAX_NANOS), format }
     }
 }
 
@@ -346,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed() {
+    fn malformed_quantities_are_rejected() {
         for text in ["", "x", "1.2.3", "1x", "1Kib", "1 Gi", "-", ".", "1e", "1e3.5", "1mm", "１"] {
             Quantity::parse(text).expect_err(text);
         }

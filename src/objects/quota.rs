@@ -1,8 +1,8 @@
-//! What a ResourceQuota counts: what one object takes of its namespace, what a quota allows, and how both are printed.
+//! ResourceQuota accounting: the usage of one object, the limits and scopes of a quota, and how amounts are printed.
 //!
-//! Amounts are whole numbers: cpu in thousandths, all else in units; what is between two is rounded up.
+//! Amounts are integers, rounded up: millicores for CPU, whole units for everything else.
 //!
-//! Adding up and refusing is `state`'s, `control` brings the two together.
+//! The `state` crate sums usage and enforces the limits; `control` connects the two crates.
 
 use std::collections::BTreeMap;
 
@@ -11,88 +11,96 @@ use serde_json::Value;
 use crate::meta;
 use crate::quantity::Quantity;
 
-/// What one object takes beside its one of `count/<resource>.<group>`, and the words that scopes tell it apart by.
+/// The quota usage of one object, apart from its `count/<resource>.<group>`, and the tags that quota scopes match.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Uses {
+pub struct ObjectQuotaUsage {
+    /// Amount used per canonical quota resource name, such as `requests.cpu`.
     pub amounts: BTreeMap<String, u64>,
-    pub class: Vec<String>,
+    /// Tags that quota scopes match, such as `BestEffort` or `PriorityClass=high`.
+    pub scope_tags: Vec<String>,
 }
 
-impl Uses {
-    pub(crate) fn add(&mut self, thing: impl Into<String>, amount: u64) {
+impl ObjectQuotaUsage {
+    pub(crate) fn add(&mut self, resource_name: impl Into<String>, amount: u64) {
         if amount > 0 {
-            let sum = self.amounts.entry(thing.into()).or_default();
+            let sum = self.amounts.entry(resource_name.into()).or_default();
             *sum = sum.saturating_add(amount);
         }
     }
 
-    pub(crate) fn word(&mut self, word: impl Into<String>) {
-        self.class.push(word.into());
+    pub(crate) fn add_scope_tag(&mut self, tag: impl Into<String>) {
+        self.scope_tags.push(tag.into());
     }
 }
 
-/// One entry of `spec.hard`.
+/// One entry of a ResourceQuota's `spec.hard`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Limit {
-    /// As the quota calls it.
+pub struct QuotaHardLimit {
+    /// Resource name as written in the ResourceQuota, such as `cpu`.
     pub name: String,
-    /// As [`Uses`] and counts call it.
-    pub thing: String,
+    /// Canonical resource name under which usage is counted, such as `requests.cpu`.
+    pub resource: String,
+    /// Maximum total usage: millicores for CPU, whole units otherwise.
     pub amount: u64,
 }
 
-/// Holds of an object whose class has one of the words, or none of them.
+/// One scope of a ResourceQuota, expressed as a test on an object's scope tags.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Condition {
-    pub none: bool,
-    pub words: Vec<String>,
+pub struct QuotaScopeRequirement {
+    /// If true, an object matches if it has none of the tags; if false, if it has at least one.
+    pub negated: bool,
+    /// Scope tags to look for, such as `PriorityClass=high`.
+    pub tags: Vec<String>,
 }
 
-/// Legacy names of `count/<resource>`.
-const COUNTED: &[&str] =
+/// Resources whose bare name in a quota is a legacy alias of `count/<resource>`.
+const LEGACY_COUNT_NAMES: &[&str] =
     &["configmaps", "persistentvolumeclaims", "replicationcontrollers", "resourcequotas", "secrets", "services"];
-/// Short names of `requests.<resource>`.
-const REQUESTED: &[&str] = &["cpu", "ephemeral-storage", "memory"];
-/// What Kubernetes never counts.
-const UNCOUNTED: &[&str] = &["count/bindings", "count/events", "count/events.events.k8s.io"];
-/// What pods have requests of that a quota must be told of.
-pub const COMPUTE: &[&str] = &["cpu", "limits.cpu", "limits.memory", "memory", "requests.cpu", "requests.memory"];
+/// Resources whose bare name in a quota is an alias of `requests.<resource>`.
+const REQUEST_ALIASES: &[&str] = &["cpu", "ephemeral-storage", "memory"];
+/// Object counts that Kubernetes never tracks in a quota.
+const IGNORED_COUNTS: &[&str] = &["count/bindings", "count/events", "count/events.events.k8s.io"];
+/// Compute resources that every container must specify if a quota limits them.
+pub const COMPUTE_RESOURCES: &[&str] =
+    &["cpu", "limits.cpu", "limits.memory", "memory", "requests.cpu", "requests.memory"];
 
-/// What the objects that a quota counts are called by.
-pub fn thing(name: &str) -> String {
+/// Returns the canonical name under which a quota resource is counted: `requests.cpu` for `cpu`, `count/secrets` for
+/// `secrets`.
+pub fn canonical_resource(name: &str) -> String {
     match name {
-        _ if COUNTED.contains(&name) => format!("count/{name}"),
-        _ if REQUESTED.contains(&name) || name.starts_with("hugepages-") => format!("requests.{name}"),
+        _ if LEGACY_COUNT_NAMES.contains(&name) => format!("count/{name}"),
+        _ if REQUEST_ALIASES.contains(&name) || name.starts_with("hugepages-") => format!("requests.{name}"),
         _ => name.to_owned(),
     }
 }
 
-/// What a ResourceQuota allows.
-pub fn limits(quota: &Value) -> Vec<Limit> {
+/// Returns the `spec.hard` limits of a ResourceQuota, without those that are never counted or are outside its scopes.
+pub fn limits(quota: &Value) -> Vec<QuotaHardLimit> {
     let scopes = scopes(quota);
     meta::strings(quota, &["spec", "hard"])
         .into_iter()
         .filter_map(|(name, hard)| {
             let amount = amount(&name, &Quantity::parse(&hard).ok()?);
-            Some(Limit { thing: thing(&name), amount, name })
+            Some(QuotaHardLimit { resource: canonical_resource(&name), amount, name })
         })
-        .filter(|limit| !UNCOUNTED.contains(&limit.thing.as_str()))
-        .filter(|limit| scopes.iter().all(|(scope, _)| is_of(scope, &limit.thing)))
+        .filter(|limit| !IGNORED_COUNTS.contains(&limit.resource.as_str()))
+        .filter(|limit| scopes.iter().all(|(scope, _)| scope_applies_to(scope, &limit.resource)))
         .collect()
 }
 
-/// Whether a scope picks objects that may take of this thing: pods, or claims. No other object is in any scope.
-fn is_of(scope: &str, thing: &str) -> bool {
+/// Returns whether a quota scope applies to a resource. Scopes select only pods or PersistentVolumeClaims, so other
+/// object counts are excluded.
+fn scope_applies_to(scope: &str, resource_name: &str) -> bool {
     let counted = if scope == "VolumeAttributesClass" { "count/persistentvolumeclaims" } else { "count/pods" };
-    !thing.starts_with("count/") || thing == counted
+    !resource_name.starts_with("count/") || resource_name == counted
 }
 
-/// Of which objects a ResourceQuota counts what they take: those of which all hold.
-pub fn conditions(quota: &Value) -> Vec<Condition> {
+/// Returns the scope requirements of a ResourceQuota. An object counts towards the quota if it meets all of them.
+pub fn scope_requirements(quota: &Value) -> Vec<QuotaScopeRequirement> {
     scopes(quota).into_iter().map(|(_, condition)| condition).collect()
 }
 
-fn scopes(quota: &Value) -> Vec<(&str, Condition)> {
+fn scopes(quota: &Value) -> Vec<(&str, QuotaScopeRequirement)> {
     let named = meta::list(quota, &["spec", "scopes"]).iter().filter_map(Value::as_str);
     let mut all: Vec<_> = named.map(|scope| (scope, condition(scope, "Exists", &[]))).collect();
     for expression in meta::list(quota, &["spec", "scopeSelector", "matchExpressions"]) {
@@ -103,30 +111,33 @@ fn scopes(quota: &Value) -> Vec<(&str, Condition)> {
     all
 }
 
-fn condition(scope: &str, operator: &str, values: &[Value]) -> Condition {
-    let word = scope.strip_prefix("Not").unwrap_or(scope);
-    let valued = || values.iter().filter_map(Value::as_str).map(|value| format!("{word}={value}")).collect();
+fn condition(scope: &str, operator: &str, values: &[Value]) -> QuotaScopeRequirement {
+    let tag = scope.strip_prefix("Not").unwrap_or(scope);
+    let valued = || values.iter().filter_map(Value::as_str).map(|value| format!("{tag}={value}")).collect();
     match operator {
-        "In" => Condition { none: false, words: valued() },
-        "NotIn" => Condition { none: true, words: valued() },
-        operator => Condition { none: (operator == "DoesNotExist") != (word != scope), words: vec![word.to_owned()] },
+        "In" => QuotaScopeRequirement { negated: false, tags: valued() },
+        "NotIn" => QuotaScopeRequirement { negated: true, tags: valued() },
+        operator => QuotaScopeRequirement {
+            negated: (operator == "DoesNotExist") != (tag != scope),
+            tags: vec![tag.to_owned()],
+        },
     }
 }
 
-fn plain(name: &str) -> &str {
+fn base_resource_name(name: &str) -> &str {
     let name = name.rsplit('/').next().unwrap_or(name);
     name.strip_prefix("requests.").or_else(|| name.strip_prefix("limits.")).unwrap_or(name)
 }
 
-/// The whole number that a quantity of this counts as.
+/// Converts a quantity of the resource `name` to the integer that quota accounting uses.
 pub fn amount(name: &str, quantity: &Quantity) -> u64 {
-    let amount = if plain(name) == "cpu" { quantity.milli() } else { quantity.value() };
+    let amount = if base_resource_name(name) == "cpu" { quantity.milli() } else { quantity.value() };
     u64::try_from(amount.max(0)).unwrap_or(u64::MAX)
 }
 
-/// The quantity that such a number stands for, as it is printed.
+/// Converts a quota accounting integer for the resource `name` back to a quantity for display.
 pub fn quantity(name: &str, amount: u64) -> Quantity {
-    match plain(name) {
+    match base_resource_name(name) {
         "cpu" => Quantity::from_milli(amount.into()),
         "ephemeral-storage" | "memory" | "storage" => Quantity::from_bytes(amount.into()),
         plain if plain.starts_with("hugepages-") => Quantity::from_bytes(amount.into()),
@@ -143,12 +154,12 @@ mod tests {
 
     fn uses(resource: &str, object: Value) -> (Value, Vec<String>) {
         let kind = Kinds::builtin().by_resource("", resource).expect("a kind");
-        let uses = kind.uses(&object);
-        (json!(uses.amounts), uses.class)
+        let uses = kind.quota_usage(&object);
+        (json!(uses.amounts), uses.scope_tags)
     }
 
     #[test]
-    fn what_objects_take() {
+    fn usage_is_computed_for_each_kind() {
         let container = json!({"resources": {
             "requests": {"cpu": "100m", "memory": "1Mi"}, "limits": {"cpu": "1", "example.com/gpu": "2"},
         }});
@@ -207,11 +218,11 @@ mod tests {
     }
 
     #[test]
-    fn what_quotas_allow() {
+    fn hard_limits_use_canonical_resource_names() {
         let hard =
             json!({"cpu": "0.5", "limits.memory": "1Ki", "secrets": "3", "count/jobs.batch": "1", "count/events": "1"});
         let things = |quota: &Value| -> Vec<(String, String, u64)> {
-            limits(quota).into_iter().map(|limit| (limit.name, limit.thing, limit.amount)).collect()
+            limits(quota).into_iter().map(|limit| (limit.name, limit.resource, limit.amount)).collect()
         };
         let expected = [
             ("count/jobs.batch", "count/jobs.batch", 1),
@@ -219,15 +230,17 @@ mod tests {
             ("limits.memory", "limits.memory", 1024),
             ("secrets", "count/secrets", 3),
         ]
-        .map(|(name, thing, n)| (name.to_owned(), thing.to_owned(), n));
+        .map(|(name, resource_name, n)| (name.to_owned(), resource_name.to_owned(), n));
         assert_eq!(things(&json!({"spec": {"hard": hard}})), expected);
         assert_eq!(things(&json!({"spec": {"hard": hard, "scopes": ["NotBestEffort"]}})), expected[1..3]);
     }
 
     #[test]
-    fn what_scopes_pick() {
-        let of =
-            |none: bool, words: &[&str]| Condition { none, words: words.iter().map(ToString::to_string).collect() };
+    fn scopes_become_tag_requirements() {
+        let of = |none: bool, words: &[&str]| QuotaScopeRequirement {
+            negated: none,
+            tags: words.iter().map(ToString::to_string).collect(),
+        };
         let quota = json!({"spec": {"scopes": ["BestEffort", "NotTerminating"], "scopeSelector": {"matchExpressions": [
             {"scopeName": "PriorityClass", "operator": "In", "values": ["a", "b"]},
             {"scopeName": "PriorityClass", "operator": "NotIn", "values": ["c"]},
@@ -244,7 +257,7 @@ mod tests {
             of(true, &["PriorityClass"]),
             of(true, &["BestEffort"]),
         ];
-        assert_eq!(conditions(&quota), expected);
+        assert_eq!(scope_requirements(&quota), expected);
     }
 
     #[test]

@@ -4,102 +4,112 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::{At, Errors, FieldError, names};
+use crate::{FieldError, FieldErrors, FieldRef, names};
 
-/// Each object of a list and each event of a watch is held against all conditions: a selector of a request has no more.
-const CONDITIONS_MAX: usize = 1_000;
+/// Maximum number of requirements in a request's selector. Every listed object and watch event is checked against all
+/// of them.
+const MAX_REQUIREMENTS: usize = 1_000;
 
+/// The operator of a label selector requirement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Operator {
+pub enum LabelOperator {
+    /// The label is present and has one of the values.
     In,
+    /// The label is absent or has none of the values.
     NotIn,
+    /// The label is present, with any value.
     Exists,
+    /// The label is absent.
     DoesNotExist,
 }
 
-/// One condition on one label. `=` is `In` with one value, `!=` is `NotIn` with one.
+/// One requirement of a label selector. `=` is `In` with one value, and `!=` is `NotIn` with one value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Requirement {
+pub struct LabelRequirement {
+    /// Key of the label that the requirement tests.
     pub key: String,
-    pub operator: Operator,
+    /// Relation between the label's value and `values`.
+    pub operator: LabelOperator,
+    /// Label values for `In` and `NotIn`; empty for the other operators.
     pub values: BTreeSet<String>,
 }
 
-impl Requirement {
-    /// Whether this value of the label (`None`: it is not there) fits.
+impl LabelRequirement {
+    /// Returns whether a label value satisfies the requirement. `None` means that the label is absent.
     pub fn accepts(&self, value: Option<&str>) -> bool {
         match self.operator {
-            Operator::In => value.is_some_and(|v| self.values.contains(v)),
-            Operator::NotIn => value.is_none_or(|v| !self.values.contains(v)),
-            Operator::Exists => value.is_some(),
-            Operator::DoesNotExist => value.is_none(),
+            LabelOperator::In => value.is_some_and(|v| self.values.contains(v)),
+            LabelOperator::NotIn => value.is_none_or(|v| !self.values.contains(v)),
+            LabelOperator::Exists => value.is_some(),
+            LabelOperator::DoesNotExist => value.is_none(),
         }
     }
 }
 
-impl std::fmt::Display for Requirement {
+impl std::fmt::Display for LabelRequirement {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let values = || self.values.iter().map(String::as_str).collect::<Vec<_>>().join(",");
         match (self.operator, self.values.len()) {
-            (Operator::In, 1) => write!(f, "{}={}", self.key, values()),
-            (Operator::In, _) => write!(f, "{} in ({})", self.key, values()),
-            (Operator::NotIn, 1) => write!(f, "{}!={}", self.key, values()),
-            (Operator::NotIn, _) => write!(f, "{} notin ({})", self.key, values()),
-            (Operator::Exists, _) => f.write_str(&self.key),
-            (Operator::DoesNotExist, _) => write!(f, "!{}", self.key),
+            (LabelOperator::In, 1) => write!(f, "{}={}", self.key, values()),
+            (LabelOperator::In, _) => write!(f, "{} in ({})", self.key, values()),
+            (LabelOperator::NotIn, 1) => write!(f, "{}!={}", self.key, values()),
+            (LabelOperator::NotIn, _) => write!(f, "{} notin ({})", self.key, values()),
+            (LabelOperator::Exists, _) => f.write_str(&self.key),
+            (LabelOperator::DoesNotExist, _) => write!(f, "!{}", self.key),
         }
     }
 }
 
-/// All requirements hold. The default selects everything.
+/// A label selector, which matches if all its requirements hold. The default matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LabelSelector {
-    pub requirements: Vec<Requirement>,
-    /// Selects nothing whatever the requirements (an absent `LabelSelector` object).
-    nothing: bool,
+    /// Requirements that an object's labels must all satisfy.
+    pub requirements: Vec<LabelRequirement>,
+    /// If set, the selector matches nothing regardless of its requirements, like a null `metav1.LabelSelector`.
+    matches_nothing: bool,
 }
 
 impl LabelSelector {
-    /// Selects everything.
+    /// Returns the label selector that matches every object.
     pub fn everything() -> Self {
         Self::default()
     }
 
-    /// Selects nothing.
+    /// Returns the label selector that matches no object.
     pub fn nothing() -> Self {
-        Self { requirements: Vec::new(), nothing: true }
+        Self { requirements: Vec::new(), matches_nothing: true }
     }
 
-    /// The selector of a map like a Service's; every pair must be there.
+    /// Creates a label selector that requires every given key and value, like a Service's `spec.selector`.
     pub fn from_map<'a>(pairs: impl IntoIterator<Item = (&'a String, &'a String)>) -> Self {
         let requirements = pairs
             .into_iter()
-            .map(|(key, value)| Requirement {
+            .map(|(key, value)| LabelRequirement {
                 key: key.clone(),
-                operator: Operator::In,
+                operator: LabelOperator::In,
                 values: BTreeSet::from([value.clone()]),
             })
             .collect();
-        Self { requirements, nothing: false }
+        Self { requirements, matches_nothing: false }
     }
 
-    /// Parses `labelSelector` of a request: `app=web,tier in (a,b),!old`.
+    /// Parses a request's `labelSelector` parameter, such as `app=web,tier in (a,b),!old`.
     ///
     /// # Errors
-    /// The message says what was found where.
+    /// Returns a message that names the unexpected token or invalid value.
     pub fn parse(text: &str) -> Result<Self, String> {
-        Parser::new(text).selector().map_err(|e| format!("unable to parse requirement: {e}"))
+        LabelSelectorParser::new(text).selector().map_err(|e| format!("unable to parse requirement: {e}"))
     }
 
-    /// The selector that a `metav1.LabelSelector` object means; a null one selects nothing, an empty one everything.
+    /// Converts a `metav1.LabelSelector` object. A null selector matches nothing, and an empty one matches everything.
     ///
     /// # Errors
-    /// Of the first malformed requirement.
-    pub fn from_object(at: &At<'_>) -> Result<Self, FieldError> {
+    /// Returns the validation error of the first malformed requirement.
+    pub fn from_object(at: &FieldRef<'_>) -> Result<Self, FieldError> {
         if !at.is_set() {
             return Ok(Self::nothing());
         }
-        let mut errors = Errors::default();
+        let mut errors = FieldErrors::default();
         validate(at, &mut errors);
         if let Some(error) = errors.into_vec().into_iter().next() {
             return Err(error);
@@ -107,51 +117,55 @@ impl LabelSelector {
         let mut requirements = Vec::new();
         for (key, value) in at.field("matchLabels").entries() {
             let values = BTreeSet::from([value.text().to_owned()]);
-            requirements.push(Requirement { key: key.to_owned(), operator: Operator::In, values });
+            requirements.push(LabelRequirement { key: key.to_owned(), operator: LabelOperator::In, values });
         }
         for expression in at.field("matchExpressions").items() {
             let operator = match expression.field("operator").text() {
-                "In" => Operator::In,
-                "NotIn" => Operator::NotIn,
-                "Exists" => Operator::Exists,
-                _ => Operator::DoesNotExist,
+                "In" => LabelOperator::In,
+                "NotIn" => LabelOperator::NotIn,
+                "Exists" => LabelOperator::Exists,
+                _ => LabelOperator::DoesNotExist,
             };
             let values = expression.field("values").items().map(|v| v.text().to_owned()).collect();
-            requirements.push(Requirement { key: expression.field("key").text().to_owned(), operator, values });
+            requirements.push(LabelRequirement { key: expression.field("key").text().to_owned(), operator, values });
         }
         requirements.sort_by(|a, b| a.key.cmp(&b.key));
-        Ok(Self { requirements, nothing: false })
+        Ok(Self { requirements, matches_nothing: false })
     }
 
-    /// [`from_object`](Self::from_object) of stored objects, which have been validated; a malformed one selects nothing.
-    pub fn of(selector: &Value) -> Self {
-        Self::from_object(&At::new("selector", selector)).unwrap_or_else(|_| Self::nothing())
+    /// Converts the `metav1.LabelSelector` of a stored object, which is already validated. A malformed selector matches
+    /// nothing.
+    pub fn from_stored(selector: &Value) -> Self {
+        Self::from_object(&FieldRef::new("selector", selector)).unwrap_or_else(|_| Self::nothing())
     }
 
+    /// Returns whether a label map satisfies the selector.
     pub fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
-        self.selects(|key| labels.get(key).map(String::as_str))
+        self.matches_with(|key| labels.get(key).map(String::as_str))
     }
 
-    /// [`matches`](Self::matches) for labels that are kept in another way: `label` looks one up.
-    pub fn selects<'a>(&self, label: impl Fn(&str) -> Option<&'a str>) -> bool {
-        !self.nothing && self.requirements.iter().all(|requirement| requirement.accepts(label(&requirement.key)))
+    /// Returns whether an object satisfies the selector, using `label` to look up its label values by key.
+    pub fn matches_with<'a>(&self, label: impl Fn(&str) -> Option<&'a str>) -> bool {
+        !self.matches_nothing
+            && self.requirements.iter().all(|requirement| requirement.accepts(label(&requirement.key)))
     }
 
-    /// The labels that whatever is selected must carry, with their values.
-    pub fn pairs(&self) -> Vec<(&str, &str)> {
-        let demanded = self.requirements.iter().filter(|one| one.operator == Operator::In && one.values.len() == 1);
+    /// Returns the label keys and values that every matching object must have.
+    pub fn required_labels(&self) -> Vec<(&str, &str)> {
+        let demanded =
+            self.requirements.iter().filter(|one| one.operator == LabelOperator::In && one.values.len() == 1);
         demanded.flat_map(|one| one.values.iter().map(|value| (one.key.as_str(), value.as_str()))).collect()
     }
 
-    /// Whether it selects everything.
+    /// Returns whether the label selector matches every object.
     pub fn is_empty(&self) -> bool {
-        !self.nothing && self.requirements.is_empty()
+        !self.matches_nothing && self.requirements.is_empty()
     }
 }
 
 impl std::fmt::Display for LabelSelector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        if self.nothing {
+        if self.matches_nothing {
             return f.write_str("<none>");
         }
         for (i, requirement) in self.requirements.iter().enumerate() {
@@ -164,8 +178,8 @@ impl std::fmt::Display for LabelSelector {
     }
 }
 
-/// Checks a `metav1.LabelSelector` object.
-pub fn validate(at: &At<'_>, errors: &mut Errors) {
+/// Validates a `metav1.LabelSelector` object.
+pub fn validate(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     let labels = at.field("matchLabels");
     names::check_labels(&labels, errors);
     for expression in at.field("matchExpressions").items() {
@@ -194,13 +208,13 @@ pub fn validate(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Splits a selector into the tokens of its grammar; a word is anything without blanks and `,()=!<>`.
-struct Parser<'a> {
+/// Tokenizer and parser for label selector strings. A word is any text without whitespace and `,()=!<>`.
+struct LabelSelectorParser<'a> {
     rest: &'a str,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Token<'a> {
+enum SelectorToken<'a> {
     End,
     Comma,
     Open,
@@ -212,83 +226,83 @@ enum Token<'a> {
     Other(char),
 }
 
-impl std::fmt::Display for Token<'_> {
+impl std::fmt::Display for SelectorToken<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Token::End => f.write_str("''"),
-            Token::Comma => f.write_str("','"),
-            Token::Open => f.write_str("'('"),
-            Token::Close => f.write_str("')'"),
-            Token::Not => f.write_str("'!'"),
-            Token::Equal => f.write_str("'='"),
-            Token::NotEqual => f.write_str("'!='"),
-            Token::Word(word) => write!(f, "'{word}'"),
-            Token::Other(c) => write!(f, "'{c}'"),
+            SelectorToken::End => f.write_str("''"),
+            SelectorToken::Comma => f.write_str("','"),
+            SelectorToken::Open => f.write_str("'('"),
+            SelectorToken::Close => f.write_str("')'"),
+            SelectorToken::Not => f.write_str("'!'"),
+            SelectorToken::Equal => f.write_str("'='"),
+            SelectorToken::NotEqual => f.write_str("'!='"),
+            SelectorToken::Word(word) => write!(f, "'{word}'"),
+            SelectorToken::Other(c) => write!(f, "'{c}'"),
         }
     }
 }
 
-impl<'a> Parser<'a> {
+impl<'a> LabelSelectorParser<'a> {
     fn new(text: &'a str) -> Self {
         Self { rest: text }
     }
 
-    fn next(&mut self) -> Token<'a> {
+    fn next(&mut self) -> SelectorToken<'a> {
         self.rest = self.rest.trim_start();
-        let Some(first) = self.rest.chars().next() else { return Token::End };
+        let Some(first) = self.rest.chars().next() else { return SelectorToken::End };
         let (token, length) = match first {
-            ',' => (Token::Comma, 1),
-            '(' => (Token::Open, 1),
-            ')' => (Token::Close, 1),
-            '=' if self.rest.starts_with("==") => (Token::Equal, 2),
-            '=' => (Token::Equal, 1),
-            '!' if self.rest.starts_with("!=") => (Token::NotEqual, 2),
-            '!' => (Token::Not, 1),
-            '<' | '>' => (Token::Other(first), 1),
+            ',' => (SelectorToken::Comma, 1),
+            '(' => (SelectorToken::Open, 1),
+            ')' => (SelectorToken::Close, 1),
+            '=' if self.rest.starts_with("==") => (SelectorToken::Equal, 2),
+            '=' => (SelectorToken::Equal, 1),
+            '!' if self.rest.starts_with("!=") => (SelectorToken::NotEqual, 2),
+            '!' => (SelectorToken::Not, 1),
+            '<' | '>' => (SelectorToken::Other(first), 1),
             _ => {
                 let end =
                     self.rest.find(|c: char| c.is_whitespace() || ",()=!<>".contains(c)).unwrap_or(self.rest.len());
-                (Token::Word(&self.rest[..end]), end)
+                (SelectorToken::Word(&self.rest[..end]), end)
             }
         };
         self.rest = &self.rest[length..];
         token
     }
 
-    fn peek(&self) -> Token<'a> {
-        Parser { rest: self.rest }.next()
+    fn peek(&self) -> SelectorToken<'a> {
+        LabelSelectorParser { rest: self.rest }.next()
     }
 
     fn selector(mut self) -> Result<LabelSelector, String> {
         let mut requirements = Vec::new();
-        if self.peek() == Token::End {
+        if self.peek() == SelectorToken::End {
             return Ok(LabelSelector::everything());
         }
         loop {
             requirements.push(self.requirement()?);
-            if requirements.len() > CONDITIONS_MAX {
-                return Err(format!("more than {CONDITIONS_MAX} requirements"));
+            if requirements.len() > MAX_REQUIREMENTS {
+                return Err(format!("more than {MAX_REQUIREMENTS} requirements"));
             }
             match self.next() {
-                Token::End => break,
-                Token::Comma if self.peek() == Token::End => {
+                SelectorToken::End => break,
+                SelectorToken::Comma if self.peek() == SelectorToken::End => {
                     return Err("found '', expected: identifier after ','".to_owned());
                 }
-                Token::Comma => {}
+                SelectorToken::Comma => {}
                 other => return Err(format!("found {other}, expected: ',' or 'end of string'")),
             }
         }
         requirements.sort_by(|a, b| a.key.cmp(&b.key));
-        Ok(LabelSelector { requirements, nothing: false })
+        Ok(LabelSelector { requirements, matches_nothing: false })
     }
 
-    fn requirement(&mut self) -> Result<Requirement, String> {
-        let negated = self.peek() == Token::Not;
+    fn requirement(&mut self) -> Result<LabelRequirement, String> {
+        let negated = self.peek() == SelectorToken::Not;
         if negated {
             self.next();
         }
         let key = match self.next() {
-            Token::Word(word) => word.to_owned(),
+            SelectorToken::Word(word) => word.to_owned(),
             other => return Err(format!("found {other}, expected: identifier")),
         };
         if let Some(message) = names::qualified_name(&key).into_iter().next() {
@@ -296,25 +310,25 @@ impl<'a> Parser<'a> {
         }
         let none = BTreeSet::new();
         if negated {
-            return Ok(Requirement { key, operator: Operator::DoesNotExist, values: none });
+            return Ok(LabelRequirement { key, operator: LabelOperator::DoesNotExist, values: none });
         }
         let (operator, values) = match self.peek() {
-            Token::End | Token::Comma => (Operator::Exists, none),
-            Token::Equal => {
+            SelectorToken::End | SelectorToken::Comma => (LabelOperator::Exists, none),
+            SelectorToken::Equal => {
                 self.next();
-                (Operator::In, BTreeSet::from([self.value()]))
+                (LabelOperator::In, BTreeSet::from([self.value()]))
             }
-            Token::NotEqual => {
+            SelectorToken::NotEqual => {
                 self.next();
-                (Operator::NotIn, BTreeSet::from([self.value()]))
+                (LabelOperator::NotIn, BTreeSet::from([self.value()]))
             }
-            Token::Word("in") => {
+            SelectorToken::Word("in") => {
                 self.next();
-                (Operator::In, self.values()?)
+                (LabelOperator::In, self.values()?)
             }
-            Token::Word("notin") => {
+            SelectorToken::Word("notin") => {
                 self.next();
-                (Operator::NotIn, self.values()?)
+                (LabelOperator::NotIn, self.values()?)
             }
             other => {
                 return Err(format!("found {other}, expected: in, notin, =, ==, !=, or end of string"));
@@ -325,13 +339,13 @@ impl<'a> Parser<'a> {
                 return Err(format!("values[0][{key}]: Invalid value: {value:?}: {message}"));
             }
         }
-        Ok(Requirement { key, operator, values })
+        Ok(LabelRequirement { key, operator, values })
     }
 
-    /// The value behind `=`; nothing there is the empty value.
+    /// Parses the label value after `=`. A missing value is the empty string.
     fn value(&mut self) -> String {
         match self.peek() {
-            Token::Word(word) => {
+            SelectorToken::Word(word) => {
                 self.next();
                 word.to_owned()
             }
@@ -341,40 +355,45 @@ impl<'a> Parser<'a> {
 
     fn values(&mut self) -> Result<BTreeSet<String>, String> {
         match self.next() {
-            Token::Open => {}
+            SelectorToken::Open => {}
             other => return Err(format!("found {other}, expected: '('")),
         }
         let mut values = BTreeSet::new();
         loop {
             values.insert(self.value());
             match self.next() {
-                Token::Comma => {}
-                Token::Close => return Ok(values),
+                SelectorToken::Comma => {}
+                SelectorToken::Close => return Ok(values),
                 other => return Err(format!("found {other}, expected: ',', or ')'")),
             }
         }
     }
 }
 
-/// One condition on one field.
+/// One equality or inequality requirement of a field selector.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FieldTerm {
+pub struct FieldRequirement {
+    /// Path of the selected field, such as `spec.nodeName`.
     pub field: String,
+    /// True for `=` and `==`, false for `!=`.
     pub equal: bool,
+    /// Value that the field is compared with, after unescaping.
     pub value: String,
 }
 
-/// All terms hold. The default selects everything.
+/// A field selector, which matches if all its terms hold. The default matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldSelector {
-    pub terms: Vec<FieldTerm>,
+    /// Requirements that an object's fields must all satisfy.
+    pub terms: Vec<FieldRequirement>,
 }
 
 impl FieldSelector {
-    /// Parses `fieldSelector` of a request: `status.phase!=Running,spec.nodeName=n1`, with `\,`, `\=` and `\\` escaped.
+    /// Parses a request's `fieldSelector` parameter, such as `status.phase!=Running,spec.nodeName=n1`. Values may use
+    /// the escapes `\,`, `\=` and `\\`.
     ///
     /// # Errors
-    /// The message names the malformed term.
+    /// Returns a message that names the malformed term.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut terms = Vec::new();
         for term in split_unescaped(text) {
@@ -382,7 +401,7 @@ impl FieldSelector {
                 continue;
             }
             let bad = || format!("invalid selector: '{term}'; can't understand '{term}'");
-            let at = unescaped(&term, &['=', '!']).ok_or_else(bad)?;
+            let at = find_unescaped(&term, &['=', '!']).ok_or_else(bad)?;
             let (field, rest) = term.split_at(at);
             let (equal, value) = if let Some(value) = rest.strip_prefix("!=") {
                 (false, value)
@@ -391,38 +410,41 @@ impl FieldSelector {
             } else {
                 return Err(bad());
             };
-            terms.push(FieldTerm { field: field.to_owned(), equal, value: unescape(value).ok_or_else(bad)? });
-            if terms.len() > CONDITIONS_MAX {
-                return Err(format!("invalid selector: more than {CONDITIONS_MAX} terms"));
+            terms.push(FieldRequirement { field: field.to_owned(), equal, value: unescape(value).ok_or_else(bad)? });
+            if terms.len() > MAX_REQUIREMENTS {
+                return Err(format!("invalid selector: more than {MAX_REQUIREMENTS} terms"));
             }
         }
         Ok(Self { terms })
     }
 
+    /// Returns whether an object's selectable fields satisfy the selector. A missing field counts as `""`.
     pub fn matches(&self, fields: &BTreeMap<String, String>) -> bool {
-        self.selects(|field| fields.get(field).map(String::as_str))
+        self.matches_with(|field| fields.get(field).map(String::as_str))
     }
 
-    /// [`matches`](Self::matches) for fields that are kept in another way: `field` looks one up.
-    pub fn selects<'a>(&self, field: impl Fn(&str) -> Option<&'a str>) -> bool {
+    /// Returns whether an object satisfies the selector, using `field` to look up its field values by path.
+    pub fn matches_with<'a>(&self, field: impl Fn(&str) -> Option<&'a str>) -> bool {
         self.terms.iter().all(|term| (field(&term.field).unwrap_or("") == term.value) == term.equal)
     }
 
+    /// Returns whether the field selector has no terms and so matches every object.
     pub fn is_empty(&self) -> bool {
         self.terms.is_empty()
     }
 
-    /// The same terms on fields of other names.
+    /// Returns the selector with every field path translated by `name`.
     #[must_use]
-    pub fn renamed(mut self, name: impl Fn(&str) -> String) -> Self {
+    pub fn map_field_names(mut self, name: impl Fn(&str) -> String) -> Self {
         for term in &mut self.terms {
             term.field = name(&term.field);
         }
         self
     }
 
-    /// The value that `field` must have, where some term demands one: lets a watch listen to one name or one node.
-    pub fn exact(&self, field: &str) -> Option<&str> {
+    /// Returns the value that the selector requires `field` to equal, if any. A watch uses it to subscribe to a single
+    /// name or node.
+    pub fn exact_match(&self, field: &str) -> Option<&str> {
         self.terms.iter().find(|term| term.equal && term.field == field).map(|term| term.value.as_str())
     }
 }
@@ -454,8 +476,8 @@ fn split_unescaped(text: &str) -> Vec<String> {
     terms
 }
 
-/// Where the first of `wanted` stands that no backslash escapes.
-fn unescaped(text: &str, wanted: &[char]) -> Option<usize> {
+/// Returns the byte offset of the first of the given characters that is not escaped by a backslash.
+fn find_unescaped(text: &str, wanted: &[char]) -> Option<usize> {
     let mut escaped = false;
     for (i, c) in text.char_indices() {
         if !escaped && wanted.contains(&c) {
@@ -547,7 +569,7 @@ mod tests {
             (json!({"matchExpressions": [{"key": "x", "operator": "DoesNotExist"}]}), true),
             (json!({"matchExpressions": [{"key": "x", "operator": "Nonsense"}]}), false),
         ] {
-            assert_eq!(LabelSelector::of(&object).matches(&labels), expected, "{object}");
+            assert_eq!(LabelSelector::from_stored(&object).matches(&labels), expected, "{object}");
         }
     }
 
@@ -568,7 +590,7 @@ mod tests {
             FieldSelector::parse(selector).expect_err(selector);
         }
         assert_eq!(
-            FieldSelector::parse("metadata.name=x").map(|s| s.exact("metadata.name").map(str::to_owned)),
+            FieldSelector::parse("metadata.name=x").map(|s| s.exact_match("metadata.name").map(str::to_owned)),
             Ok(Some("x".into()))
         );
     }

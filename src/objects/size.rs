@@ -1,13 +1,14 @@
-//! Measures of a JSON value, for the limits on what a client sends.
+//! Size and depth measurements of a JSON value, used to enforce limits on client input.
 //!
-//! The functions recurse. That is safe because decoders and patches keep a value within [`DEPTH_MAX`] levels.
+//! The functions recurse. That is safe because decoders and patches keep a value within `MAX_DEPTH` levels.
 
 use serde_json::Value;
 
-/// The nesting at which JSON decoders give up.
-pub const DEPTH_MAX: usize = 128;
+/// Maximum nesting depth of a JSON value, which is also the limit of the JSON decoders.
+pub const MAX_DEPTH: usize = 128;
 
-/// Estimates the size in bytes. Stops soon after `limit` is exceeded, so the cost is bounded by `limit`.
+/// Estimates the size of a JSON value in bytes. Stops soon after `limit` is exceeded, so the cost is at most
+/// proportional to `limit`.
 pub fn estimate(value: &Value, limit: usize) -> usize {
     const BYTES_PER_VALUE: usize = 8;
     fn add(value: &Value, limit: usize, bytes: &mut usize) -> bool {
@@ -27,7 +28,7 @@ pub fn estimate(value: &Value, limit: usize) -> usize {
     bytes
 }
 
-/// Returns the levels of lists and maps; 0 for a scalar.
+/// Returns the nesting depth of lists and maps in a JSON value; 0 for a scalar.
 pub fn depth(value: &Value) -> usize {
     match value {
         Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
@@ -37,10 +38,10 @@ pub fn depth(value: &Value) -> usize {
 }
 
 /// Counts the list items that are objects, at all levels.
-pub fn list_objects(value: &Value) -> usize {
+pub fn count_list_objects(value: &Value) -> usize {
     match value {
-        Value::Array(items) => items.iter().map(|item| usize::from(item.is_object()) + list_objects(item)).sum(),
-        Value::Object(members) => members.values().map(list_objects).sum(),
+        Value::Array(items) => items.iter().map(|item| usize::from(item.is_object()) + count_list_objects(item)).sum(),
+        Value::Object(members) => members.values().map(count_list_objects).sum(),
         _ => 0,
     }
 }

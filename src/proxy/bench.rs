@@ -1,5 +1,5 @@
-//! `hactl bench proxy`: a node's table and name server with a made-up feed, between two pods that are threads. All of it in network
-//! namespaces of its own, which go with the process.
+//! `hactl bench proxy`: measures a node's nftables rules and DNS server with a synthetic network feed. Two threads act
+//! as pods, in temporary network namespaces that disappear with the process.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -12,51 +12,56 @@ use hickory_proto::rr::{Name, RecordType};
 use nix::sched::{CloneFlags, unshare};
 use rpc::pb::{self, feed_item::Item};
 
-use crate::kernel::{netfilter::Monitor, nft::Nft};
-use crate::mesh::Mode;
-use crate::problems::Problems;
-use crate::run::{Shared, blocking};
-use crate::sync::Sync;
-use crate::tables::{Given, OwnPorts, Place, Rules, gateway};
-use crate::view::View;
+use crate::feed::network_state::NetworkState;
+use crate::kernel::{netfilter::NftablesMonitor, nft::NftRunner};
+use crate::mesh::PodNetworkMode;
+use crate::problems::ProblemReporter;
+use crate::run::{ProxyContext, blocking};
+use crate::sync::NftablesSyncer;
+use crate::tables::{DataplanePorts, NftablesRuleSet, NodeNetworkConfig, RuleInputs, gateway};
 use crate::{dns, sockets};
 
 type Result<T> = std::result::Result<T, tower::BoxError>;
 
 const ENDPOINTS: u32 = 10;
-/// To the pod, and through its ClusterIP.
-const WAYS: [&str; 2] = ["10.244.0.10:8080", "10.96.0.5:80"];
-/// Both ways take turns, so that what else the machine does costs both alike.
-const TURNS: u32 = 20;
-const QUESTIONS_AT_ONCE: usize = 16;
+/// The benchmark's destinations: a pod's own address, and the ClusterIP of its Service.
+const DESTINATIONS: [&str; 2] = ["10.244.0.10:8080", "10.96.0.5:80"];
+/// Number of times the benchmark alternates between the two destinations, so that background load affects both equally.
+const ROUNDS: u32 = 20;
+const CONCURRENT_DNS_QUERIES: usize = 16;
 
+/// The measurements of `hactl bench proxy`.
 #[derive(Debug, Default)]
-pub struct Figures {
+pub struct ProxyBenchResults {
+    /// Time taken to compute and apply the complete nftables table for the first time.
     pub first_table: Duration,
-    /// Of one endpoint each, from the feed to the kernel; the shortest first.
+    /// Latencies of single endpoint changes, from the network feed to the kernel, in ascending order.
     pub changes: Vec<Duration>,
-    /// The most that this process had, and `nft`.
+    /// Peak resident memory of this process and of `nft`, in bytes.
     pub resident_bytes: [u64; 2],
-    /// To the pod, and through its ClusterIP.
+    /// TCP throughput in bytes per second: directly to a pod, and through its ClusterIP.
     pub bytes_per_s: [f64; 2],
+    /// New TCP connections per second: directly to a pod, and through its ClusterIP.
     pub connections_per_s: [f64; 2],
-    /// What each of ten pods got of 10,000 connections.
+    /// Number of connections that each of ten pods received, out of 10,000 to their Service.
     pub spread: Vec<u32>,
-    pub questions_per_s: f64,
-    pub answer_p99: Duration,
+    /// DNS queries that the node's DNS server handled per second.
+    pub dns_queries_per_s: f64,
+    /// The 99th percentile of the DNS response time.
+    pub dns_latency_p99: Duration,
 }
 
-pub(crate) fn place() -> Place {
+pub(crate) fn test_network_config() -> NodeNetworkConfig {
     let [subnet, pods, services] =
         ["10.244.0.0/24", "10.240.0.0/12", "10.96.0.0/12"].map(|range| range.parse().expect("a range"));
-    Place {
+    NodeNetworkConfig {
         node: "here".into(),
         bridge: "hbenchn0".into(),
         prefix: "hbench".into(),
         subnet,
         pods,
         services,
-        mode: Mode::Auto,
+        mode: PodNetworkMode::Auto,
     }
 }
 
@@ -66,11 +71,15 @@ pub(crate) fn place() -> Place {
 /// When the feed cannot be decoded, or computing a rule panics.
 pub fn rules_for(feed: pb::FeedUpdate, namespace: &str) -> Result<String> {
     let (address, (labels, host_ports)) = (IpAddr::from([10, 244, 0, 2]), Default::default());
-    let pod = Arc::new(rpc::link::Pod { namespace: namespace.into(), labels, address, host_ports });
-    let given = Given { view: View::default().updated(feed)?, pods: [(String::new(), pod)].into(), ..Given::default() };
-    let mut rules = Rules::new(place(), OwnPorts::default());
-    rules.follow(&given);
-    if let Some((key, _)) = rules.complaints.iter().find(|(_, (reason, _))| *reason == "InternalError") {
+    let pod = Arc::new(rpc::link::LocalPod { namespace: namespace.into(), labels, address, host_ports });
+    let inputs = RuleInputs {
+        view: NetworkState::default().updated(feed)?,
+        pods: [(String::new(), pod)].into(),
+        ..RuleInputs::default()
+    };
+    let mut rules = NftablesRuleSet::new(test_network_config(), DataplanePorts::default());
+    rules.update(&inputs);
+    if let Some((key, _)) = rules.problems.iter().find(|(_, (reason, _))| *reason == "InternalError") {
         return Err(format!("computing the rules of {key} panicked").into());
     }
     Ok(rules.transaction())
@@ -95,15 +104,15 @@ pub(crate) fn slice(addresses: impl Iterator<Item = String>) -> pb::Slice {
     pb::Slice { ports: http(8080), endpoints: addresses.map(endpoint).collect() }
 }
 
-pub(crate) fn question(name: &str, kind: RecordType) -> Result<Vec<u8>> {
+pub(crate) fn dns_query(name: &str, kind: RecordType) -> Result<Vec<u8>> {
     Ok(Message::query().add_query(Query::query(Name::from_ascii(name)?, kind)).to_vec()?)
 }
 
-/// On a thread with a network of its own. Blocks.
+/// Runs `work` on a thread in a new network namespace, and blocks until it is done.
 pub(crate) fn isolated<T: Send + 'static>(work: impl AsyncFnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     let thread = std::thread::spawn(|| {
         unshare(CloneFlags::CLONE_NEWNET)
-            .map_err(|error| format!("no network namespace can be made; are you root? ({error})"))?;
+            .map_err(|error| format!("failed to create a network namespace; are you root? ({error})"))?;
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work())
     });
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -114,7 +123,8 @@ fn shell(script: &str) -> Result<()> {
     if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into()) }
 }
 
-/// Works in a pod on the bridge of the calling thread, whose addresses end so.
+/// Runs `work` in a simulated pod on the calling thread's bridge. The pod has the addresses `10.244.0.first` to
+/// `10.244.0.last`.
 async fn in_pod<T: Send + 'static>(
     first: u32,
     last: u32,
@@ -128,48 +138,55 @@ async fn in_pod<T: Send + 'static>(
     blocking(|| isolated(async move || shell(&plug).and_then(|()| work()))).await
 }
 
-fn set_endpoints(view: &mut View, service: u32, count: u32) {
+fn set_endpoints(view: &mut NetworkState, service: u32, count: u32) {
     let addresses = (0..count).map(|at| std::net::Ipv4Addr::from(0x0af5_0000 + service * ENDPOINTS + at).to_string());
     view.set(&format!("slice/bench/s{service}/1"), Some(Item::Slice(slice(addresses))));
 }
 
-/// With so many Services of ten endpoints; each load lasts `each`. Blocks.
+/// Runs the proxy benchmark with `services` Services of ten endpoints. Each load phase lasts for `each`. Blocks.
 ///
 /// # Errors
-/// Without root, `nft` or `ip`.
-pub fn run(services: u32, each: Duration) -> Result<Figures> {
+/// Fails without root privileges, `nft` or `ip`.
+pub fn run(services: u32, each: Duration) -> Result<ProxyBenchResults> {
     isolated(async move || {
         shell(
             "ip link set lo up; ip link add hbenchn0 address 02:00:00:00:00:01 up type bridge; ip address add 10.244.0.1/24 dev hbenchn0",
         )?;
         crate::kernel::prepare().await?;
-        let shared = Shared::new(Arc::default(), made_up(services), Problems::new().0, Default::default());
-        let own = (gateway(place().subnet), 53).into();
+        let shared = ProxyContext::new(
+            Arc::default(),
+            synthetic_network_state(services),
+            ProblemReporter::new().0,
+            Default::default(),
+        );
+        let own = (gateway(test_network_config().subnet), 53).into();
         tokio::spawn(dns::run(shared.clone(), sockets::udp(own)?, sockets::tcp(own)?));
-        let own = OwnPorts { dns_udp: 53, ..OwnPorts::default() };
-        let mut sync = Sync::new(shared.clone(), &place(), own, Nft::default());
-        tokio::spawn(sync.verify(Monitor::open()?));
+        let own = DataplanePorts { dns_udp: 53, ..DataplanePorts::default() };
+        let mut sync = NftablesSyncer::new(shared.clone(), &test_network_config(), own, NftRunner::default());
+        tokio::spawn(sync.watch_for_external_changes(NftablesMonitor::open()?));
         let mut timed = async || {
             let started = Instant::now();
             sync.step().await.map(|()| started.elapsed())
         };
-        let mut figures = Figures { first_table: timed().await?, ..Figures::default() };
+        let mut results = ProxyBenchResults { first_table: timed().await?, ..ProxyBenchResults::default() };
         for service in 0..services.min(20) {
             shared.view.send_modify(|view| set_endpoints(view, service, ENDPOINTS - 1));
-            figures.changes.push(timed().await?);
+            results.changes.push(timed().await?);
         }
-        figures.changes.sort();
-        figures.resident_bytes = [libc::RUSAGE_SELF, libc::RUSAGE_CHILDREN].map(resident_max);
+        results.changes.sort();
+        results.resident_bytes = [libc::RUSAGE_SELF, libc::RUSAGE_CHILDREN].map(peak_resident_bytes);
         let listener = in_pod(10, 19, || Ok(TcpListener::bind("0.0.0.0:8080")?)).await?;
         in_pod(2, 2, move || {
-            load(&listener, each, &mut figures).and_then(|()| ask(services, each, &mut figures)).map(|()| figures)
+            measure_tcp(&listener, each, &mut results)
+                .and_then(|()| measure_dns(services, each, &mut results))
+                .map(|()| results)
         })
         .await
     })
 }
 
-fn made_up(services: u32) -> View {
-    let mut view = View::default();
+fn synthetic_network_state(services: u32) -> NetworkState {
+    let mut view = NetworkState::default();
     for at in 0..services {
         view.set(
             &format!("service/bench/s{at}"),
@@ -187,8 +204,8 @@ fn made_up(services: u32) -> View {
     view
 }
 
-fn resident_max(who: i32) -> u64 {
-    // SAFETY: all zeros are a `rusage`, and the call only writes into it.
+fn peak_resident_bytes(who: i32) -> u64 {
+    // SAFETY: all zeros are a valid `rusage`, and the call only writes into it.
     let usage = unsafe {
         let mut usage: libc::rusage = std::mem::zeroed();
         libc::getrusage(who, &mut usage);
@@ -197,61 +214,62 @@ fn resident_max(who: i32) -> u64 {
     usage.ru_maxrss.unsigned_abs() << 10
 }
 
-/// One thread is both ends, so that nothing but the way is measured.
-fn load(listener: &TcpListener, each: Duration, figures: &mut Figures) -> Result<()> {
-    let connect = |way: &str| -> Result<(TcpStream, TcpStream)> {
-        let client = TcpStream::connect(way)?;
-        // Ports would run out while they wait.
+/// Measures connection rate and throughput. One thread is both client and server, so that only the network path is
+/// measured.
+fn measure_tcp(listener: &TcpListener, each: Duration, results: &mut ProxyBenchResults) -> Result<()> {
+    let connect = |destination: &str| -> Result<(TcpStream, TcpStream)> {
+        let client = TcpStream::connect(destination)?;
+        // Without this, sockets in TIME_WAIT would use up the local ports.
         socket2::SockRef::from(&client).set_linger(Some(Duration::ZERO))?;
         client.set_nodelay(true)?;
         Ok((client, listener.accept()?.0))
     };
     let mut spread = BTreeMap::<IpAddr, u32>::new();
     for _ in 0..10_000 {
-        *spread.entry(connect(WAYS[1])?.1.local_addr()?.ip()).or_default() += 1;
+        *spread.entry(connect(DESTINATIONS[1])?.1.local_addr()?.ip()).or_default() += 1;
     }
-    figures.spread = spread.into_values().collect();
+    results.spread = spread.into_values().collect();
     let rate = |work: &mut dyn FnMut() -> Result<()>| -> Result<f64> {
         let (started, mut done) = (Instant::now(), 0.0);
-        while started.elapsed() < each / TURNS {
+        while started.elapsed() < each / ROUNDS {
             work()?;
             done += 1.0;
         }
-        Ok(done / started.elapsed().as_secs_f64() / f64::from(TURNS))
+        Ok(done / started.elapsed().as_secs_f64() / f64::from(ROUNDS))
     };
     let mut bytes = vec![0; 60_000];
-    for way in [0, 1].repeat(TURNS as usize) {
-        figures.connections_per_s[way] += rate(&mut || connect(WAYS[way]).map(drop))?;
-        let (mut client, mut server) = connect(WAYS[way])?;
+    for destination in [0, 1].repeat(ROUNDS as usize) {
+        results.connections_per_s[destination] += rate(&mut || connect(DESTINATIONS[destination]).map(drop))?;
+        let (mut client, mut server) = connect(DESTINATIONS[destination])?;
         let sent = rate(&mut || Ok(client.write_all(&bytes).and_then(|()| server.read_exact(&mut bytes))?))?;
-        figures.bytes_per_s[way] += sent * bytes.len() as f64;
+        results.bytes_per_s[destination] += sent * bytes.len() as f64;
     }
     Ok(())
 }
 
-fn ask(services: u32, each: Duration, figures: &mut Figures) -> Result<()> {
+fn measure_dns(services: u32, each: Duration, results: &mut ProxyBenchResults) -> Result<()> {
     let socket = UdpSocket::bind("0.0.0.0:0")?;
     socket.connect("10.96.0.10:53")?;
     socket.set_read_timeout(Some(Duration::from_secs(30)))?;
-    let questions = (0..services).map(|at| question(&format!("s{at}.bench.svc.cluster.local."), RecordType::A));
+    let questions = (0..services).map(|at| dns_query(&format!("s{at}.bench.svc.cluster.local."), RecordType::A));
     let questions: Vec<_> = questions.collect::<Result<_>>()?;
     let (started, mut sent, mut took) = (Instant::now(), std::collections::VecDeque::new(), Vec::new());
     for question in questions.iter().cycle().take_while(|_| started.elapsed() < each) {
         sent.push_back(Instant::now());
         socket.send(question)?;
-        if sent.len() == QUESTIONS_AT_ONCE {
+        if sent.len() == CONCURRENT_DNS_QUERIES {
             let mut answer = [0; 512];
             socket.recv(&mut answer)?;
-            // The count of records in the head.
+            // The number of answer records in the DNS header.
             if answer[6..8] != [0, 1] {
                 return Err("a name was not found".into());
             }
             took.extend(sent.pop_front().map(|at| at.elapsed()));
         }
     }
-    figures.questions_per_s = took.len() as f64 / started.elapsed().as_secs_f64();
+    results.dns_queries_per_s = took.len() as f64 / started.elapsed().as_secs_f64();
     took.sort();
-    figures.answer_p99 = took.get(took.len() * 99 / 100).copied().unwrap_or_default();
+    results.dns_latency_p99 = took.get(took.len() * 99 / 100).copied().unwrap_or_default();
     Ok(())
 }
 

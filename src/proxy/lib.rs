@@ -1,17 +1,18 @@
-//! One node's traffic: the way to pods on other machines, Services, NetworkPolicies, DNS, Ingress and floating addresses.
+//! The node proxy, hactl's counterpart of kube-proxy, CoreDNS and a CNI plugin: routes to pods on other machines,
+//! Services, NetworkPolicies, DNS, Ingress and floating addresses.
 //!
 //! ```text
-//!   masters ── feed ──▶ View ─┬─ tables (pure) ─▶ sync ─▶ nftables
+//!   masters ── feed ─▶ state ─┬─ tables (pure) ─▶ sync ─▶ nftables
 //!      ▲        │             ├─ mesh (pure) ─▶ routes, tunnels
 //!      │       disk           └─ dataplane, a process of its own ─┬─ dns · ingress · forward · ports
 //!      │                                                          └─ floating ─▶ ARP
 //!      └────── traffic, problems
 //! ```
-//! Start reading at `run`; `health` checks that all of it works.
-//! Not here: the bridge and the addresses of pods (the kubelet, met through `rpc::link`).
+//! Start reading at `run`; `health` checks that the network works. The pod bridge and pod addresses belong to the
+//! kubelet, which the proxy talks to through `rpc::link`.
 //!
-//! **Invariant:** the kernel's rules and the dataplane process stay when this process or the masters go; nothing is touched that is
-//! not this node's.
+//! **Invariant:** the kernel's rules and the dataplane process keep working when this process or the masters stop. The
+//! proxy never changes anything that belongs to another node.
 
 pub mod bench;
 pub mod dataplane;
@@ -26,40 +27,41 @@ mod kernel;
 mod mesh;
 mod ports;
 mod problems;
-mod quarantine;
 mod run;
 mod sockets;
-mod stale_flows;
 mod sync;
 mod tables;
 mod traffic;
-mod view;
 
 pub use floating::api::hold as hold_virtual_ip;
 pub use mesh::tunnel_port;
 pub use run::{run, teardown};
 
+/// Configuration of the node proxy.
 #[derive(Clone, Debug)]
 pub struct Config {
+    /// The node's data directory. The proxy keeps its files in the subdirectory `proxy`.
     pub data_dir: std::path::PathBuf,
+    /// ID of the cluster, from which the names of network interfaces are derived.
     pub cluster_id: String,
+    /// Name of the Node object that this proxy serves.
     pub node_name: String,
-    /// The interface of this node's pods, which need not be there yet. The node's table is named after it.
+    /// Name of the node's pod bridge, which may not exist yet. The node's nftables table is named after it.
     pub bridge: String,
 }
 
-/// What the machine refused, in words for its operator.
+/// A failure to configure the host network, with a message for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Error(String);
 
 impl Error {
-    fn of<E: std::fmt::Display>(doing: impl std::fmt::Display) -> impl FnOnce(E) -> Self {
-        move |error| Self(format!("{doing}: {error}"))
+    fn context<E: std::fmt::Display>(operation: impl std::fmt::Display) -> impl FnOnce(E) -> Self {
+        move |error| Self(format!("{operation}: {error}"))
     }
 }
 
-/// The same for the same text, on every machine.
+/// Returns the first 8 bytes of the SHA-256 hash of `text`, which are the same on every machine.
 fn digest(text: &(impl AsRef<[u8]> + ?Sized)) -> [u8; 8] {
     *ring::digest::digest(&ring::digest::SHA256, text.as_ref()).as_ref().first_chunk().expect("32 bytes")
 }

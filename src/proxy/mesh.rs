@@ -1,30 +1,37 @@
-//! How the pods of every other machine are reached. Pure; `kernel::links` makes it so.
+//! Decides how this node reaches the pods of other machines: by a direct route or through a tunnel. Pure;
+//! `kernel::links` applies the result.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use crate::tables::Place;
-use crate::view::View;
+use crate::feed::network_state::NetworkState;
+use crate::tables::NodeNetworkConfig;
 
-/// Linux' own default, as with flannel; Docker's overlay networks have 4789.
+/// UDP port of VXLAN tunnels. It is the Linux default, which flannel also uses; Docker's overlay networks use 4789.
 pub const VXLAN_PORT: u16 = 8472;
+/// UDP port of WireGuard tunnels.
 pub const WIREGUARD_PORT: u16 = 51871;
 
+/// The way pod traffic travels between machines, chosen by the setting `pod-network`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
-    /// Routes on one link, VXLAN beyond.
+pub enum PodNetworkMode {
+    /// Uses direct routes to machines on the same link, and VXLAN to all others.
     Auto,
+    /// Uses direct routes only, so all machines must share a link.
     Routes,
+    /// Sends all pod traffic between machines through VXLAN.
     Vxlan,
+    /// Sends all pod traffic between machines through encrypted WireGuard tunnels.
     WireGuard,
-    /// The operator routes, or the cloud.
+    /// Sets up no routes; the operator or the cloud routes pod traffic.
     None,
 }
 
-impl Mode {
-    pub fn named(name: &str) -> Option<Self> {
+impl PodNetworkMode {
+    /// Parses a value of the setting `pod-network`.
+    pub fn from_name(name: &str) -> Option<Self> {
         let all = [
             ("auto", Self::Auto),
             ("routes", Self::Routes),
@@ -36,7 +43,8 @@ impl Mode {
         all.into_iter().find(|(known, _)| *known == name).map(|(_, mode)| mode)
     }
 
-    /// Bytes of each packet. `Auto` leaves room from the start: pods keep their MTU, and a machine of another link may join later.
+    /// Returns the tunnel overhead per packet, in bytes. `Auto` always reserves it, because pods keep their MTU and a
+    /// machine on another link may join later.
     pub fn overhead(self) -> u32 {
         match self {
             Self::Auto | Self::Vxlan => 50,
@@ -48,47 +56,55 @@ impl Mode {
 
 /// Returns the UDP port on which nodes may receive tunnelled packets with this value of the setting `pod-network`.
 pub fn tunnel_port(pod_network: &str) -> Option<u16> {
-    match Mode::named(pod_network)? {
-        Mode::Auto | Mode::Vxlan => Some(VXLAN_PORT),
-        Mode::WireGuard => Some(WIREGUARD_PORT),
-        Mode::Routes | Mode::None => None,
+    match PodNetworkMode::from_name(pod_network)? {
+        PodNetworkMode::Auto | PodNetworkMode::Vxlan => Some(VXLAN_PORT),
+        PodNetworkMode::WireGuard => Some(WIREGUARD_PORT),
+        PodNetworkMode::Routes | PodNetworkMode::None => None,
     }
 }
 
-/// The cluster's VXLAN network identifier.
+/// Returns the cluster's VXLAN network identifier, derived from its interface name prefix.
 pub fn vni(prefix: &str) -> u32 {
     let [a, b, c, ..] = crate::digest(prefix);
     u32::from_be_bytes([0, a, b, c])
 }
 
-/// Of a machine's VXLAN interface: it follows from the address, so nobody has to be told.
+/// Returns the MAC address of a machine's VXLAN interface. It is derived from the machine's IP address, so nodes need
+/// not exchange it.
 pub fn hardware_address(machine: IpAddr) -> [u8; 6] {
     let [a, b, c, d, e, ..] = crate::digest(&machine.to_string());
     [2, a, b, c, d, e]
 }
 
+/// Another machine whose pods this node can reach.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Peer {
+pub struct PodNetworkPeer {
+    /// IP address of the peer machine.
     pub machine: IpAddr,
+    /// Whether traffic to the peer goes through a tunnel instead of a direct route.
     pub tunnelled: bool,
+    /// The peer's public WireGuard key; empty if it has none.
     pub wireguard_key: String,
 }
 
+/// The routes that this node needs to reach the pods of other machines.
 #[derive(Debug, Default)]
-pub struct Plan {
-    pub peers: BTreeMap<IpNet, Peer>,
-    /// Why others are not reached.
+pub struct PodRoutePlan {
+    /// The reachable machines, by their pod CIDR.
+    pub peers: BTreeMap<IpNet, PodNetworkPeer>,
+    /// One message for each node whose pods cannot be reached, with the reason.
     pub unreachable: Vec<String>,
 }
 
-/// `networks`: the addresses of this machine with their prefixes, but for the cluster's own interfaces.
-pub fn plan(place: &Place, view: &View, own: IpAddr, networks: &[IpNet]) -> Plan {
-    let mut plan = Plan::default();
-    for (name, node) in view.nodes("").filter(|(name, _)| place.mode != Mode::None && *name != place.node) {
+/// Computes the routes to other machines' pods. `own` is this node's address, and `networks` holds the machine's
+/// addresses with their prefix lengths, without those of the cluster's own interfaces.
+pub fn plan(config: &NodeNetworkConfig, view: &NetworkState, own: IpAddr, networks: &[IpNet]) -> PodRoutePlan {
+    let mut plan = PodRoutePlan::default();
+    for (name, node) in view.nodes("").filter(|(name, _)| config.mode != PodNetworkMode::None && *name != config.node) {
         let (Ok(machine), Ok(subnet)) = (node.address.parse::<IpAddr>(), node.subnet.parse::<IpNet>()) else {
             continue;
         };
-        let keyless = place.mode == Mode::WireGuard && node.wireguard_key.is_empty();
+        let keyless = config.mode == PodNetworkMode::WireGuard && node.wireguard_key.is_empty();
         if keyless || machine == own || networks.iter().any(|network| network.addr() == machine) {
             continue;
         }
@@ -96,17 +112,21 @@ pub fn plan(place: &Place, view: &View, own: IpAddr, networks: &[IpNet]) -> Plan
         let clash = networks.iter().find(|network| network.contains(&subnet) || subnet.contains(*network));
         let why = match clash {
             Some(network) => format!("their range {subnet} overlaps with {network} of this machine"),
-            None if !place.pods.contains(&subnet) => {
-                format!("their range {subnet} is outside of cluster-cidr {}", place.pods)
+            None if !config.pods.contains(&subnet) => {
+                format!("their range {subnet} is outside of cluster-cidr {}", config.pods)
             }
-            None if !place.speaks(machine) || !place.speaks(own) => "both nodes need an IPv4 address as node-ip".into(),
-            None if place.mode == Mode::Routes && !on_link => {
+            None if !config.is_same_family(machine) || !config.is_same_family(own) => {
+                "both nodes need an IPv4 address as node-ip".into()
+            }
+            None if config.mode == PodNetworkMode::Routes && !on_link => {
                 format!("{machine} is on another link, and pod-network is routes")
             }
             None => {
-                let tunnelled = !on_link || matches!(place.mode, Mode::Vxlan | Mode::WireGuard);
-                plan.peers
-                    .insert(subnet.trunc(), Peer { machine, tunnelled, wireguard_key: node.wireguard_key.clone() });
+                let tunnelled = !on_link || matches!(config.mode, PodNetworkMode::Vxlan | PodNetworkMode::WireGuard);
+                plan.peers.insert(
+                    subnet.trunc(),
+                    PodNetworkPeer { machine, tunnelled, wireguard_key: node.wireguard_key.clone() },
+                );
                 continue;
             }
         };
@@ -117,12 +137,12 @@ pub fn plan(place: &Place, view: &View, own: IpAddr, networks: &[IpNet]) -> Plan
 
 /// Describes the first of the machine's other routes, given as interface and destination, that lies in a range of the cluster.
 /// A Docker network or a VPN may add one at any time. A wider route does no harm, because the cluster's own take precedence.
-pub fn overlap<'a>(place: &Place, mut routes: impl Iterator<Item = (&'a str, IpNet)>) -> Option<String> {
+pub fn overlap<'a>(config: &NodeNetworkConfig, mut routes: impl Iterator<Item = (&'a str, IpNet)>) -> Option<String> {
     routes.find_map(|(interface, network)| {
-        let (setting, range) = if place.services.contains(&network) {
-            ("service-cidr", place.services)
-        } else if place.mode != Mode::None && place.pods.contains(&network) {
-            ("cluster-cidr", place.pods)
+        let (setting, range) = if config.services.contains(&network) {
+            ("service-cidr", config.services)
+        } else if config.mode != PodNetworkMode::None && config.pods.contains(&network) {
+            ("cluster-cidr", config.pods)
         } else {
             return None;
         };
@@ -143,20 +163,20 @@ mod tests {
     fn only_routes_within_a_range_of_the_cluster_overlap() {
         let range = |text: &str| text.parse::<IpNet>().expect("a network");
         for (mode, network, expected) in [
-            (Mode::Auto, "10.96.3.0/24", true),
-            (Mode::Auto, "10.244.9.0/24", true),
-            (Mode::None, "10.244.9.0/24", false),
-            (Mode::Auto, "10.0.0.0/8", false),
+            (PodNetworkMode::Auto, "10.96.3.0/24", true),
+            (PodNetworkMode::Auto, "10.244.9.0/24", true),
+            (PodNetworkMode::None, "10.244.9.0/24", false),
+            (PodNetworkMode::Auto, "10.0.0.0/8", false),
         ] {
             let (pods, services) = (range("10.244.0.0/16"), range("10.96.0.0/16"));
-            let place = Place { mode, pods, services, ..crate::bench::place() };
-            assert_eq!(overlap(&place, [("eth1", range(network))].into_iter()).is_some(), expected, "{network}");
+            let config = NodeNetworkConfig { mode, pods, services, ..crate::bench::test_network_config() };
+            assert_eq!(overlap(&config, [("eth1", range(network))].into_iter()).is_some(), expected, "{network}");
         }
     }
 
     #[test]
-    fn each_mode_has_its_ways_and_none_shadows_a_network_of_the_machine() {
-        let mut view = View::default();
+    fn each_mode_selects_routes_or_tunnels_and_never_shadows_a_host_network() {
+        let mut view = NetworkState::default();
         for (at, address) in ["192.0.2.1", "192.0.2.2", "198.51.100.1", "192.0.2.3"].into_iter().enumerate() {
             let node =
                 pb::NodeNetwork { address: address.into(), subnet: format!("10.244.{at}.0/24"), ..Default::default() };
@@ -164,13 +184,18 @@ mod tests {
         }
         let networks: [IpNet; 2] = ["192.0.2.1/24", "10.244.3.9/25"].map(|network| network.parse().expect("a network"));
         for (mode, tunnelled, unreachable) in [
-            (Mode::Auto, &[false, true][..], 1),
-            (Mode::Vxlan, &[true, true], 1),
-            (Mode::Routes, &[false], 2),
-            (Mode::WireGuard, &[], 0),
-            (Mode::None, &[], 0),
+            (PodNetworkMode::Auto, &[false, true][..], 1),
+            (PodNetworkMode::Vxlan, &[true, true], 1),
+            (PodNetworkMode::Routes, &[false], 2),
+            (PodNetworkMode::WireGuard, &[], 0),
+            (PodNetworkMode::None, &[], 0),
         ] {
-            let plan = plan(&Place { mode, ..crate::bench::place() }, &view, networks[0].addr(), &networks);
+            let plan = plan(
+                &NodeNetworkConfig { mode, ..crate::bench::test_network_config() },
+                &view,
+                networks[0].addr(),
+                &networks,
+            );
             assert_eq!(Vec::from_iter(plan.peers.values().map(|peer| peer.tunnelled)), tunnelled, "{mode:?}");
             assert_eq!(plan.unreachable.len(), unreachable, "{plan:?}");
         }

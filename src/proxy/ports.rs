@@ -1,11 +1,15 @@
-//! The machine's ports that Services have. Each is held, so that no program takes one and wonders where its traffic goes; one
-//! that a program had first stays its own, and one that a pod asks for is released.
+//! Reserves the host ports that Services use. Each node port is bound, so that no other program can bind it and then
+//! lose its traffic. A port that another program bound first is left to it, and one that a pod requests as a host port
+//! is released.
 //!
-//! The Ingress proxy's ports 80 and 443 are never held. They are only translated, and only while nobody else listens on them.
+//! The Ingress proxy's ports 80 and 443 are never bound. They are only translated, and only while nothing else listens
+//! on them.
 //!
-//! The kernel forwards nothing from loopback, so connections to `127.0.0.1` are carried here. Health check ports are answered here.
+//! The kernel does not forward loopback traffic, so this module relays connections to `127.0.0.1`. It also serves
+//! health check ports.
 //!
-//! [`Ports`] runs in `hactl run` and decides which ports are free; [`PortServers`] runs in the dataplane and holds them.
+//! `NodePortTracker` runs in `hactl run` and decides which ports are free; `NodePortServers` runs in the dataplane and
+//! binds them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,85 +21,92 @@ use std::time::{Duration, Instant};
 use http::{Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use imbl::ordmap::DiffItem;
-use rpc::link::PortClaims;
+use rpc::link::HostPortClaims;
 use rpc::node_problems::ProblemType;
 use rpc::pb::{self, Builtin, Protocol, feed_item::Item};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::run::Shared;
-use crate::tables::protocol_word;
+use crate::feed::network_state::{NetworkState, ServiceIndexKey, parse_valid};
+use crate::run::ProxyContext;
+use crate::tables::protocol_name;
 use crate::tables::services::node_ports;
-use crate::view::{Handle, View, parsed};
 use crate::{forward, sockets};
 
-const CONNECTIONS_MAX: usize = 1024;
+const MAX_CONNECTIONS: usize = 1024;
 const INGRESS_SERVICE: &str = "kube-system/hactl-ingress";
-/// How many Ingresses get an Event when a port is lost.
+/// Maximum number of Ingresses that get an Event when the Ingress proxy loses a host port.
 const MAX_NOTIFIED_INGRESSES: usize = 16;
 /// A dataplane of an earlier version holds the Ingress proxy's ports, and may take this long to release them.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A port of the machine that a Service has.
+/// A host port that a Service uses, as a node port or a health check port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Port {
+pub struct ServiceHostPort {
+    /// Transport protocol of the host port.
     pub protocol: Protocol,
+    /// Port number on the host.
     pub number: u16,
-    /// `None`: it is for health checks.
-    pub leads_to: Option<SocketAddr>,
+    /// The ClusterIP and Service port to which the host port forwards; `None` for a health check port.
+    pub target: Option<SocketAddr>,
 }
 
 /// The ports that the dataplane holds, by Service. No entry is empty.
-pub type NodePorts = imbl::OrdMap<String, BTreeSet<Port>>;
+pub type NodePortsByService = imbl::OrdMap<String, BTreeSet<ServiceHostPort>>;
 
-impl Port {
+impl ServiceHostPort {
     fn bind(self, shared: bool) -> io::Result<Socket> {
         let kind = if self.protocol == Protocol::Udp { Type::DGRAM } else { Type::STREAM };
         sockets::bound((Ipv4Addr::UNSPECIFIED, self.number).into(), kind, shared)
     }
 
-    fn report_in_use(self, shared: &Shared, node: &str, service: &str, error: &io::Error) {
-        let why = format!("port {} of node {node} cannot be had, and is left as it is: {error}", self.number);
-        shared.problems.say(&format!("service/{service}"), "NodePortInUse", why);
+    fn report_in_use(self, shared: &ProxyContext, node: &str, service: &str, error: &io::Error) {
+        let why =
+            format!("port {} of node {node} cannot be bound, so the Service does not use it: {error}", self.number);
+        shared.problems.report(&format!("service/{service}"), "NodePortInUse", why);
     }
 }
 
-pub struct Ports {
-    shared: Arc<Shared>,
+/// Tracks which node ports are free on this machine and publishes them for the dataplane to bind.
+pub struct NodePortTracker {
+    shared: Arc<ProxyContext>,
     node: String,
-    view: View,
-    /// Services of which a port is taken, or is not held and may be taken at any time.
+    view: NetworkState,
+    /// Services to check again, because one of their ports is in use or is unbound and may be taken at any time.
     waiting: BTreeSet<String>,
-    claims: PortClaims,
-    /// The Ingress proxy's ports that are somebody else's, each with its owner.
+    claims: HostPortClaims,
+    /// The Ingress proxy's ports that something else uses, each with a description of that user.
     yielded: BTreeMap<u16, String>,
     /// The last time that the dataplane held one of the Ingress proxy's ports.
     ingress_held_at: Option<Instant>,
-    /// Whether [`Self::follow`] has been called.
-    has_followed: bool,
+    /// Whether `reconcile` has been called.
+    has_reconciled: bool,
 }
 
-impl Ports {
-    pub fn new(shared: Arc<Shared>, node: String) -> Self {
+impl NodePortTracker {
+    /// Creates a tracker for `node` that starts from the ports the dataplane already holds.
+    pub fn new(shared: Arc<ProxyContext>, node: String) -> Self {
         // The dataplane may hold ports of Services that were deleted meanwhile.
         let waiting = shared.node_ports.borrow().keys().cloned().collect();
         let (view, claims, yielded, ingress_held_at) = Default::default();
-        Self { shared, node, view, waiting, claims, yielded, ingress_held_at, has_followed: false }
+        Self { shared, node, view, waiting, claims, yielded, ingress_held_at, has_reconciled: false }
     }
 
-    pub fn waits(&self) -> bool {
+    /// Returns true if some port must be checked again even without a change of the network state.
+    pub fn needs_recheck(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// Returns the ports that are a pod's or another program's.
-    pub fn follow(&mut self, view: &View) -> BTreeSet<(Protocol, u16)> {
-        let changes = view.since(&std::mem::replace(&mut self.view, view.clone()));
+    /// Updates the set of free node ports from `view`, and returns the ports that a pod or another program uses.
+    pub fn reconcile(&mut self, view: &NetworkState) -> BTreeSet<(Protocol, u16)> {
+        let changes = view.changes_since(&std::mem::replace(&mut self.view, view.clone()));
         let mut services = std::mem::take(&mut self.waiting);
-        services
-            .extend(changes.of("service/").chain(changes.any("ingress/").then_some(INGRESS_SERVICE)).map(Into::into));
+        services.extend(
+            changes.with_prefix("service/").chain(changes.any("ingress/").then_some(INGRESS_SERVICE)).map(Into::into),
+        );
         let (mut taken, before) = (BTreeSet::new(), self.shared.node_ports.borrow().clone());
-        let is_first = !std::mem::replace(&mut self.has_followed, true);
+        let is_first = !std::mem::replace(&mut self.has_reconciled, true);
         let claims = self.shared.link.port_claims.borrow().clone();
         if claims != self.claims {
             self.claims = claims;
@@ -105,7 +116,7 @@ impl Ports {
         let (mut all, mut yielded) = (before.clone(), BTreeMap::new());
         for service in services {
             let (held, mut free) = (before.get(&service), BTreeSet::new());
-            for port in self.wanted(&service) {
+            for port in self.desired_ports(&service) {
                 let is_ours =
                     held.into_iter().flatten().any(|old| (old.protocol, old.number) == (port.protocol, port.number));
                 if self.is_ingress_port(&service, port) {
@@ -143,8 +154,8 @@ impl Ports {
     }
 
     /// Returns the name of a pod that asks for the port.
-    fn claimant(&self, port: Port) -> Option<&str> {
-        let word = protocol_word(port.protocol);
+    fn claimant(&self, port: ServiceHostPort) -> Option<&str> {
+        let word = protocol_name(port.protocol);
         let mut claims = self.claims.values();
         let claim =
             claims.find(|claim| claim.ports.iter().any(|one| one.host == port.number && one.protocol == word))?;
@@ -152,10 +163,10 @@ impl Ports {
     }
 
     /// Returns the name of another Service that has this port on the node's address, as an external or load balancer IP.
-    fn service_on_node_address(&self, port: Port) -> Option<&str> {
+    fn service_on_node_address(&self, port: ServiceHostPort) -> Option<&str> {
         let address = self.view.node(&self.node)?.address.parse().ok()?;
         let is_same = |one: &pb::Port| one.protocol() == port.protocol && one.port == u32::from(port.number);
-        self.view.found(Handle::Address(address)).find_map(|(name, item)| match item {
+        self.view.lookup(ServiceIndexKey::Address(address)).find_map(|(name, item)| match item {
             Item::Service(service) if name != INGRESS_SERVICE && !service.foreign => {
                 service.ports.iter().any(is_same).then_some(name)
             }
@@ -164,13 +175,14 @@ impl Ports {
     }
 
     /// Returns true for the Ingress proxy's own port numbers, and false for node ports that were allocated to its Service.
-    fn is_ingress_port(&self, service: &str, port: Port) -> bool {
+    fn is_ingress_port(&self, service: &str, port: ServiceHostPort) -> bool {
         self.view.service(service).is_some_and(|service| service.builtin() == Builtin::Ingress)
-            && port.leads_to.is_some_and(|target| target.port() == port.number)
+            && port.target.is_some_and(|target| target.port() == port.number)
     }
 
-    /// Returns who has one of the Ingress proxy's ports, in words. `is_held`: the dataplane holds it.
-    fn ingress_port_owner(&mut self, port: Port, is_held: bool) -> Option<String> {
+    /// Describes the user of one of the Ingress proxy's ports, or returns `None` if it is free. `is_held` says that the
+    /// dataplane holds it.
+    fn ingress_port_owner(&mut self, port: ServiceHostPort, is_held: bool) -> Option<String> {
         if is_held {
             self.ingress_held_at = Some(Instant::now());
         }
@@ -197,7 +209,7 @@ impl Ports {
             for about in
                 ingresses.map(|(name, _)| format!("ingress/{name}")).chain([format!("service/{INGRESS_SERVICE}")])
             {
-                self.shared.problems.say(&about, "NodePortInUse", &why);
+                self.shared.problems.report(&about, "NodePortInUse", &why);
             }
         }
         self.yielded = yielded;
@@ -220,35 +232,42 @@ impl Ports {
         problems.raise(ProblemType::IngressPort, reason, message);
     }
 
-    fn wanted(&self, name: &str) -> Vec<Port> {
+    fn desired_ports(&self, name: &str) -> Vec<ServiceHostPort> {
         let service = self.view.service(name).filter(|service| !service.foreign);
-        let Some((service, address)) = service.and_then(|one| Some((one, parsed(&one.cluster_ips).next()?))) else {
+        let Some((service, address)) = service.and_then(|one| Some((one, parse_valid(&one.cluster_ips).next()?)))
+        else {
             return Vec::new();
         };
         let health = u16::try_from(service.health_port).ok().filter(|number| *number != 0);
-        let mut all = Vec::from_iter(health.map(|number| Port { protocol: Protocol::Tcp, number, leads_to: None }));
+        let mut all =
+            Vec::from_iter(health.map(|number| ServiceHostPort { protocol: Protocol::Tcp, number, target: None }));
         for port in &service.ports {
             let (protocol, leads_to) =
                 (port.protocol(), u16::try_from(port.port).ok().map(|port| SocketAddr::new(address, port)));
             if protocol != Protocol::Sctp {
-                all.extend(node_ports(&self.view, service, port).map(|number| Port { protocol, number, leads_to }));
+                all.extend(node_ports(&self.view, service, port).map(|number| ServiceHostPort {
+                    protocol,
+                    number,
+                    target: leads_to,
+                }));
             } else if let Err(error) = Socket::new(Domain::IPV4, Type::STREAM, Some(socket2::Protocol::SCTP)) {
                 let why = format!(
                     "the kernel of node {} has no SCTP, so its pods cannot use port {}: {error}",
                     self.node, port.port
                 );
-                self.shared.problems.say(&format!("service/{name}"), "ProtocolNotSupported", why);
+                self.shared.problems.report(&format!("service/{name}"), "ProtocolNotSupported", why);
             }
         }
         all
     }
 
     /// Checks that no other program has the port. `is_ours`: the dataplane holds it already.
-    fn probe(&self, port: Port, is_ours: bool) -> io::Result<()> {
+    fn probe(&self, port: ServiceHostPort, is_ours: bool) -> io::Result<()> {
         if let Some(pod) = self.claimant(port) {
             return Err(io::Error::other(format!("pod {pod} has it as a host port")));
         }
-        // Fails for whoever has it on any address; also for one who would share it, unless that may be another node.
+        // The bind fails if any program has the port on any address. Sharing is allowed only with this dataplane or
+        // another node on the machine.
         let beside =
             || self.view.nodes("").any(|(name, _)| name != self.node && self.view.share_machine(name, &self.node));
         port.bind(is_ours || beside()).map(drop)
@@ -256,22 +275,22 @@ impl Ports {
 }
 
 /// Holds and serves the ports in `shared.node_ports`. Dropping it releases them; open connections go on.
-pub struct PortServers {
-    shared: Arc<Shared>,
+pub struct NodePortServers {
+    shared: Arc<ProxyContext>,
     node: String,
-    applied: NodePorts,
-    /// By Service.
-    servers: BTreeMap<String, BTreeMap<Port, AbortOnDropHandle<()>>>,
+    applied: NodePortsByService,
+    /// The task that serves each bound port, by Service.
+    servers: BTreeMap<String, BTreeMap<ServiceHostPort, AbortOnDropHandle<()>>>,
     /// The sockets of the TCP servers, which own them, by address.
     listeners: BTreeMap<SocketAddr, Weak<OwnedFd>>,
     /// Services of which a port could not be bound; the next call of `reconcile` retries them.
     failed: BTreeSet<String>,
 }
 
-impl PortServers {
+impl NodePortServers {
     /// Binds the current ports. `inherited` are the listening sockets of the previous dataplane; using them instead of new ones
     /// keeps the connections in their queues.
-    pub fn start(shared: Arc<Shared>, node: String, inherited: Vec<Arc<OwnedFd>>) -> Self {
+    pub fn start(shared: Arc<ProxyContext>, node: String, inherited: Vec<Arc<OwnedFd>>) -> Self {
         let address = |socket: &OwnedFd| socket2::SockRef::from(socket).local_addr().ok()?.as_socket();
         let listeners =
             inherited.iter().filter_map(|socket| Some((address(socket)?, Arc::downgrade(socket)))).collect();
@@ -327,15 +346,15 @@ impl PortServers {
         let listener = TcpListener::from_std(socket.try_clone()?.into())?;
         Ok(tokio::spawn(async move {
             let _owned = socket;
-            sockets::serve(listener, CONNECTIONS_MAX, serve).await;
+            sockets::serve(listener, MAX_CONNECTIONS, serve).await;
         }))
     }
 
-    fn hold(&mut self, service: &str, port: Port) -> io::Result<AbortOnDropHandle<()>> {
+    fn hold(&mut self, service: &str, port: ServiceHostPort) -> io::Result<AbortOnDropHandle<()>> {
         let [everywhere, loopback] =
             [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST].map(|ip| SocketAddr::from((ip, port.number)));
         let (socket, draining) = (port.bind(true)?, self.shared.draining.clone());
-        let task = match port.leads_to {
+        let task = match port.target {
             _ if port.protocol == Protocol::Udp => tokio::spawn(async move {
                 let _held = socket;
                 std::future::pending().await
@@ -343,20 +362,20 @@ impl PortServers {
             Some(target) => self.serve(loopback, move |client| {
                 draining.track_future(async move {
                     if let Ok(server) = TcpStream::connect(target).await {
-                        forward::join(client, server).await;
+                        forward::relay(client, server).await;
                     }
                 })
             })?,
             None => {
                 let (shared, node, service) = (self.shared.clone(), self.node.clone(), service.to_owned());
-                let answer = hyper::service::service_fn(move |_| {
-                    std::future::ready(health(&shared.view.borrow(), &node, &service))
+                let handler = hyper::service::service_fn(move |_| {
+                    std::future::ready(health_check_response(&shared.view.borrow(), &node, &service))
                 });
                 let mut http = hyper::server::conn::http1::Builder::new();
                 // Without keep-alive, so that a replaced dataplane does not go on responding from its last view.
                 http.timer(TokioTimer::new()).keep_alive(false);
                 let serve =
-                    move |client| draining.track_future(http.serve_connection(TokioIo::new(client), answer.clone()));
+                    move |client| draining.track_future(http.serve_connection(TokioIo::new(client), handler.clone()));
                 self.serve(everywhere, serve)?
             }
         };
@@ -364,8 +383,8 @@ impl PortServers {
     }
 }
 
-/// In kube-proxy's words.
-fn health(view: &View, node: &str, service: &str) -> http::Result<Response<String>> {
+/// Builds the response of a Service's health check node port, in the same format as kube-proxy.
+fn health_check_response(view: &NetworkState, node: &str, service: &str) -> http::Result<Response<String>> {
     let local =
         view.endpoints(service).filter(|endpoint| endpoint.ready && view.share_machine(&endpoint.node, node)).count();
     let local = local + usize::from(view.service(service).is_some_and(|one| one.builtin() != rpc::pb::Builtin::None));

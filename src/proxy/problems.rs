@@ -1,4 +1,4 @@
-//! What the operator must hear of: a line in the log and an Event, again only after a while.
+//! Reports network problems to the operator as a log line and an Event, and suppresses repeats for a while.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,39 +8,44 @@ use rpc::pb;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-const AGAIN_AFTER: Duration = Duration::from_secs(600);
-/// Within that time, and waiting for a master.
-const PROBLEMS_MAX: usize = 256;
-/// About one object. The node's own are told however many others there are.
-const EACH_MAX: usize = 32;
-/// About the objects of one namespace, so that it cannot suppress the Events of others.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
+/// Maximum number of problems reported per `REPEAT_INTERVAL`, and of problems queued for a master.
+const MAX_PROBLEMS: usize = 256;
+/// Maximum number of problems with the same object and reason per `REPEAT_INTERVAL`. It is the only limit on the node's
+/// own problems.
+const MAX_PER_OBJECT: usize = 32;
+/// Maximum number of problems about the objects of one namespace, so that it cannot suppress the Events of others.
 const MAX_PER_NAMESPACE: usize = 64;
 
+/// Logs the proxy's problems and queues them for a master to record as Events, with rate limits.
 #[derive(Clone)]
-pub struct Problems {
-    said: Arc<Mutex<BTreeMap<String, Instant>>>,
-    up: mpsc::Sender<pb::Problem>,
+pub struct ProblemReporter {
+    reported: Arc<Mutex<BTreeMap<String, Instant>>>,
+    sender: mpsc::Sender<pb::Problem>,
 }
 
-impl Problems {
+impl ProblemReporter {
+    /// Creates a reporter, and the receiver from which its problems are sent to a master.
     pub fn new() -> (Self, mpsc::Receiver<pb::Problem>) {
-        let (up, problems) = mpsc::channel(PROBLEMS_MAX);
-        (Self { said: Arc::default(), up }, problems)
+        let (up, problems) = mpsc::channel(MAX_PROBLEMS);
+        (Self { reported: Arc::default(), sender: up }, problems)
     }
 
-    /// `about`: the key of a Service, an Ingress or a policy; "" for the node.
-    pub fn say(&self, about: &str, reason: &str, message: impl ToString) {
-        let (message, mut said) = (message.to_string(), self.said.lock().unwrap_or_else(PoisonError::into_inner));
-        said.retain(|_, at| at.elapsed() < AGAIN_AFTER);
+    /// Reports a problem unless it is a recent repeat. `about` is the feed key of a Service, Ingress or NetworkPolicy,
+    /// or empty for the node.
+    pub fn report(&self, about: &str, reason: &str, message: impl ToString) {
+        let (message, mut reported) =
+            (message.to_string(), self.reported.lock().unwrap_or_else(PoisonError::into_inner));
+        reported.retain(|_, at| at.elapsed() < REPEAT_INTERVAL);
         let (begin, key) = (format!("{about} {reason} "), format!("{about} {reason} {message}"));
-        let alike = said.keys().filter(|known| known.starts_with(&begin)).count();
-        let neighbours = said.keys().filter(|known| known.split('/').nth(1) == about.split('/').nth(1)).count();
-        let has_room = about.is_empty() || (said.len() < PROBLEMS_MAX && neighbours < MAX_PER_NAMESPACE);
-        if alike < EACH_MAX && has_room && !said.contains_key(&key) {
-            said.insert(key, Instant::now());
+        let alike = reported.keys().filter(|known| known.starts_with(&begin)).count();
+        let neighbours = reported.keys().filter(|known| known.split('/').nth(1) == about.split('/').nth(1)).count();
+        let is_within_limits = about.is_empty() || (reported.len() < MAX_PROBLEMS && neighbours < MAX_PER_NAMESPACE);
+        if alike < MAX_PER_OBJECT && is_within_limits && !reported.contains_key(&key) {
+            reported.insert(key, Instant::now());
             tracing::warn!(about, reason, "{message}");
-            // It stands in the log.
-            let _ = self.up.try_send(pb::Problem { about: about.into(), reason: reason.into(), message });
+            // If the queue is full, only the Event is lost; the problem has been logged.
+            let _ = self.sender.try_send(pb::Problem { about: about.into(), reason: reason.into(), message });
         }
     }
 }

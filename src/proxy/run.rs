@@ -1,10 +1,10 @@
-//! Starts and wires the parts of the proxy, and takes away what they made.
+//! Starts and connects the components of the node proxy, and removes their changes from the machine at teardown.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rpc::link::{Link, Offer, interface_prefix};
+use rpc::link::{KubeletProxyLink, PodNetworkSettings, interface_prefix};
 use rpc::node_problems::ProblemType;
 use rpc::pb;
 use tokio::sync::watch::{Receiver, Sender};
@@ -12,52 +12,68 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use crate::dataplane::supervisor::{ListenStatus, Supervisor};
-use crate::feed::{self, Store};
-use crate::floating::Standing;
-use crate::kernel::links::{Changes, Mesh, Netlink};
-use crate::kernel::netfilter::Monitor;
-use crate::kernel::{self, nft::Nft};
-use crate::mesh::Mode;
-use crate::ports::NodePorts;
-use crate::problems::Problems;
-use crate::tables::{Place, gateway, table_name};
-use crate::view::{View, parsed};
+use crate::dataplane::supervisor::{DataplaneListenStatus, DataplaneSupervisor};
+use crate::feed::network_state::{NetworkState, parse_valid};
+use crate::feed::{self, FeedCheckpoint};
+use crate::floating::FloatingIpState;
+use crate::kernel::links::{HostNetworkWatcher, PodRouteReconciler, RouteNetlink};
+use crate::kernel::netfilter::NftablesMonitor;
+use crate::kernel::{self, nft::NftRunner};
+use crate::mesh::PodNetworkMode;
+use crate::ports::NodePortsByService;
+use crate::problems::ProblemReporter;
+use crate::tables::{NodeNetworkConfig, gateway, table_name};
 use crate::{Config, Error, dataplane, dns, sync, traffic};
 
-const RETRY: Duration = Duration::from_secs(2);
-/// How long a start from the checkpoint waits for the feed before it replaces rules that still work, or answers lookups.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a start from the checkpoint waits for the network feed before it replaces rules that still work, or serves
+/// DNS.
 const FEED_TIMEOUT: Duration = Duration::from_secs(2);
-/// A new pod changes links a dozen times.
-const MESH_PAUSE: Duration = Duration::from_millis(100);
+/// Minimum time between two route reconciliations. It batches the dozen link changes that a new pod causes.
+const MIN_ROUTE_SYNC_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The state that all parts share. `hactl run` and the dataplane process each have one, and `dataplane` keeps the two in step.
-pub struct Shared {
-    pub link: Arc<Link>,
-    pub view: Sender<View>,
-    /// A master keeps the view current.
-    pub informed: Sender<bool>,
-    pub problems: Problems,
+/// The state shared by all components of the proxy. `hactl run` and the dataplane process each have one, and
+/// `dataplane` keeps the two in sync.
+pub struct ProxyContext {
+    /// The channels to the kubelet in the same process.
+    pub link: Arc<KubeletProxyLink>,
+    /// The current network state, built from the network feed.
+    pub view: Sender<NetworkState>,
+    /// Whether a master currently keeps the network state up to date.
+    pub feed_is_current: Sender<bool>,
+    /// Reports problems to the log and as Events.
+    pub problems: ProblemReporter,
+    /// The latest traffic measurement, to be sent to a master.
     pub traffic: Sender<Option<pb::Traffic>>,
+    /// This machine's public WireGuard key, to be sent to a master; empty without WireGuard.
     pub wireguard_key: Sender<String>,
-    pub requests: traffic::Requests,
+    /// The Ingress proxy's request counters.
+    pub requests: traffic::IngressTrafficCounters,
+    /// The DNS server's query and failure counters.
     pub dns: dns::DnsCounters,
     /// The node ports that no other program has. `hactl run` decides them, the dataplane holds them.
-    pub node_ports: Sender<NodePorts>,
+    pub node_ports: Sender<NodePortsByService>,
     /// The state of the floating addresses. The dataplane decides it, the rules follow it.
-    pub floating: Sender<Standing>,
+    pub floating: Sender<FloatingIpState>,
+    /// Cancelled when the proxy must stop accepting connections.
     pub shutdown: CancellationToken,
-    /// Connections that may finish their requests after that.
+    /// Tracks the connections that may finish their requests after `shutdown`.
     pub draining: TaskTracker,
 }
 
-impl Shared {
-    pub fn new(link: Arc<Link>, view: View, problems: Problems, shutdown: CancellationToken) -> Arc<Self> {
+impl ProxyContext {
+    /// Creates the shared proxy state with `view` as the initial network state.
+    pub fn new(
+        link: Arc<KubeletProxyLink>,
+        view: NetworkState,
+        problems: ProblemReporter,
+        shutdown: CancellationToken,
+    ) -> Arc<Self> {
         let (informed, traffic, wireguard_key, requests, draining) = Default::default();
         Arc::new(Self {
             link,
             view: Sender::new(view),
-            informed,
+            feed_is_current: informed,
             problems,
             traffic,
             wireguard_key,
@@ -70,60 +86,65 @@ impl Shared {
         })
     }
 
-    pub fn offer(&self, offer: Result<Offer, String>) {
-        publish(&self.link.offer, Some(offer));
+    /// Gives the kubelet the MTU and DNS address for pods, or the reason why the pod network is not ready.
+    pub fn publish_pod_network(&self, offer: Result<PodNetworkSettings, String>) {
+        publish(&self.link.pod_network, Some(offer));
     }
 }
 
-/// Wakes nobody for the same again.
+/// Stores `new` in a watch channel, and notifies the receivers only if the value has changed.
 pub fn publish<T: PartialEq>(sender: &Sender<T>, new: T) {
-    sender.send_if_modified(|present| std::mem::replace(present, new) != *present);
+    sender.send_if_modified(|current| std::mem::replace(current, new) != *current);
 }
 
-/// Off the async threads.
+/// Runs `work` on Tokio's blocking thread pool, and propagates its panic.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
         Ok(done) => done,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),
-        // The process ends.
+        // The runtime is shutting down.
         Err(Err(_)) => std::future::pending().await,
     }
 }
 
-/// Carries the node's traffic until `shutdown`. What the machine refuses is told through `link`, and tried again.
+/// Runs the node proxy until `shutdown`. Failures to configure the host are reported through `link` and retried.
 ///
 /// # Errors
-/// When the data dir cannot be used.
-pub fn run(config: Config, link: Arc<Link>, shutdown: CancellationToken) -> impl Future<Output = Result<(), Error>> {
-    // Before the caller starts roles that run other programs.
+/// Fails if the data directory cannot be used.
+pub fn run(
+    config: Config,
+    link: Arc<KubeletProxyLink>,
+    shutdown: CancellationToken,
+) -> impl Future<Output = Result<(), Error>> {
+    // This must happen before the caller starts roles that spawn child processes.
     let stored = dataplane::systemd::take_stored_listeners();
     async move {
         dataplane::systemd::warn_if_store_is_missing();
-        let (store, (problems, said)) = (Store::open(&config.data_dir)?, Problems::new());
+        let (store, (problems, queued_problems)) = (FeedCheckpoint::open(&config.data_dir)?, ProblemReporter::new());
         let (loading, has_stored_sockets) = (store.clone(), stored.is_some());
         let (attached, checkpoint) =
-            tokio::join!(Supervisor::attach(&config, stored), blocking(move || loading.load()));
-        let (supervisor, running) = attached.map_err(Error::of("failed to look for the dataplane"))?;
+            tokio::join!(DataplaneSupervisor::attach(&config, stored), blocking(move || loading.load()));
+        let (supervisor, running) = attached.map_err(Error::context("failed to look for the dataplane"))?;
         // Both processes were killed: the kernel's rules still work, and may be newer than the checkpoint.
         let wait_for_feed = has_stored_sockets && running.is_none();
         let running = running.unwrap_or_default();
-        let shared = Shared::new(link, checkpoint.or_newer(running.view), problems, shutdown.clone());
+        let shared = ProxyContext::new(link, checkpoint.or_newer(running.view), problems, shutdown.clone());
         shared.node_ports.send_replace(running.node_ports);
         shared.floating.send_replace(running.floating);
 
         let (status, listening) = tokio::sync::watch::channel(None);
         let work = async {
-            shared.link.site.subscribe().wait_for(Option::is_some).await.ok()?;
-            let _feed = AbortOnDropHandle::new(tokio::spawn(follow_feed(shared.clone(), said)));
-            let _store = AbortOnDropHandle::new(tokio::spawn(store.clone().keep(shared.clone())));
+            shared.link.registration.subscribe().wait_for(Option::is_some).await.ok()?;
+            let _feed = AbortOnDropHandle::new(tokio::spawn(follow_feed(shared.clone(), queued_problems)));
+            let _store = AbortOnDropHandle::new(tokio::spawn(store.clone().run(shared.clone())));
             if wait_for_feed {
                 await_feed(&shared).await;
             }
-            let mut sites = shared.link.site.subscribe();
+            let mut sites = shared.link.registration.subscribe();
             loop {
                 let address = sites.wait_for(Option::is_some).await.ok()?.as_ref()?.address;
                 tokio::select! {
-                    ended = keep_serving(&shared, &config, address, listening.clone()) => break ended,
+                    ended = serve_with_restarts(&shared, &config, address, listening.clone()) => break ended,
                     changed = sites.changed() => changed.ok()?,
                 }
             }
@@ -146,15 +167,15 @@ pub fn run(config: Config, link: Arc<Link>, shutdown: CancellationToken) -> impl
     }
 }
 
-/// Follows the feed while the node has a site, and reconnects when its address changes.
-async fn follow_feed(shared: Arc<Shared>, mut problems: tokio::sync::mpsc::Receiver<pb::Problem>) {
-    let mut sites = shared.link.site.subscribe();
+/// Follows the network feed while the kubelet publishes the node's address, and reconnects when the address changes.
+async fn follow_feed(shared: Arc<ProxyContext>, mut problems: tokio::sync::mpsc::Receiver<pb::Problem>) {
+    let mut sites = shared.link.registration.subscribe();
     loop {
         let site = sites.borrow_and_update().clone();
         let follow = async {
             match site {
                 Some(site) => feed::follow(shared.clone(), site.masters, &mut problems).await,
-                None => publish(&shared.informed, false),
+                None => publish(&shared.feed_is_current, false),
             }
             std::future::pending::<()>().await;
         };
@@ -166,88 +187,94 @@ async fn follow_feed(shared: Arc<Shared>, mut problems: tokio::sync::mpsc::Recei
 }
 
 /// Waits until a master keeps the view current, for at most [`FEED_TIMEOUT`].
-async fn await_feed(shared: &Shared) {
-    let mut informed = shared.informed.subscribe();
+async fn await_feed(shared: &ProxyContext) {
+    let mut informed = shared.feed_is_current.subscribe();
     // Without a master the checkpoint is the best there is.
     let _ = tokio::time::timeout(FEED_TIMEOUT, informed.wait_for(|is| *is)).await;
 }
 
-/// Runs [`serve`], and restarts it when it fails or the node's place changes.
-async fn keep_serving(
-    shared: &Arc<Shared>,
+/// Runs [`serve`], and restarts it when it fails or the node's network configuration changes.
+async fn serve_with_restarts(
+    shared: &Arc<ProxyContext>,
     config: &Config,
     address: IpAddr,
-    listening: Receiver<ListenStatus>,
+    listening: Receiver<DataplaneListenStatus>,
 ) -> Option<()> {
     let mut views = shared.view.subscribe();
     loop {
-        let now = place(config, &*views.wait_for(|view| place(config, view).is_some()).await.ok()?)?;
-        let moved = async { views.wait_for(|view| place(config, view).is_some_and(|new| new != now)).await.is_ok() };
+        let now = network_config(config, &*views.wait_for(|view| network_config(config, view).is_some()).await.ok()?)?;
+        let moved =
+            async { views.wait_for(|view| network_config(config, view).is_some_and(|new| new != now)).await.is_ok() };
         let failed = tokio::select! {
             _ = moved => continue,
             served = serve(shared, config, &now, address, listening.clone()) => served.err()?,
         };
-        shared.offer(Err(failed.0));
-        tokio::time::sleep(RETRY).await;
+        shared.publish_pod_network(Err(failed.0));
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-pub fn place(config: &Config, view: &View) -> Option<Place> {
+/// Derives this node's network configuration. Returns `None` until the feed holds the cluster's ranges and the node's
+/// pod CIDR.
+pub fn network_config(config: &Config, view: &NetworkState) -> Option<NodeNetworkConfig> {
     let cluster = view.cluster()?;
-    Some(Place {
+    Some(NodeNetworkConfig {
         node: config.node_name.clone(),
         bridge: config.bridge.clone(),
         prefix: interface_prefix(&config.cluster_id),
         subnet: view.node(&config.node_name)?.subnet.parse::<ipnet::IpNet>().ok()?.trunc(),
         pods: cluster.pods.parse().ok()?,
         services: cluster.services.parse().ok()?,
-        mode: Mode::named(&cluster.mode)?,
+        mode: PodNetworkMode::from_name(&cluster.mode)?,
     })
 }
 
+/// Applies the first rules and routes, then runs the tasks that keep them current.
+///
 /// # Errors
-/// When it cannot begin. What fails later is a problem of one part, and the others go on.
+/// Fails if the setup fails or a task panics. Tasks report and retry their other errors themselves.
 async fn serve(
-    shared: &Arc<Shared>,
+    shared: &Arc<ProxyContext>,
     config: &Config,
-    place: &Place,
+    network: &NodeNetworkConfig,
     address: IpAddr,
-    mut listening: Receiver<ListenStatus>,
+    mut listening: Receiver<DataplaneListenStatus>,
 ) -> Result<(), Error> {
-    check_services(place.services)?;
-    let nft = Nft::default();
-    nft.run(&format!("add table ip {}", table_name(&place.bridge))).await?;
+    check_service_cidr(network.services)?;
+    let nft = NftRunner::default();
+    nft.run(&format!("add table ip {}", table_name(&network.bridge))).await?;
     kernel::prepare().await?;
-    let (monitor, changes) = (Monitor::open().map_err(Error::of("netlink"))?, Changes::open()?);
-    let mut mesh = Mesh::new(place.clone(), address, config.data_dir.join("proxy/wireguard.key"))?;
+    let (monitor, changes) = (NftablesMonitor::open().map_err(Error::context("netlink"))?, HostNetworkWatcher::open()?);
+    let mut mesh = PodRouteReconciler::new(network.clone(), address, config.data_dir.join("proxy/wireguard.key"))?;
     let view = shared.view.borrow().clone();
     let (mtu, _) = mesh.reconcile(&view).await?;
 
-    let mut parts = JoinSet::new();
-    let is_current = |status: &ListenStatus| match status {
-        Some(Ok((address, _))) => *address == gateway(place.subnet),
+    let mut tasks = JoinSet::new();
+    let is_current = |status: &DataplaneListenStatus| match status {
+        Some(Ok((address, _))) => *address == gateway(network.subnet),
         other => other.is_some(),
     };
     let status = listening.wait_for(is_current).await.ok().and_then(|status| status.clone());
     let (_, own) = status.ok_or_else(|| Error("the dataplane's supervisor has stopped".into()))??;
-    let mut sync = sync::Sync::new(shared.clone(), place, own, nft);
-    parts.spawn(sync.verify(monitor));
+    let mut sync = sync::NftablesSyncer::new(shared.clone(), network, own, nft);
+    tasks.spawn(sync.watch_for_external_changes(monitor));
     sync.step().await?;
-    parts.spawn(sync.run());
-    parts.spawn(keep_mesh(shared.clone(), mesh, changes));
-    parts.spawn(keep_offer(shared.clone(), mtu));
-    parts.spawn(traffic::run(shared.clone(), place.clone()));
-    parts.spawn(crate::health::run(shared.clone(), place.clone()));
-    tracing::info!(subnet = %place.subnet, mode = ?place.mode, mtu, "proxy runs");
-    while let Some(ended) = parts.join_next().await {
-        ended.map_err(Error::of("a part of the proxy failed"))?;
+    tasks.spawn(sync.run());
+    tasks.spawn(run_route_sync(shared.clone(), mesh, changes));
+    tasks.spawn(run_pod_network_publisher(shared.clone(), mtu));
+    tasks.spawn(traffic::run(shared.clone(), network.clone()));
+    tasks.spawn(crate::health::run(shared.clone(), network.clone()));
+    tracing::info!(subnet = %network.subnet, mode = ?network.mode, mtu, "proxy started");
+    while let Some(ended) = tasks.join_next().await {
+        ended.map_err(Error::context("a proxy task failed"))?;
     }
     Ok(())
 }
 
-/// What is sent into that range and is no Service's is refused: the machine would lose its neighbours.
-fn check_services(range: ipnet::IpNet) -> Result<(), Error> {
-    for one in nix::ifaddrs::getifaddrs().map_err(Error::of("the machine's addresses"))? {
+/// Checks that the machine has no address in the Service CIDR. Traffic to unused addresses of that range is rejected,
+/// so the machine would lose its neighbours.
+fn check_service_cidr(range: ipnet::IpNet) -> Result<(), Error> {
+    for one in nix::ifaddrs::getifaddrs().map_err(Error::context("failed to list the machine's addresses"))? {
         let address = one.address.and_then(|address| Some(IpAddr::V4(address.as_sockaddr_in()?.ip())));
         if let Some(address) = address.filter(|address| range.contains(address)) {
             let name = one.interface_name;
@@ -259,39 +286,39 @@ fn check_services(range: ipnet::IpNet) -> Result<(), Error> {
     Ok(())
 }
 
-async fn keep_offer(shared: Arc<Shared>, mtu: u32) {
+async fn run_pod_network_publisher(shared: Arc<ProxyContext>, mtu: u32) {
     let (mut views, mut dns) = (shared.view.subscribe(), None);
     views.mark_changed();
     while views.changed().await.is_ok() {
-        // It is made again when it is deleted.
+        // Keep the last address if the Service is deleted, because it will be recreated.
         dns = views
             .borrow()
             .service("kube-system/kube-dns")
-            .and_then(|service| parsed(&service.cluster_ips).next())
+            .and_then(|service| parse_valid(&service.cluster_ips).next())
             .or(dns);
-        shared.offer(Ok(Offer { mtu: Some(mtu), dns }));
+        shared.publish_pod_network(Ok(PodNetworkSettings { mtu: Some(mtu), dns }));
     }
 }
 
-async fn keep_mesh(shared: Arc<Shared>, mut mesh: Mesh, mut changes: Changes) {
+async fn run_route_sync(shared: Arc<ProxyContext>, mut mesh: PodRouteReconciler, mut changes: HostNetworkWatcher) {
     let mut views = shared.view.subscribe();
     loop {
         let mut view = views.borrow_and_update().clone();
         let unreachable =
             mesh.reconcile(&view).await.map_or_else(|error| vec![error.0], |(_, unreachable)| unreachable);
         for why in &unreachable {
-            shared.problems.say("", "PodNetworkIncomplete", why);
+            shared.problems.report("", "PodNetworkIncomplete", why);
         }
         match &mesh.overlap {
             Some(message) => shared.link.problems.raise(ProblemType::NetworkOverlap, "RangeInUse", message.clone()),
             None => shared.link.problems.clear(ProblemType::NetworkOverlap),
         }
         publish(&shared.wireguard_key, mesh.wireguard_key.clone());
-        tokio::time::sleep(MESH_PAUSE).await;
+        tokio::time::sleep(MIN_ROUTE_SYNC_INTERVAL).await;
         tokio::select! {
             () = changes.next() => {}
-            _ = views.wait_for(|new| new.since(&std::mem::replace(&mut view, new.clone())).any("node/")) => {}
-            () = tokio::time::sleep(RETRY), if !unreachable.is_empty() => {}
+            _ = views.wait_for(|new| new.changes_since(&std::mem::replace(&mut view, new.clone())).any("node/")) => {}
+            () = tokio::time::sleep(RETRY_INTERVAL), if !unreachable.is_empty() => {}
         }
     }
 }
@@ -299,11 +326,11 @@ async fn keep_mesh(shared: Arc<Shared>, mut mesh: Mesh, mut changes: Changes) {
 /// Stops the node's dataplane and removes its table, rules, routes and tunnel from the machine. Its proxy must not run.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// Fails if the dataplane cannot be stopped or the kernel rejects a change.
 pub async fn teardown(config: &Config, pods: ipnet::IpNet) -> Result<(), Error> {
     dataplane::stop(&config.data_dir).await?;
-    let (table, nft) = (table_name(&config.bridge), Nft::default());
-    // Where nft does not work, it has made none.
+    let (table, nft) = (table_name(&config.bridge), NftRunner::default());
+    // If nft does not work here, there is no table to delete.
     if nft.run(&format!("add table ip {table}")).await.is_ok() {
         nft.run(&format!("delete table ip {table}")).await?;
     }
@@ -311,5 +338,5 @@ pub async fn teardown(config: &Config, pods: ipnet::IpNet) -> Result<(), Error> 
     if let Err(error) = crate::firewall::remove(&config.bridge).await {
         tracing::warn!(%error, "failed to remove an exception from the host firewall");
     }
-    Netlink::open()?.clear(&interface_prefix(&config.cluster_id), pods).await
+    RouteNetlink::open()?.clear(&interface_prefix(&config.cluster_id), pods).await
 }

@@ -1,4 +1,5 @@
-//! Listening, on addresses that may not be there yet, and on ports that all nodes of one machine share.
+//! Socket helpers: listening on addresses that may not exist yet and on ports shared by several nodes, dead peer
+//! detection, and connection limits.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,9 +17,10 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::Interval;
 
 const BACKLOG: i32 = 4096;
-/// Out of descriptors, as a rule.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Delay after a failed `accept`, which usually means that the process is out of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// Returns a non-blocking socket bound to `address`, which need not exist yet. `shared` sets `SO_REUSEPORT`.
 pub fn bound(address: SocketAddr, kind: Type, shared: bool) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind.nonblocking(), None)?;
     socket.set_freebind_v4(true)?;
@@ -35,36 +37,41 @@ pub fn listening(address: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
+/// Returns a Tokio TCP listener on `address`, which need not exist yet.
 pub fn tcp(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(listening(address)?.into())
 }
 
+/// Returns a Tokio UDP socket on `address`, which need not exist yet.
 pub fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::from_std(bound(address, Type::DGRAM, false)?.into())
 }
 
-/// Sends at once; while all that was sent has arrived, it breaks after a silence of about three times `patience`.
-fn tune(stream: &TcpStream, patience: Duration) -> io::Result<()> {
+/// Sets `TCP_NODELAY` and TCP keepalive. An idle connection then fails after about three times `interval` without a
+/// response.
+fn set_tcp_options(stream: &TcpStream, interval: Duration) -> io::Result<()> {
     stream.set_nodelay(true)?;
     SockRef::from(stream)
-        .set_tcp_keepalive(&TcpKeepalive::new().with_time(patience).with_interval(patience).with_retries(2))
+        .set_tcp_keepalive(&TcpKeepalive::new().with_time(interval).with_interval(interval).with_retries(2))
 }
 
-/// A connection whose reads fail when the other machine has been silent for about three times the patience, also with data under
-/// way, which the kernel would send again for a quarter of an hour. `TCP_USER_TIMEOUT` would cut off a server that only reads slowly.
-pub struct Watched {
+/// A TCP connection whose reads fail when the peer has not responded for about three keepalive intervals. It also does
+/// so with data in flight, which the kernel would retransmit for 15 minutes. `TCP_USER_TIMEOUT` is not used, because it
+/// would cut off a server that only reads slowly.
+pub struct KeepaliveTcpStream {
     stream: TcpStream,
-    looks: Interval,
+    checks: Interval,
 }
 
-impl Watched {
-    pub fn new(stream: TcpStream, patience: Duration) -> io::Result<Self> {
-        let mut looks = tokio::time::interval_at(tokio::time::Instant::now() + patience, patience);
-        looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        tune(&stream, patience).map(|()| Self { stream, looks })
+impl KeepaliveTcpStream {
+    /// Enables keepalive on `stream`, and checks it for unacknowledged data every `interval`.
+    pub fn new(stream: TcpStream, interval: Duration) -> io::Result<Self> {
+        let mut checks = tokio::time::interval_at(tokio::time::Instant::now() + interval, interval);
+        checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        set_tcp_options(&stream, interval).map(|()| Self { stream, checks })
     }
 
-    fn is_unanswered(&self) -> bool {
+    fn is_peer_unresponsive(&self) -> bool {
         let mut size = size_of::<libc::tcp_info>() as libc::socklen_t;
         // SAFETY: it is integers only, and the kernel writes no more of it than `size`. Where the call fails, all stay 0.
         let info = unsafe {
@@ -78,15 +85,15 @@ impl Watched {
             );
             info
         };
-        info.tcpi_retransmits > 1 && Duration::from_millis(info.tcpi_last_ack_recv.into()) > 2 * self.looks.period()
+        info.tcpi_retransmits > 1 && Duration::from_millis(info.tcpi_last_ack_recv.into()) > 2 * self.checks.period()
     }
 }
 
-impl AsyncRead for Watched {
+impl AsyncRead for KeepaliveTcpStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
-        while read.is_pending() && self.looks.poll_tick(cx).is_ready() {
-            if self.is_unanswered() {
+        while read.is_pending() && self.checks.poll_tick(cx).is_ready() {
+            if self.is_peer_unresponsive() {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
         }
@@ -94,7 +101,7 @@ impl AsyncRead for Watched {
     }
 }
 
-impl AsyncWrite for Watched {
+impl AsyncWrite for KeepaliveTcpStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
@@ -108,34 +115,38 @@ impl AsyncWrite for Watched {
     }
 }
 
-impl Connection for Watched {
+impl Connection for KeepaliveTcpStream {
     fn connected(&self) -> Connected {
         Connected::new()
     }
 }
 
-/// So many things at once, and for one client no more than are still free: none takes all.
+/// Limits concurrent operations fairly: a client gets a permit only while it holds fewer than are still free, so no
+/// client can take all.
 #[derive(Clone)]
-pub struct Seats<K = IpAddr>(Arc<Mutex<(usize, BTreeMap<K, usize>)>>);
+pub struct FairLimiter<K = IpAddr>(Arc<Mutex<(usize, BTreeMap<K, usize>)>>);
 
-pub struct Seat<K: Clone + Ord = IpAddr>(Seats<K>, K);
+/// One slot of a `FairLimiter`, released on drop.
+pub struct FairLimiterPermit<K: Clone + Ord = IpAddr>(FairLimiter<K>, K);
 
-impl<K: Clone + Ord> Seats<K> {
+impl<K: Clone + Ord> FairLimiter<K> {
+    /// Creates a limiter with `count` permits.
     pub fn new(count: usize) -> Self {
         Self(Arc::new(Mutex::new((count, BTreeMap::new()))))
     }
 
-    pub fn take(&self, client: K) -> Option<Seat<K>> {
+    /// Returns a permit for `client`, or `None` if the client already has its fair share.
+    pub fn try_acquire(&self, client: K) -> Option<FairLimiterPermit<K>> {
         let (free, taken) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         (taken.get(&client).unwrap_or(&0) < free).then(|| {
             *free -= 1;
             *taken.entry(client.clone()).or_default() += 1;
-            Seat(self.clone(), client)
+            FairLimiterPermit(self.clone(), client)
         })
     }
 }
 
-impl<K: Clone + Ord> Drop for Seat<K> {
+impl<K: Clone + Ord> Drop for FairLimiterPermit<K> {
     fn drop(&mut self) {
         let (free, taken) = &mut *self.0.0.lock().unwrap_or_else(PoisonError::into_inner);
         *free += 1;
@@ -145,27 +156,30 @@ impl<K: Clone + Ord> Drop for Seat<K> {
     }
 }
 
-/// A task for each connection; one without a seat is closed. How one ends concerns only its client.
-pub async fn serve<F>(listener: TcpListener, connections_max: usize, serve: impl Fn(TcpStream) -> F)
+/// Accepts connections forever and serves each in its own task. A connection over the limit is closed, and each
+/// connection's result is ignored.
+pub async fn serve<F>(listener: TcpListener, max_connections: usize, serve: impl Fn(TcpStream) -> F)
 where
     F: Future + Send + 'static,
 {
-    let seats = Seats::new(connections_max);
+    let limiter = FairLimiter::new(max_connections);
     loop {
         match listener.accept().await {
             Ok((stream, client)) => {
-                let (Some(seat), Ok(())) = (seats.take(client.ip()), tune(&stream, Duration::from_secs(30))) else {
+                let (Some(permit), Ok(())) =
+                    (limiter.try_acquire(client.ip()), set_tcp_options(&stream, Duration::from_secs(30)))
+                else {
                     continue;
                 };
                 let served = serve(stream);
                 tokio::spawn(async move {
                     served.await;
-                    drop(seat);
+                    drop(permit);
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tracing::warn!(%error, "failed to accept a connection");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
@@ -177,7 +191,7 @@ async fn a_request_to_a_machine_that_has_died_fails() {
     let listener = tcp((std::net::Ipv4Addr::LOCALHOST, 0).into()).unwrap();
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (mut client, (server, _)) =
-        (Watched::new(stream, Duration::from_secs(1)).unwrap(), listener.accept().await.unwrap());
+        (KeepaliveTcpStream::new(stream, Duration::from_secs(1)).unwrap(), listener.accept().await.unwrap());
     let drop_all = socket2::SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, 0);
     SockRef::from(&server).attach_filter(&[drop_all]).unwrap();
     client.write_all(b"?").await.unwrap();

@@ -1,4 +1,5 @@
-//! What this node sent to each pod of each Service: the kernel's counters and the Ingress proxy's, for the masters and `/metrics`.
+//! Measures this node's traffic to each pod of each Service, from the kernel's and the Ingress proxy's counters, for
+//! the masters and `/metrics`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -10,53 +11,61 @@ use rpc::pb::{self, feed_item::Item};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::feed::network_state::{NetworkState, ServiceIndexKey};
 use crate::kernel::netfilter;
-use crate::run::{Shared, blocking};
-use crate::tables::{COUNTERS, Place, table_name};
-use crate::view::{Handle, View};
+use crate::run::{ProxyContext, blocking};
+use crate::tables::{COUNTERS, NodeNetworkConfig, table_name};
 
-const EVERY: Duration = Duration::from_secs(3);
+const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a measurement waits for the dataplane's counts. Later ones go into the next.
 const COLLECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The first three in the order of [`COUNTERS`].
+/// The quantities that are counted for each Service and pod. The first three are in the order of [`COUNTERS`].
 #[derive(Clone, Copy)]
-pub enum Count {
+pub enum TrafficMetric {
+    /// Number of new connections.
     Connections,
+    /// Bytes that the pod received.
     ReceivedBytes,
+    /// Bytes that the pod sent.
     SentBytes,
+    /// Number of HTTP requests through the Ingress proxy.
     Requests,
+    /// Total latency of the Ingress proxy's requests, in microseconds.
     LatencyMicros,
 }
 
-/// Of each [`Count`]: its metric, and how many make one of that.
+/// For each `TrafficMetric`, its Prometheus name and the divisor that converts a count to the exported unit.
 const METRICS: [(&str, f64); 5] =
     [("connections", 1.0), ("received_bytes", 1.0), ("sent_bytes", 1.0), ("requests", 1.0), ("request_seconds", 1e6)];
 
-/// By Service and pod.
-type Flows<T> = BTreeMap<(String, String), T>;
+/// A map keyed by Service name and pod name.
+type ByServiceAndPod<T> = BTreeMap<(String, String), T>;
 
+/// The atomic counters of one Service and pod, indexed by `TrafficMetric`.
 #[derive(Default)]
-pub struct Tally([AtomicU64; 5]);
+pub struct TrafficCounters([AtomicU64; 5]);
 
-impl Tally {
-    pub fn add(&self, count: Count, amount: u64) {
+impl TrafficCounters {
+    /// Adds `amount` to one counter.
+    pub fn add(&self, count: TrafficMetric, amount: u64) {
         self.0[count as usize].fetch_add(amount, Ordering::Relaxed);
     }
 }
 
-/// The Ingress proxy's.
+/// The Ingress proxy's traffic counters, by Service and pod.
 #[derive(Default)]
-pub struct Requests {
-    tallies: Mutex<Flows<Arc<Tally>>>,
+pub struct IngressTrafficCounters {
+    by_pod: Mutex<ByServiceAndPod<Arc<TrafficCounters>>>,
     /// Asks the supervisor to fetch the dataplane's counts.
     pub collection_requested: Notify,
     collected: Notify,
 }
 
-impl Requests {
-    pub fn tally(&self, service: &str, pod: &str) -> Arc<Tally> {
-        self.tallies
+impl IngressTrafficCounters {
+    /// Returns the counters of a Service's pod, and creates them if necessary.
+    pub fn counters(&self, service: &str, pod: &str) -> Arc<TrafficCounters> {
+        self.by_pod
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .entry((service.into(), pod.into()))
@@ -67,12 +76,12 @@ impl Requests {
     /// Adds the counts that the dataplane reported.
     pub fn add_collected(&self, flows: Vec<pb::Flow>) {
         for flow in flows {
-            let tally = self.tally(&format!("{}/{}", flow.namespace, flow.service), &flow.pod);
-            tally.add(Count::Connections, flow.connections);
-            tally.add(Count::ReceivedBytes, flow.received_bytes);
-            tally.add(Count::SentBytes, flow.sent_bytes);
-            tally.add(Count::Requests, flow.requests);
-            tally.add(Count::LatencyMicros, flow.latency_us);
+            let counters = self.counters(&format!("{}/{}", flow.namespace, flow.service), &flow.pod);
+            counters.add(TrafficMetric::Connections, flow.connections);
+            counters.add(TrafficMetric::ReceivedBytes, flow.received_bytes);
+            counters.add(TrafficMetric::SentBytes, flow.sent_bytes);
+            counters.add(TrafficMetric::Requests, flow.requests);
+            counters.add(TrafficMetric::LatencyMicros, flow.latency_us);
         }
         self.collected.notify_waiters();
     }
@@ -85,12 +94,12 @@ impl Requests {
         let _ = tokio::time::timeout(COLLECT_TIMEOUT, collected).await;
     }
 
-    /// Since the last time.
-    pub fn take(&self) -> Flows<[u64; 5]> {
-        let mut taken = Flows::new();
-        self.tallies.lock().unwrap_or_else(PoisonError::into_inner).retain(|flow, tally| {
-            let in_use = Arc::strong_count(tally) > 1;
-            taken.insert(flow.clone(), tally.0.each_ref().map(|count| count.swap(0, Ordering::Relaxed)));
+    /// Returns the counts since the previous call, and resets the counters.
+    pub fn take(&self) -> ByServiceAndPod<[u64; 5]> {
+        let mut taken = ByServiceAndPod::new();
+        self.by_pod.lock().unwrap_or_else(PoisonError::into_inner).retain(|flow, counters| {
+            let in_use = Arc::strong_count(counters) > 1;
+            taken.insert(flow.clone(), counters.0.each_ref().map(|count| count.swap(0, Ordering::Relaxed)));
             in_use
         });
         taken
@@ -98,27 +107,28 @@ impl Requests {
 }
 
 #[derive(Default)]
-struct Meter {
-    /// The kernel's counters as they were read last.
-    read: BTreeMap<(usize, SocketAddr, IpAddr), u64>,
-    totals: Flows<[u64; 5]>,
+struct TrafficMeter {
+    /// The kernel's counter values at the last reading.
+    last_values: BTreeMap<(usize, SocketAddr, IpAddr), u64>,
+    totals: ByServiceAndPod<[u64; 5]>,
 }
 
-pub async fn run(shared: Arc<Shared>, place: Place) {
-    let (mut meter, mut since) = (Meter::default(), Instant::now());
+/// Measures traffic periodically, and publishes it for the masters and as Prometheus metrics.
+pub async fn run(shared: Arc<ProxyContext>, network: NodeNetworkConfig) {
+    let (mut meter, mut since) = (TrafficMeter::default(), Instant::now());
     loop {
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(MEASUREMENT_INTERVAL).await;
         shared.requests.collect().await;
         let window_ms =
             std::mem::replace(&mut since, Instant::now()).elapsed().as_millis().try_into().unwrap_or(u32::MAX);
-        let (shared, place) = (shared.clone(), place.clone());
+        let (shared, network) = (shared.clone(), network.clone());
         meter = blocking(move || {
             let (view, mut flows) = (shared.view.borrow().clone(), shared.requests.take());
-            if let Err(error) = meter.read_kernel(&place, &view, &mut flows) {
-                tracing::debug!(%error, "traffic is not counted");
+            if let Err(error) = meter.read_kernel(&network, &view, &mut flows) {
+                tracing::debug!(%error, "failed to read traffic counters");
             }
             if !flows.is_empty() {
-                shared.link.metrics.send_replace(meter.total(&view, &flows));
+                shared.link.metrics.send_replace(meter.update_and_render(&view, &flows));
             }
             shared
                 .traffic
@@ -145,34 +155,41 @@ pub fn to_wire(((service, pod), counts): ((String, String), [u64; 5])) -> pb::Fl
     }
 }
 
-fn flow_of(view: &View, frontend: SocketAddr, backend: IpAddr) -> Option<(String, String)> {
+fn service_and_pod(view: &NetworkState, frontend: SocketAddr, backend: IpAddr) -> Option<(String, String)> {
     let has_port = |item: &Item| matches!(item, Item::Service(one) if one.ports.iter().any(|one| one.port == u32::from(frontend.port())));
-    let by_address = view.found(Handle::Address(frontend.ip())).find(|(_, item)| has_port(item));
-    let (service, _) = by_address.or_else(|| view.found(Handle::NodePort(frontend.port().into())).next())?;
+    let by_address = view.lookup(ServiceIndexKey::Address(frontend.ip())).find(|(_, item)| has_port(item));
+    let (service, _) = by_address.or_else(|| view.lookup(ServiceIndexKey::NodePort(frontend.port().into())).next())?;
     let pod = view.endpoints_at(backend).find(|(of, _)| *of == service).map(|(_, endpoint)| endpoint.pod.clone());
     Some((service.to_owned(), pod.unwrap_or_default()))
 }
 
-impl Meter {
-    fn read_kernel(&mut self, place: &Place, view: &View, flows: &mut Flows<[u64; 5]>) -> std::io::Result<()> {
+impl TrafficMeter {
+    fn read_kernel(
+        &mut self,
+        network: &NodeNetworkConfig,
+        view: &NetworkState,
+        flows: &mut ByServiceAndPod<[u64; 5]>,
+    ) -> std::io::Result<()> {
         let mut now = BTreeMap::new();
         for (count, set) in COUNTERS.into_iter().enumerate() {
-            for counter in netfilter::counters(&table_name(&place.bridge), set)? {
-                let value = if count == Count::Connections as usize { counter.packets } else { counter.bytes };
+            for counter in netfilter::counters(&table_name(&network.bridge), set)? {
+                let value = if count == TrafficMetric::Connections as usize { counter.packets } else { counter.bytes };
                 now.insert((count, counter.frontend, counter.backend), value);
             }
         }
-        let before = std::mem::replace(&mut self.read, now);
-        // Each table of a machine sees all its packets: the first living node speaks for them.
-        let mut earlier = view.nodes("").take_while(|(name, _)| *name != place.node);
-        if before == self.read || earlier.any(|(name, node)| node.ready && view.share_machine(name, &place.node)) {
+        let before = std::mem::replace(&mut self.last_values, now);
+        // Every table on a machine sees all of its packets, so only the first ready node of the machine reports them.
+        let mut earlier = view.nodes("").take_while(|(name, _)| *name != network.node);
+        if before == self.last_values
+            || earlier.any(|(name, node)| node.ready && view.share_machine(name, &network.node))
+        {
             return Ok(());
         }
-        for (key @ (count, frontend, backend), value) in &self.read {
-            // Less than before: the table was written anew.
+        for (key @ (count, frontend, backend), value) in &self.last_values {
+            // A lower value than before means that the table was replaced.
             let more = value.checked_sub(before.get(key).copied().unwrap_or(0)).unwrap_or(*value);
             if more > 0
-                && let Some(flow) = flow_of(view, *frontend, *backend)
+                && let Some(flow) = service_and_pod(view, *frontend, *backend)
             {
                 flows.entry(flow).or_default()[*count] += more;
             }
@@ -180,8 +197,9 @@ impl Meter {
         Ok(())
     }
 
-    /// Written here and not through the process's recorder, which would keep the series of every pod that ever was.
-    fn total(&mut self, view: &View, flows: &Flows<[u64; 5]>) -> String {
+    /// Adds `flows` to the totals and renders them in Prometheus text format. The process's metrics recorder is not
+    /// used, because it would keep the series of deleted pods forever.
+    fn update_and_render(&mut self, view: &NetworkState, flows: &ByServiceAndPod<[u64; 5]>) -> String {
         for (flow, counts) in flows {
             self.totals
                 .entry(flow.clone())
@@ -192,10 +210,10 @@ impl Meter {
         }
         let mut pods = BTreeMap::<String, BTreeSet<&str>>::new();
         self.totals.retain(|(service, pod), _| {
-            let present = || {
+            let current = || {
                 view.endpoints(service).map(|one| one.pod.as_str()).chain(view.service(service).map(|_| "")).collect()
             };
-            pods.entry(service.clone()).or_insert_with(present).contains(pod.as_str())
+            pods.entry(service.clone()).or_insert_with(current).contains(pod.as_str())
         });
         let mut text = String::new();
         for (count, (name, unit)) in METRICS.into_iter().enumerate() {

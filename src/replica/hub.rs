@@ -1,32 +1,33 @@
-//! Who wakes up for which change.
+//! Wakes the watchers that an applied change concerns.
 //!
-//! A watcher waits on one topic, the narrowest it asked for; a publisher wakes the topics of its events and nobody else.
-//! Nothing is queued here: who wakes up reads the events from the root, from its own position.
+//! A watcher waits on the narrowest topic that covers its filter, and a publisher wakes only the topics of its events.
+//! Nothing is queued: a woken watcher reads the events after its own position from the state.
 //!
-//! **Invariant:** no lost wake-up. A waiter enables its wait before it reads the root; a publisher stores the root before
-//! it wakes.
+//! **Invariant:** no wake-up is lost. A watcher registers before it reads the state, and a publisher stores the state
+//! before it wakes watchers.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use state::{Event, Topic};
+use state::{ChangeEvent, WatchTopic};
 use tokio::sync::Notify;
 
-/// Per topic, how many wait and where.
-type Topics = HashMap<Topic, (usize, Arc<Notify>)>;
+/// The number of subscribers and the shared notifier of each watch topic.
+type TopicSubscribers = HashMap<WatchTopic, (usize, Arc<Notify>)>;
 
-/// The meeting point of one member's publisher and its watchers.
+/// Notifies a member's watchers when events of their topic are applied.
 #[derive(Clone, Debug, Default)]
-pub struct Hub(Arc<Mutex<Topics>>);
+pub struct WatchHub(Arc<Mutex<TopicSubscribers>>);
 
-impl Hub {
+impl WatchHub {
+    /// Creates a watch hub without subscribers.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Wakes the watchers of these events. To be called after the root that contains them is published.
-    pub fn publish(&self, events: &[Arc<Event>]) {
+    /// Wakes the watchers of these events. Call it after publishing the state that contains them.
+    pub fn publish(&self, events: &[Arc<ChangeEvent>]) {
         if events.is_empty() {
             return;
         }
@@ -42,44 +43,44 @@ impl Hub {
         }
     }
 
-    /// Wakes every watcher: for a root that was replaced as a whole, as by a snapshot.
+    /// Wakes every watcher. Call it after replacing the whole state, for example from a snapshot.
     pub fn publish_all(&self) {
         self.topics().values().for_each(|(_, notify)| notify.notify_waiters());
     }
 
-    pub(crate) fn subscribe(&self, topic: Topic) -> Subscription {
+    pub(crate) fn subscribe(&self, topic: WatchTopic) -> TopicSubscription {
         let mut topics = self.topics();
         let (waiting, notify) = topics.entry(topic).or_default();
         *waiting += 1;
-        Subscription { hub: self.clone(), topic, notify: notify.clone() }
+        TopicSubscription { hub: self.clone(), topic, notify: notify.clone() }
     }
 
-    /// How many topics somebody listens to.
+    /// Returns the number of topics that have at least one subscriber.
     #[cfg(test)]
-    pub(crate) fn listened(&self) -> usize {
+    pub(crate) fn subscribed_topics(&self) -> usize {
         self.topics().len()
     }
 
-    fn topics(&self) -> std::sync::MutexGuard<'_, Topics> {
+    fn topics(&self) -> std::sync::MutexGuard<'_, TopicSubscribers> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A place among those who wait on a topic; given up when dropped.
+/// A watcher's registration for one topic of the watch hub. Dropping it unsubscribes.
 #[derive(Debug)]
-pub(crate) struct Subscription {
-    hub: Hub,
-    topic: Topic,
+pub(crate) struct TopicSubscription {
+    hub: WatchHub,
+    topic: WatchTopic,
     notify: Arc<Notify>,
 }
 
-impl Subscription {
+impl TopicSubscription {
     pub(crate) fn notify(&self) -> &Notify {
         &self.notify
     }
 }
 
-impl Drop for Subscription {
+impl Drop for TopicSubscription {
     fn drop(&mut self) {
         let mut topics = self.hub.topics();
         if let Entry::Occupied(mut entry) = topics.entry(self.topic) {

@@ -1,9 +1,9 @@
-//! The handle to the replicated state that every other part uses: propose, read, root, watch, leadership.
+//! The handle through which all other components use the replicated state: propose, read, watch and leadership.
 //!
-//! What stands behind it is `consensus` (Raft over RocksDB) in a master, or [`memory`] (one member, nothing stored) in
-//! other crates' tests. This crate knows neither Raft nor storage nor HTTP.
+//! In a master it is backed by `consensus` (Raft over RocksDB); in other crates' tests by [`memory`] (one member,
+//! nothing persisted). This crate does not depend on Raft, storage or HTTP.
 //!
-//! **Invariant:** readers never wait for writers: a root is one immutable state, taken with one atomic load.
+//! **Invariant:** readers never wait for writers. A reader gets an immutable state with one atomic load.
 
 pub mod hub;
 pub mod memory;
@@ -14,110 +14,129 @@ mod tests;
 
 use std::sync::Arc;
 
-use state::{Command, Outcome, Revision, State};
+use state::{Command, CommandOutcome, Revision, State};
 use tokio::sync::watch::Receiver;
 
-use crate::hub::Hub;
-use crate::watch::{Filter, Watcher};
+use crate::hub::WatchHub;
+use crate::watch::{StateWatcher, WatchFilter};
 
+/// The ID of a Raft member. IDs are never reused.
 pub type MemberId = u64;
+/// A Raft term number.
 pub type Term = u64;
 
-/// Why a proposal or read got no answer, named for what the caller can do.
+/// The reason a proposal or read failed. Variants are named for what the caller can do next.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
-    /// It certainly entered no log: try again, here or elsewhere (503 with Retry-After).
+    /// The request certainly did not enter the Raft log, so it can be retried on any master (HTTP 503 with
+    /// `Retry-After`).
     #[error("no leader can be reached: {0}")]
     Unavailable(String),
-    /// It may or may not take effect (504 without Retry-After).
+    /// The proposal may or may not take effect (HTTP 504 without `Retry-After`).
     #[error("the outcome is unknown: {0}")]
     Unknown(String),
-    /// `propose_as_leader` on a member that does not lead that term (any more).
+    /// `propose_as_leader` was called on a member that is not the leader of that term.
     #[error("this master does not lead term {0}")]
     Deposed(Term),
-    /// The command exceeds the size of a batch, or the store its quota.
+    /// The command exceeds the batch size limit, or the store exceeds its quota.
     #[error("too large: {0}")]
     TooLarge(String),
 }
 
-/// Who leads, as this member knows it.
+/// One member's view of the current Raft leader and term.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Leadership {
+pub struct LeadershipStatus {
+    /// ID of the current leader, if this member knows one.
     pub leader: Option<MemberId>,
+    /// Current Raft term as seen by this member.
     pub term: Term,
-    /// `Some(term)` while this member leads: committed vote, a quorum acknowledged within the lease, and the state has
-    /// applied that term's first entry.
+    /// `Some(term)` while this member is the leader: its vote is committed, a quorum has acknowledged it within the
+    /// lease, and it has applied the term's first entry.
     pub leading: Option<Term>,
-    /// A leader was confirmed within the last 10 s, and everything that was committed at start has been applied.
+    /// Whether this member may serve requests: it confirmed a leader within the last 10 s and has applied everything
+    /// that was committed when it started.
     pub serving: bool,
 }
 
-/// What stands behind a [`Replica`].
+/// The implementation behind a [`Replica`]: Raft in a master, or an in-memory store in tests.
 #[async_trait::async_trait]
-pub trait Backend: Send + Sync + 'static {
-    /// See [`Replica::propose`].
-    async fn propose(&self, command: Command) -> Result<Outcome, Error>;
-    /// See [`Replica::propose_as_leader`].
-    async fn propose_as_leader(&self, term: Term, command: Command) -> Result<Outcome, Error>;
-    /// See [`Replica::read`].
+pub trait ReplicaBackend: Send + Sync + 'static {
+    /// Proposes a command through the current leader; see [`Replica::propose`].
+    async fn propose(&self, command: Command) -> Result<CommandOutcome, Error>;
+    /// Proposes a command only if this member leads `term`; see [`Replica::propose_as_leader`].
+    async fn propose_as_leader(&self, term: Term, command: Command) -> Result<CommandOutcome, Error>;
+    /// Performs a linearizable read; see [`Replica::read`].
     async fn read(&self) -> Result<Arc<State>, Error>;
-    /// See [`Replica::root`].
-    fn root(&self) -> Arc<State>;
-    /// Where watchers wait. The backend publishes every applied event there, after the root.
-    fn hub(&self) -> &Hub;
-    /// The revision of the newest published root; changes after the root is published.
+    /// Returns the latest locally applied state, which may lag behind the leader.
+    fn local_state(&self) -> Arc<State>;
+    /// Returns the hub on which watchers wait. The backend publishes each event there after publishing the state that
+    /// contains it.
+    fn hub(&self) -> &WatchHub;
+    /// Subscribes to the revision of the latest published state. The value changes after the state is published.
     fn applied(&self) -> Receiver<Revision>;
-    /// Changes of leadership.
-    fn leadership(&self) -> Receiver<Leadership>;
+    /// Subscribes to changes of this member's leadership status.
+    fn leadership(&self) -> Receiver<LeadershipStatus>;
 }
 
-/// A cheaply cloned handle to one member of the replicated store.
+/// A handle to one member of the replicated store. Cloning it is cheap.
 #[derive(Clone)]
-pub struct Replica(Arc<dyn Backend>);
+pub struct Replica(Arc<dyn ReplicaBackend>);
 
 impl Replica {
-    pub fn new(backend: Arc<dyn Backend>) -> Self {
+    /// Creates a replica handle for the given backend.
+    pub fn new(backend: Arc<dyn ReplicaBackend>) -> Self {
         Self(backend)
     }
 
-    /// Proposes through whichever member leads, and returns when the outcome is applied to the local root (read your
-    /// writes). If the leader is lost meanwhile it proposes again under the same proposal id. An empty `proposal` is
-    /// given a fresh id.
-    pub async fn propose(&self, command: Command) -> Result<Outcome, Error> {
+    /// Proposes a command through the current leader and returns once it is applied locally (read-your-writes). If the
+    /// leader is lost meanwhile, the command is proposed again under the same proposal ID. A command without an ID is
+    /// given a new one.
+    ///
+    /// # Errors
+    /// Fails if no leader is reachable, the command is too large, or its outcome is unknown. A rejected command is an
+    /// `Ok` outcome.
+    pub async fn propose(&self, command: Command) -> Result<CommandOutcome, Error> {
         self.0.propose(command).await
     }
 
-    /// Proposes on this member only, stamped with `term`; for the loops of a leader.
-    pub async fn propose_as_leader(&self, term: Term, command: Command) -> Result<Outcome, Error> {
+    /// Proposes a command stamped with `term` on this member, without forwarding. Leader-only tasks use it, so that a
+    /// deposed leader writes nothing.
+    ///
+    /// # Errors
+    /// Returns [`Error::Deposed`] if this member does not lead `term`; otherwise fails like [`Self::propose`].
+    pub async fn propose_as_leader(&self, term: Term, command: Command) -> Result<CommandOutcome, Error> {
         self.0.propose_as_leader(term, command).await
     }
 
-    /// A linearizable read: a root that contains every write acknowledged before this call began.
+    /// Performs a linearizable read: returns a state that contains every write acknowledged before the call.
+    ///
+    /// # Errors
+    /// Returns [`Error::Unavailable`] if no leader can confirm the read.
     pub async fn read(&self) -> Result<Arc<State>, Error> {
         self.0.read().await
     }
 
-    /// The local root: immediate, possibly behind.
-    pub fn root(&self) -> Arc<State> {
-        self.0.root()
+    /// Returns the latest locally applied state without waiting. It may lag behind the leader.
+    pub fn local_state(&self) -> Arc<State> {
+        self.0.local_state()
     }
 
-    /// Follows the changes after a revision, usually that of a list; see [`Watcher`].
-    pub fn watch(&self, filter: Filter, after: Revision) -> Watcher {
-        Watcher::new(self.clone(), filter, after)
+    /// Starts a watch for changes that match `filter` after a revision, usually the revision of a list.
+    pub fn watch(&self, filter: WatchFilter, after: Revision) -> StateWatcher {
+        StateWatcher::new(self.clone(), filter, after)
     }
 
-    pub(crate) fn hub(&self) -> &Hub {
+    pub(crate) fn hub(&self) -> &WatchHub {
         self.0.hub()
     }
 
-    /// The revision of the newest published root; changes after the root is published.
+    /// Subscribes to the revision of the latest published state. The value changes after the state is published.
     pub fn applied(&self) -> Receiver<Revision> {
         self.0.applied()
     }
 
-    /// Who leads, and changes of it.
-    pub fn leadership(&self) -> Receiver<Leadership> {
+    /// Subscribes to this member's view of the Raft leader and term.
+    pub fn leadership(&self) -> Receiver<LeadershipStatus> {
         self.0.leadership()
     }
 }

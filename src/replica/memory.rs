@@ -1,97 +1,97 @@
-//! A replica of one member that stores nothing: for the tests of every crate above this one.
+//! An in-memory, single-member replica for the tests of other crates.
 //!
-//! A proposal is applied at once, in the entry after the last, and published as `consensus` does it: root, then applied
-//! revision, then the hub. [`Controls`] take leadership away and hold proposals up. Fresh proposal ids are counted, not
-//! drawn, so a test repeats exactly.
+//! A proposal is applied immediately as the next log entry and published in the same order as in `consensus`: state,
+//! applied revision, watch hub. [`ReplicaTestControls`] can remove leadership and pause proposals. Proposal IDs come
+//! from a counter, so tests are reproducible.
 //!
-//! **Invariant:** leads term 1 from the start, unless told otherwise.
+//! **Invariant:** the member leads from the start (term 1 for an empty state) until a test changes that.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use state::{Command, EntryId, Outcome, ProposalId, Revision, State};
+use state::{Command, CommandOutcome, ProposalId, RaftEntryId, Revision, State};
 use tokio::sync::watch;
 
-use crate::hub::Hub;
-use crate::{Backend, Error, Leadership, MemberId, Replica, Term};
+use crate::hub::WatchHub;
+use crate::{Error, LeadershipStatus, MemberId, Replica, ReplicaBackend, Term};
 
-/// The id of the only member.
+/// Member ID of the in-memory replica's only member.
 pub const MEMBER: MemberId = 1;
 
-/// A member with an empty state.
+/// Starts an in-memory replica with an empty state.
 pub fn start() -> Replica {
     start_with(State::default())
 }
 
-/// A member that begins with `state`.
+/// Starts an in-memory replica with the given initial state.
 pub fn start_with(state: State) -> Replica {
     start_controlled(state).0
 }
 
-/// A member and what a test may do to it.
-pub fn start_controlled(state: State) -> (Replica, Controls) {
+/// Starts an in-memory replica and returns it with the controls that let a test pause or depose it.
+pub fn start_controlled(state: State) -> (Replica, ReplicaTestControls) {
     let term = state.applied().term.max(1);
-    let memory = Arc::new(Memory {
-        hub: Hub::new(),
+    let memory = Arc::new(InMemoryBackend {
+        hub: WatchHub::new(),
         applied: watch::Sender::new(state.revision()),
-        root: ArcSwap::from_pointee(state.clone()),
-        writer: Mutex::new(Writer { state, fresh: 0 }),
-        leadership: watch::Sender::new(led_by(Some(term), term)),
+        published: ArcSwap::from_pointee(state.clone()),
+        writer: Mutex::new(InMemoryWriter { state, last_proposal_id: 0 }),
+        leadership: watch::Sender::new(leadership_status(Some(term), term)),
         paused: watch::Sender::new(false),
     });
-    (Replica::new(memory.clone()), Controls(memory))
+    (Replica::new(memory.clone()), ReplicaTestControls(memory))
 }
 
-/// What a test may do to a member in memory.
+/// Lets a test change the leadership of an in-memory replica and pause its proposals and reads.
 #[derive(Clone)]
-pub struct Controls(Arc<Memory>);
+pub struct ReplicaTestControls(Arc<InMemoryBackend>);
 
-impl Controls {
-    /// From now on this member leads `term`.
+impl ReplicaTestControls {
+    /// Makes the in-memory member the leader of `term`.
     pub fn lead(&self, term: Term) {
-        self.0.leadership.send_replace(led_by(Some(term), term));
+        self.0.leadership.send_replace(leadership_status(Some(term), term));
     }
 
-    /// From now on nobody is known to lead: proposals and reads are refused as unavailable.
+    /// Leaves the replica without a leader, so that proposals and reads fail as unavailable.
     pub fn depose(&self) {
-        self.0.leadership.send_modify(|leadership| *leadership = led_by(None, leadership.term));
+        self.0.leadership.send_modify(|leadership| *leadership = leadership_status(None, leadership.term));
     }
 
-    /// From now on proposals and reads wait.
+    /// Blocks proposals and reads until [`Self::resume`] is called.
     pub fn pause(&self) {
         self.0.paused.send_replace(true);
     }
 
-    /// Lets go what [`Self::pause`] holds up.
+    /// Unblocks the proposals and reads that [`Self::pause`] blocked.
     pub fn resume(&self) {
         self.0.paused.send_replace(false);
     }
 }
 
-fn led_by(leading: Option<Term>, term: Term) -> Leadership {
-    Leadership { leader: leading.map(|_| MEMBER), term, leading, serving: leading.is_some() }
+fn leadership_status(leading: Option<Term>, term: Term) -> LeadershipStatus {
+    LeadershipStatus { leader: leading.map(|_| MEMBER), term, leading, serving: leading.is_some() }
 }
 
-struct Memory {
-    hub: Hub,
-    root: ArcSwap<State>,
+struct InMemoryBackend {
+    hub: WatchHub,
+    published: ArcSwap<State>,
     applied: watch::Sender<Revision>,
-    /// Held by whoever changes the root.
-    writer: Mutex<Writer>,
-    leadership: watch::Sender<Leadership>,
+    /// Serializes writes. Locked while a command is applied and published.
+    writer: Mutex<InMemoryWriter>,
+    leadership: watch::Sender<LeadershipStatus>,
     paused: watch::Sender<bool>,
 }
 
-struct Writer {
-    /// The newest root is a clone of it.
+struct InMemoryWriter {
+    /// The mutable state, of which the published state is a clone.
     state: State,
-    /// Counts fresh proposal ids.
-    fresh: ProposalId,
+    /// Counter from which proposal IDs are generated.
+    last_proposal_id: ProposalId,
 }
 
-impl Memory {
-    async fn not_paused(&self) {
+impl InMemoryBackend {
+    async fn wait_until_resumed(&self) {
         // The sender lives in `self`, so waiting cannot fail.
         let _ = self.paused.subscribe().wait_for(|paused| !paused).await;
     }
@@ -100,9 +100,9 @@ impl Memory {
         self.leadership.borrow().leading.ok_or_else(|| Error::Unavailable("no leader".into()))
     }
 
-    fn apply(&self, term: Term, mut command: Command) -> Outcome {
+    fn apply(&self, term: Term, mut command: Command) -> CommandOutcome {
         let mut writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
-        let Writer { state, fresh } = &mut *writer;
+        let InMemoryWriter { state, last_proposal_id: fresh } = &mut *writer;
         if command.proposal.is_empty() {
             *fresh += 1;
             while state.outcome_of(*fresh).is_some() {
@@ -110,10 +110,10 @@ impl Memory {
             }
             command.proposal = Bytes::copy_from_slice(&fresh.to_be_bytes());
         }
-        let entry = EntryId { term, index: state.applied().index + 1 };
+        let entry = RaftEntryId { term, index: state.applied().index + 1 };
         let applied = state.apply(entry, &command);
         let revision = state.revision();
-        self.root.store(Arc::new(state.clone()));
+        self.published.store(Arc::new(state.clone()));
         self.applied.send_replace(revision);
         self.hub.publish(&applied.events);
         applied.outcome
@@ -121,14 +121,14 @@ impl Memory {
 }
 
 #[async_trait::async_trait]
-impl Backend for Memory {
-    async fn propose(&self, command: Command) -> Result<Outcome, Error> {
-        self.not_paused().await;
+impl ReplicaBackend for InMemoryBackend {
+    async fn propose(&self, command: Command) -> Result<CommandOutcome, Error> {
+        self.wait_until_resumed().await;
         Ok(self.apply(self.term()?, command))
     }
 
-    async fn propose_as_leader(&self, term: Term, mut command: Command) -> Result<Outcome, Error> {
-        self.not_paused().await;
+    async fn propose_as_leader(&self, term: Term, mut command: Command) -> Result<CommandOutcome, Error> {
+        self.wait_until_resumed().await;
         if self.leadership.borrow().leading != Some(term) {
             return Err(Error::Deposed(term));
         }
@@ -137,16 +137,16 @@ impl Backend for Memory {
     }
 
     async fn read(&self) -> Result<Arc<State>, Error> {
-        self.not_paused().await;
+        self.wait_until_resumed().await;
         self.term()?;
-        Ok(self.root())
+        Ok(self.local_state())
     }
 
-    fn root(&self) -> Arc<State> {
-        self.root.load_full()
+    fn local_state(&self) -> Arc<State> {
+        self.published.load_full()
     }
 
-    fn hub(&self) -> &Hub {
+    fn hub(&self) -> &WatchHub {
         &self.hub
     }
 
@@ -154,7 +154,7 @@ impl Backend for Memory {
         self.applied.subscribe()
     }
 
-    fn leadership(&self) -> watch::Receiver<Leadership> {
+    fn leadership(&self) -> watch::Receiver<LeadershipStatus> {
         self.leadership.subscribe()
     }
 }

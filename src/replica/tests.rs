@@ -1,82 +1,83 @@
-//! The replica in memory, the hub and its watchers. Whether something is waiting is asked by polling once, never by time.
+//! Tests of the in-memory replica, the watch hub and watchers. They check for waiting by polling once, never with
+//! timers.
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use proptest::prelude::*;
-use state::{Command, Compact, Expect, Header, Key, Op, Put, Refusal, State, op};
+use state::{ApplyError, Command, CommandOp, CompactOp, Key, Precondition, PutOp, RecordHeader, State, op};
 
-use crate::watch::{BATCH_EVENTS_MAX, Batch, Filter, Watcher};
+use crate::watch::{MAX_BATCH_EVENTS, StateWatcher, WatchBatch, WatchFilter};
 use crate::{Error, Replica, memory};
 
-fn put(key: Key, node: &str, body: u64) -> Op {
-    let header = Header { node: node.into(), ..Header::default() };
-    Op::put(Put { key, header, body: body.to_string().into(), ..Put::default() })
+fn put(key: Key, node: &str, body: u64) -> CommandOp {
+    let header = RecordHeader { node: node.into(), ..RecordHeader::default() };
+    CommandOp::put(PutOp { key, header, body: body.to_string().into(), ..PutOp::default() })
 }
 
-fn pod(namespace: &str, name: &str, node: &str, body: u64) -> Op {
+fn pod(namespace: &str, name: &str, node: &str, body: u64) -> CommandOp {
     put(Key::new("", "pods", namespace, name), node, body)
 }
 
-fn command(ops: Vec<Op>) -> Command {
+fn command(ops: Vec<CommandOp>) -> Command {
     Command { ops, ..Command::default() }
 }
 
-async fn propose(replica: &Replica, ops: Vec<Op>) -> u64 {
+async fn propose(replica: &Replica, ops: Vec<CommandOp>) -> u64 {
     let outcome = replica.propose(command(ops)).await.expect("leads");
-    assert_eq!(outcome.refusal, None);
+    assert_eq!(outcome.rejection, None);
     outcome.revision
 }
 
-/// Namespaces `a` and `b`, nodes `n1` and `n2`: revision 4.
-async fn given() -> Replica {
+/// Starts a replica with namespaces `a` and `b` and nodes `n1` and `n2`, at revision 4.
+async fn seeded_replica() -> Replica {
     let replica = memory::start();
     let ops = [Key::namespace("a"), Key::namespace("b"), Key::node("n1"), Key::node("n2")];
     propose(&replica, ops.map(|key| put(key, "", 0)).to_vec()).await;
     replica
 }
 
-fn pods() -> Filter {
-    Filter::resource("", "pods")
+fn pods() -> WatchFilter {
+    WatchFilter::resource("", "pods")
 }
 
-/// What is there without waiting.
-fn ready(watcher: &mut Watcher) -> Option<Batch> {
+/// Polls the watcher once and returns its next batch if one is ready.
+fn ready(watcher: &mut StateWatcher) -> Option<WatchBatch> {
     match pin!(watcher.next()).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(batch) => Some(batch.expect("not compacted")),
         Poll::Pending => None,
     }
 }
 
-fn revisions(batch: Option<Batch>) -> Vec<u64> {
+fn revisions(batch: Option<WatchBatch>) -> Vec<u64> {
     batch.into_iter().flat_map(|batch| batch.events).map(|event| event.revision).collect()
 }
 
 #[tokio::test]
 async fn proposals_apply_at_once_and_in_order() {
-    let replica = given().await;
+    let replica = seeded_replica().await;
     let mut applied = replica.applied();
     assert_eq!(*applied.borrow_and_update(), 4);
     assert_eq!(propose(&replica, vec![pod("a", "x", "", 1)]).await, 5);
-    assert_eq!((*applied.borrow(), replica.root().revision()), (5, 5));
+    assert_eq!((*applied.borrow(), replica.local_state().revision()), (5, 5));
     assert_eq!(replica.read().await.expect("leads").revision(), 5);
     let refused = replica
-        .propose(Command { expects: vec![Expect::absent(Key::node("n1"))], ..Command::default() })
+        .propose(Command { preconditions: vec![Precondition::absent(Key::node("n1"))], ..Command::default() })
         .await
         .expect("leads");
-    assert_eq!(refused.refusal, Some(Refusal::AlreadyExists(Key::node("n1"))));
+    assert_eq!(refused.rejection, Some(ApplyError::AlreadyExists(Key::node("n1"))));
 }
 
 #[tokio::test]
-async fn a_member_begun_with_a_state_does_not_repeat_its_proposals() {
-    let replica = given().await;
-    let again = memory::start_with(State::clone(&replica.root()));
+async fn replica_started_from_a_state_does_not_reuse_proposal_ids() {
+    let replica = seeded_replica().await;
+    let again = memory::start_with(State::clone(&replica.local_state()));
     assert_eq!(propose(&again, vec![pod("a", "x", "", 1)]).await, 5);
 }
 
 #[tokio::test]
-async fn only_the_leader_of_a_term_proposes_as_one() {
+async fn propose_as_leader_requires_the_current_term() {
     let (replica, controls) = memory::start_controlled(State::default());
     let node = || command(vec![put(Key::node("n1"), "", 0)]);
     assert_eq!(replica.leadership().borrow().leading, Some(1));
@@ -84,7 +85,7 @@ async fn only_the_leader_of_a_term_proposes_as_one() {
     controls.lead(2);
     assert!(matches!(replica.propose_as_leader(1, node()).await, Err(Error::Deposed(1))));
     assert!(replica.propose_as_leader(2, node()).await.is_ok());
-    assert_eq!(replica.root().applied().term, 2);
+    assert_eq!(replica.local_state().applied().term, 2);
     controls.depose();
     assert!(matches!(replica.propose_as_leader(2, node()).await, Err(Error::Deposed(2))));
     assert!(matches!(replica.propose(node()).await, Err(Error::Unavailable(_))));
@@ -93,7 +94,7 @@ async fn only_the_leader_of_a_term_proposes_as_one() {
 }
 
 #[tokio::test]
-async fn a_paused_member_answers_when_resumed() {
+async fn paused_replica_responds_after_resume() {
     let (replica, controls) = memory::start_controlled(State::default());
     controls.pause();
     let waiting = tokio::spawn({
@@ -101,17 +102,17 @@ async fn a_paused_member_answers_when_resumed() {
         async move { propose(&replica, vec![put(Key::node("n1"), "", 0)]).await }
     });
     tokio::task::yield_now().await;
-    assert_eq!(replica.root().revision(), 0);
+    assert_eq!(replica.local_state().revision(), 0);
     controls.resume();
     assert_eq!(waiting.await.expect("does not panic"), 1);
 }
 
 #[tokio::test]
-async fn filters_select() {
-    let replica = given().await;
+async fn filters_select_matching_events() {
+    let replica = seeded_replica().await;
     propose(&replica, vec![pod("a", "x", "", 1), pod("b", "x", "", 1), pod("a", "y", "n1", 1)]).await;
     propose(&replica, vec![pod("a", "x", "n1", 1), pod("b", "x", "n2", 1)]).await;
-    propose(&replica, vec![Op::delete(Key::new("", "pods", "a", "x")), put(Key::node("n1"), "", 9)]).await;
+    propose(&replica, vec![CommandOp::delete(Key::new("", "pods", "a", "x")), put(Key::node("n1"), "", 9)]).await;
     let cases = [
         (pods(), 4, vec![5, 6, 7, 8, 9, 10]),
         (pods(), 8, vec![9, 10]),
@@ -121,8 +122,8 @@ async fn filters_select() {
         (pods().on_node("n1"), 0, vec![7, 8, 10]),
         (pods().on_node("n1").named("y"), 0, vec![7]),
         (pods().on_node(""), 0, vec![5, 6, 8, 9]),
-        (Filter::resource("", "nodes").named("n1"), 4, vec![11]),
-        (Filter::resource("apps", "pods"), 0, vec![]),
+        (WatchFilter::resource("", "nodes").named("n1"), 4, vec![11]),
+        (WatchFilter::resource("apps", "pods"), 0, vec![]),
     ];
     for (filter, after, expected) in cases {
         let mut watcher = replica.watch(filter.clone(), after);
@@ -133,10 +134,10 @@ async fn filters_select() {
 }
 
 #[tokio::test]
-async fn only_those_who_asked_are_woken() {
-    let replica = given().await;
+async fn only_watchers_of_the_topic_are_woken() {
+    let replica = seeded_replica().await;
     let filters =
-        [pods(), pods().in_namespace("a"), pods().named("x"), pods().on_node("n1"), Filter::resource("", "nodes")];
+        [pods(), pods().in_namespace("a"), pods().named("x"), pods().on_node("n1"), WatchFilter::resource("", "nodes")];
     let mut watchers: Vec<_> = filters.into_iter().map(|filter| replica.watch(filter, 4)).collect();
     let cases = [
         (pod("a", "x", "", 1), [true, true, true, false, false]),
@@ -147,38 +148,38 @@ async fn only_those_who_asked_are_woken() {
     ];
     for (op, expected) in cases {
         let mut waiting: Vec<_> =
-            watchers.iter_mut().map(|watcher| by_hand(async move { ready_or_wait(watcher).await })).collect();
+            watchers.iter_mut().map(|watcher| manually_polled(async move { ready_or_wait(watcher).await })).collect();
         waiting.iter_mut().for_each(|task| assert!(!task.poll()));
         propose(&replica, vec![op]).await;
-        assert_eq!(waiting.iter().map(Task::is_woken).collect::<Vec<_>>(), expected);
+        assert_eq!(waiting.iter().map(ManuallyPolledTask::is_woken).collect::<Vec<_>>(), expected);
         waiting.iter_mut().zip(expected).for_each(|(task, expected)| assert_eq!(task.poll(), expected));
     }
 }
 
-async fn ready_or_wait(watcher: &mut Watcher) {
+async fn ready_or_wait(watcher: &mut StateWatcher) {
     assert_eq!(watcher.next().await.expect("not compacted").events.len(), 1);
 }
 
-/// A future that is polled by hand and knows whether it was woken.
-struct Task<'a> {
+/// A future that a test polls manually and that records whether it was woken.
+struct ManuallyPolledTask<'a> {
     future: std::pin::Pin<Box<dyn Future<Output = ()> + 'a>>,
-    woken: Arc<Woken>,
+    woken: Arc<WakeFlag>,
 }
 
 #[derive(Default)]
-struct Woken(std::sync::atomic::AtomicBool);
+struct WakeFlag(std::sync::atomic::AtomicBool);
 
-impl std::task::Wake for Woken {
+impl std::task::Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.0.store(true, std::sync::atomic::Ordering::SeqCst);
     }
 }
 
-fn by_hand<'a>(future: impl Future<Output = ()> + 'a) -> Task<'a> {
-    Task { future: Box::pin(future), woken: Arc::default() }
+fn manually_polled<'a>(future: impl Future<Output = ()> + 'a) -> ManuallyPolledTask<'a> {
+    ManuallyPolledTask { future: Box::pin(future), woken: Arc::default() }
 }
 
-impl Task<'_> {
+impl ManuallyPolledTask<'_> {
     fn poll(&mut self) -> bool {
         let waker = Waker::from(self.woken.clone());
         self.future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready()
@@ -191,7 +192,7 @@ impl Task<'_> {
 
 #[tokio::test]
 async fn a_cancelled_wait_loses_nothing() {
-    let replica = given().await;
+    let replica = seeded_replica().await;
     let mut watcher = replica.watch(pods(), 4);
     assert_eq!(ready(&mut watcher), None);
     propose(&replica, vec![pod("a", "x", "", 1)]).await;
@@ -200,30 +201,30 @@ async fn a_cancelled_wait_loses_nothing() {
 }
 
 #[tokio::test]
-async fn a_slow_watcher_learns_that_it_was_too_slow() {
-    let replica = given().await;
+async fn slow_watcher_gets_a_compacted_error() {
+    let replica = seeded_replica().await;
     let (mut slow, mut settled) = (replica.watch(pods(), 4), replica.watch(pods(), 4));
     propose(&replica, vec![put(Key::node("n1"), "", 1)]).await;
-    assert_eq!(settled.settle(), 5);
+    assert_eq!(settled.advance_if_idle(), 5);
     propose(&replica, vec![pod("a", "x", "", 1)]).await;
-    assert_eq!(settled.settle(), 5);
-    let compact = Op { kind: Some(op::Kind::Compact(Compact { revision: 5 })) };
+    assert_eq!(settled.advance_if_idle(), 5);
+    let compact = CommandOp { kind: Some(op::OpKind::Compact(CompactOp { revision: 5 })) };
     replica.propose(command(vec![compact])).await.expect("leads");
-    assert!(slow.next().await.is_err_and(|error| (error.asked, error.compacted) == (4, 5)));
-    assert_eq!(slow.settle(), 4);
+    assert!(slow.next().await.is_err_and(|error| (error.requested, error.compacted) == (4, 5)));
+    assert_eq!(slow.advance_if_idle(), 4);
     assert_eq!(revisions(settled.next().await.ok()), [6]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_watcher_is_not_overtaken_by_compaction() {
-    let replica = given().await;
+    let replica = seeded_replica().await;
     let mut idle = replica.watch(pods(), 4);
     let follow = tokio::spawn(async move { idle.next().await });
     for body in 1..10 {
         let revision = propose(&replica, vec![put(Key::node("n1"), "", body)]).await;
-        // Virtual time: runs on as soon as everybody waits.
+        // Paused time advances as soon as all tasks are idle.
         tokio::time::sleep(std::time::Duration::from_secs(60)).await;
-        let compact = Op { kind: Some(op::Kind::Compact(Compact { revision })) };
+        let compact = CommandOp { kind: Some(op::OpKind::Compact(CompactOp { revision })) };
         replica.propose(command(vec![compact])).await.expect("leads");
     }
     let revision = propose(&replica, vec![pod("a", "x", "", 1)]).await;
@@ -231,30 +232,30 @@ async fn an_idle_watcher_is_not_overtaken_by_compaction() {
 }
 
 #[tokio::test]
-async fn much_comes_in_batches() {
-    let replica = given().await;
-    let many = BATCH_EVENTS_MAX as u64 + 10;
+async fn many_events_are_split_into_batches() {
+    let replica = seeded_replica().await;
+    let many = MAX_BATCH_EVENTS as u64 + 10;
     propose(&replica, (0..many).map(|body| pod("a", "x", "", body)).collect()).await;
     let mut watcher = replica.watch(pods(), 4);
     let (first, second) = (ready(&mut watcher).expect("is there"), ready(&mut watcher).expect("is there"));
-    assert_eq!((first.events.len(), first.revision), (BATCH_EVENTS_MAX, 4 + BATCH_EVENTS_MAX as u64));
+    assert_eq!((first.events.len(), first.revision), (MAX_BATCH_EVENTS, 4 + MAX_BATCH_EVENTS as u64));
     assert_eq!((second.events.len(), second.revision), (10, 4 + many));
 }
 
 #[tokio::test]
-async fn a_dropped_watcher_leaves_no_trace() {
-    let replica = given().await;
+async fn dropped_watcher_unsubscribes() {
+    let replica = seeded_replica().await;
     let (one, two) = (replica.watch(pods(), 0), replica.watch(pods(), 0));
-    assert_eq!(replica.hub().listened(), 1);
+    assert_eq!(replica.hub().subscribed_topics(), 1);
     drop(one);
-    assert_eq!(replica.hub().listened(), 1);
+    assert_eq!(replica.hub().subscribed_topics(), 1);
     drop(two);
-    assert_eq!(replica.hub().listened(), 0);
+    assert_eq!(replica.hub().subscribed_topics(), 0);
 }
 
-fn a_filter() -> impl Strategy<Value = Filter> {
+fn a_filter() -> impl Strategy<Value = WatchFilter> {
     let some = |pattern| proptest::option::weighted(0.4, pattern);
-    (some("[ab]"), some("[xy]"), some("n[12]")).prop_map(|(namespace, name, node)| Filter {
+    (some("[ab]"), some("[xy]"), some("n[12]")).prop_map(|(namespace, name, node)| WatchFilter {
         namespace,
         name,
         node,
@@ -262,18 +263,18 @@ fn a_filter() -> impl Strategy<Value = Filter> {
     })
 }
 
-/// One step: a put or a delete of a pod.
-fn a_step() -> impl Strategy<Value = Op> {
+/// Generates a put or a delete of a pod.
+fn a_step() -> impl Strategy<Value = CommandOp> {
     prop_oneof![
         3 => ("[ab]", "[xyz]", "n[12]", 0..3u64).prop_map(|(namespace, name, node, body)| pod(&namespace, &name, &node, body)),
-        1 => ("[ab]", "[xyz]").prop_map(|(namespace, name)| Op::delete(Key::new("", "pods", namespace, name))),
+        1 => ("[ab]", "[xyz]").prop_map(|(namespace, name)| CommandOp::delete(Key::new("", "pods", namespace, name))),
     ]
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(64) })]
 
-    /// Writers and watchers run side by side; waits are cancelled now and then.
+    /// Writers and watchers run concurrently, and some waits are cancelled.
     #[test]
     fn every_watcher_sees_each_matching_change_once_in_order(
         steps in proptest::collection::vec(a_step(), 1..60),
@@ -281,7 +282,7 @@ proptest! {
     ) {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("starts");
         runtime.block_on(async {
-            let replica = given().await;
+            let replica = seeded_replica().await;
             let end = Key::new("", "pods", "end", "end");
             let tasks: Vec<_> = filters.into_iter().map(|(filter, cancel_every)| {
                 let (replica, end) = (replica.clone(), end.clone());
@@ -289,7 +290,7 @@ proptest! {
                     let mut watcher = replica.watch(filter.clone(), 4);
                     let mut seen = Vec::new();
                     let mut turn = 0;
-                    while replica.root().get(&end).is_none() || watcher.position() < replica.root().revision() {
+                    while replica.local_state().get(&end).is_none() || watcher.position() < replica.local_state().revision() {
                         turn += 1;
                         let batch = if turn % cancel_every == 0 {
                             ready(&mut watcher)
@@ -305,15 +306,15 @@ proptest! {
                 })
             }).collect();
             for step in steps {
-                // A pod that is bound elsewhere already is refused: nothing changes, nothing to see.
+                // A put that moves a bound pod is rejected and produces no event.
                 replica.propose(command(vec![step])).await.expect("leads");
                 tokio::task::yield_now().await;
             }
             propose(&replica, vec![put(Key::namespace("end"), "", 0), put(end, "", 0)]).await;
-            let root = replica.root();
+            let state = replica.local_state();
             for task in tasks {
                 let (filter, seen) = task.await.expect("does not panic");
-                let expected: Vec<u64> = root
+                let expected: Vec<u64> = state
                     .events_after(4)
                     .expect("not compacted")
                     .filter(|event| filter.matches(event))
@@ -327,7 +328,7 @@ proptest! {
 
 #[tokio::test]
 async fn a_position_beyond_all_revisions_waits() {
-    let replica = given().await;
+    let replica = seeded_replica().await;
     let mut watcher = replica.watch(pods(), u64::MAX);
     let mut next = pin!(watcher.next());
     assert!(next.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());

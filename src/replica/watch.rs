@@ -1,66 +1,73 @@
-//! Following the changes of some objects from a revision onward.
+//! Watches the changes to a set of objects, starting after a revision.
 //!
 //! ```text
-//!   enable the wait ─▶ read the root ─▶ matching events after my position? ─yes─▶ batch, position moves behind it
-//!         ▲                                        │ no: position moves to the root's revision
+//!   register waiter ─▶ read state    ─▶ matching events after my position? ─yes─▶ batch, position moves past it
+//!         ▲                                        │ no: position moves to the state's revision
 //!         └─────────── woken by the hub ◀──────────┘
 //! ```
 //!
-//! A watcher holds a position and a filter, no queue: a slow one costs nothing, and at worst learns that its position
-//! was compacted. It works the same on every member, so it can be resumed on another one at its position.
+//! A watcher holds only a position and a filter, not a queue. A slow watcher therefore costs nothing, and at worst
+//! finds its position compacted. A watch can be resumed at its position on any member.
 //!
-//! **Invariant:** every matching change is returned once, in order. [`Watcher::next`] can be cancelled at any time: the
-//! position moves only in the step that returns the batch.
+//! **Invariant:** every matching change is returned exactly once, in order. [`StateWatcher::next`] is cancel-safe,
+//! because the position advances past events only when they are returned.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use state::{Compacted, Event, Record, Revision, State, Topic};
+use state::{ChangeEvent, CompactedError, Record, Revision, State, WatchTopic};
 
 use crate::Replica;
-use crate::hub::Subscription;
+use crate::hub::TopicSubscription;
 
-/// How many events one batch holds at most; the rest is in the next, which does not wait.
-pub const BATCH_EVENTS_MAX: usize = 1024;
+/// Maximum number of events in one watch batch. Remaining events follow in the next batch without waiting.
+pub const MAX_BATCH_EVENTS: usize = 1024;
 
-/// A batch ends with the event that brings its objects to this many bytes: what a watcher whose client does not read
-/// keeps in memory.
-const BATCH_BYTES: usize = 64 * 1024;
+/// Total object size, in bytes, at which a watch batch ends. It limits the memory held for a client that does not read.
+const MAX_BATCH_BYTES: usize = 64 * 1024;
 
-/// How often a watcher for which nothing happens moves its position along, so that compaction does not overtake it.
-const IDLE: Duration = Duration::from_secs(15);
+/// Interval at which an idle watcher advances its position, so that compaction does not overtake it.
+const IDLE_ADVANCE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// What to follow: one resource, and of that all objects for which every given field matches.
+/// Selects the objects to watch: one resource, optionally narrowed by namespace, name and node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Filter {
+pub struct WatchFilter {
+    /// API group of the watched resource; empty for the core group.
     pub group: String,
+    /// Plural name of the watched resource, such as `pods`.
     pub resource: String,
+    /// If set, only objects in this namespace match.
     pub namespace: Option<String>,
+    /// If set, only objects with this name match.
     pub name: Option<String>,
-    /// Bound to this node before or after the change.
+    /// If set, only objects bound to this node before or after the change match.
     pub node: Option<String>,
 }
 
-impl Filter {
-    /// All objects of a resource.
+impl WatchFilter {
+    /// Creates a watch filter that matches all objects of a resource.
     pub fn resource(group: impl Into<String>, resource: impl Into<String>) -> Self {
         Self { group: group.into(), resource: resource.into(), ..Self::default() }
     }
 
+    /// Narrows the watch filter to one namespace.
     pub fn in_namespace(self, namespace: impl Into<String>) -> Self {
         Self { namespace: Some(namespace.into()), ..self }
     }
 
+    /// Narrows the watch filter to objects with this name.
     pub fn named(self, name: impl Into<String>) -> Self {
         Self { name: Some(name.into()), ..self }
     }
 
+    /// Narrows the watch filter to objects bound to this node.
     pub fn on_node(self, node: impl Into<String>) -> Self {
         Self { node: Some(node.into()), ..self }
     }
 
-    pub fn matches(&self, event: &Event) -> bool {
-        let same = |asked: &Option<String>, is: &str| asked.as_deref().is_none_or(|asked| asked == is);
+    /// Returns whether a change event passes the watch filter.
+    pub fn matches(&self, event: &ChangeEvent) -> bool {
+        let same = |expected: &Option<String>, is: &str| expected.as_deref().is_none_or(|expected| expected == is);
         let on_node = |record: &Option<Arc<Record>>| record.as_ref().is_some_and(|r| same(&self.node, &r.header.node));
         event.key.group == self.group
             && event.key.resource == self.resource
@@ -69,91 +76,92 @@ impl Filter {
             && (on_node(&event.old) || on_node(&event.new))
     }
 
-    /// The narrowest topic that every matching event is part of.
-    fn topic(&self) -> Topic {
+    /// Returns the narrowest watch topic that contains every matching event.
+    fn topic(&self) -> WatchTopic {
         let (group, resource) = (self.group.as_str(), self.resource.as_str());
         match (&self.name, &self.node, &self.namespace) {
-            (Some(name), _, _) => Topic::name(group, resource, name),
-            (_, Some(node), _) if !node.is_empty() => Topic::node(group, resource, node),
-            (_, _, Some(namespace)) if !namespace.is_empty() => Topic::namespace(group, resource, namespace),
-            _ => Topic::resource(group, resource),
+            (Some(name), _, _) => WatchTopic::name(group, resource, name),
+            (_, Some(node), _) if !node.is_empty() => WatchTopic::node(group, resource, node),
+            (_, _, Some(namespace)) if !namespace.is_empty() => WatchTopic::namespace(group, resource, namespace),
+            _ => WatchTopic::resource(group, resource),
         }
     }
 }
 
-/// Matching changes, at least one.
+/// A non-empty batch of change events that match a watch filter.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Batch {
-    /// In order of their revisions.
-    pub events: Vec<Arc<Event>>,
-    /// Nothing that matches is missing up to here; at least the last event's revision.
+pub struct WatchBatch {
+    /// The matching change events, in revision order.
+    pub events: Vec<Arc<ChangeEvent>>,
+    /// Revision up to which the watch has delivered every matching event. At least the last event's revision.
     pub revision: Revision,
 }
 
-/// See the module. Made by [`Replica::watch`].
-pub struct Watcher {
+/// A cursor over the state's change history that yields the events matching a filter. Created by [`Replica::watch`].
+pub struct StateWatcher {
     replica: Replica,
-    filter: Filter,
-    topic: Topic,
-    subscription: Subscription,
+    filter: WatchFilter,
+    topic: WatchTopic,
+    subscription: TopicSubscription,
     position: Revision,
 }
 
-impl Watcher {
-    pub(crate) fn new(replica: Replica, filter: Filter, after: Revision) -> Self {
+impl StateWatcher {
+    pub(crate) fn new(replica: Replica, filter: WatchFilter, after: Revision) -> Self {
         let topic = filter.topic();
         let subscription = replica.hub().subscribe(topic);
         Self { replica, filter, topic, subscription, position: after }
     }
 
-    /// The revision up to which everything that matches has been returned; to resume from, here or on another member.
+    /// Returns the revision up to which all matching events have been delivered. A watch can resume from it on any
+    /// member.
     pub fn position(&self) -> Revision {
         self.position
     }
 
-    /// Moves the position to the root's revision if nothing that matches lies between (for bookmarks). Returns the
-    /// position.
-    pub fn settle(&mut self) -> Revision {
-        let root = self.replica.root();
-        if self.matching(&root).is_ok_and(|batch| batch.events.is_empty()) {
-            self.position = self.position.max(root.revision());
+    /// Advances the position to the current revision if no matching event is pending, and returns the position. Used
+    /// for watch bookmarks.
+    pub fn advance_if_idle(&mut self) -> Revision {
+        let state = self.replica.local_state();
+        if self.collect_batch(&state).is_ok_and(|batch| batch.events.is_empty()) {
+            self.position = self.position.max(state.revision());
         }
         self.position
     }
 
-    /// The next matching changes; waits for one. Cancel-safe.
+    /// Waits for and returns the next batch of matching events. Cancel-safe.
     ///
     /// # Errors
-    /// [`Compacted`] when history no longer reaches back to the position: list again.
-    pub async fn next(&mut self) -> Result<Batch, Compacted> {
+    /// Returns `CompactedError` if the history after the position has been compacted. The client must list again.
+    pub async fn next(&mut self) -> Result<WatchBatch, CompactedError> {
         loop {
             let notified = self.subscription.notify().notified();
             tokio::pin!(notified);
             notified.as_mut().enable();
-            let batch = self.matching(&self.replica.root())?;
+            let batch = self.collect_batch(&self.replica.local_state())?;
             self.position = batch.revision;
             if !batch.events.is_empty() {
                 return Ok(batch);
             }
             tokio::select! {
                 () = notified => {}
-                () = tokio::time::sleep(IDLE) => {}
+                () = tokio::time::sleep(IDLE_ADVANCE_INTERVAL) => {}
             }
         }
     }
 
-    fn matching(&self, root: &State) -> Result<Batch, Compacted> {
-        let events = root.events_on(self.topic, self.position)?;
-        let mut batch = Batch { events: Vec::new(), revision: self.position.max(root.revision()) };
+    fn collect_batch(&self, state: &State) -> Result<WatchBatch, CompactedError> {
+        let events = state.events_on(self.topic, self.position)?;
+        let mut batch = WatchBatch { events: Vec::new(), revision: self.position.max(state.revision()) };
         let mut bytes = 0;
         for event in events.filter(|event| self.filter.matches(event)) {
             bytes += event.new.as_ref().or(event.old.as_ref()).map_or(0, |record| record.body.len());
             batch.events.push(event.clone());
-            // As if the batch were whole.
+            // Injected bug: end the batch early but report it as complete.
             if state::mutants::is_chosen("lost-event") && batch.events.len() == 2 {
                 break;
             }
-            if batch.events.len() == BATCH_EVENTS_MAX || bytes >= BATCH_BYTES {
+            if batch.events.len() == MAX_BATCH_EVENTS || bytes >= MAX_BATCH_BYTES {
                 batch.revision = event.revision;
                 break;
             }

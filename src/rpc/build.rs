@@ -3,7 +3,8 @@
 use std::path::Path;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // Read while running: a build cache shared by several checkouts may hold a script that another one compiled.
+    // Read the path at run time, because a build cache shared by several checkouts may hold a script compiled in
+    // another one.
     let here = std::env::var("CARGO_MANIFEST_DIR")?;
     let root = Path::new(&here).join("../../proto");
     let files = [

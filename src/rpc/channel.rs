@@ -1,4 +1,4 @@
-//! gRPC channels over the transport seam with our own TLS.
+//! gRPC channels over a `Transport`, with hactl's own TLS configuration.
 
 use std::io;
 use std::pin::Pin;
@@ -14,29 +14,30 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
-use crate::tls::{Live, for_bulk};
+use crate::tls::{ReloadableTlsConfig, for_bulk};
 use crate::transport::{Transport, connect_tls};
 
-/// What one stream may be sent that was not read yet.
+/// HTTP/2 flow control window of one stream, in bytes.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-/// All streams of a connection together: so many that nobody reads keep no other waiting.
+/// HTTP/2 flow control window of a connection, in bytes. It is large enough that unread streams do not block the
+/// others.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
 
-/// A connection with open calls is pinged after so long without data.
+/// A connection with open calls is pinged after this long without data.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A connection could not be made: what was to be sent over it certainly reached nobody. Inside the error's `io::Error`,
-/// whose kind alone does not tell it from a connection that broke later.
+/// An error that marks a failure to connect, so the request certainly reached no server. It is wrapped in an
+/// `io::Error`, whose kind alone does not distinguish it from a connection that broke later.
 #[derive(Debug)]
-pub struct NeverConnected(std::io::Error);
+pub struct NeverConnectedError(std::io::Error);
 
-impl NeverConnected {
+impl NeverConnectedError {
     fn wrap(error: std::io::Error) -> std::io::Error {
         std::io::Error::new(error.kind(), Self(error))
     }
 
-    /// Whether one is among an error's causes.
-    pub fn is_behind(error: &(dyn std::error::Error + 'static)) -> bool {
+    /// Returns true if `error` or one of its causes is a failure to connect.
+    pub fn is_cause_of(error: &(dyn std::error::Error + 'static)) -> bool {
         let mut cause = Some(error);
         while let Some(error) = cause {
             let inner = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
@@ -49,55 +50,60 @@ impl NeverConnected {
     }
 }
 
-impl std::fmt::Display for NeverConnected {
+impl std::fmt::Display for NeverConnectedError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.0.fmt(f)
     }
 }
 
-impl std::error::Error for NeverConnected {}
+impl std::error::Error for NeverConnectedError {}
 
-/// Where a channel leads and how.
+/// The address, TLS configuration and timeouts from which a gRPC channel is created.
 #[derive(Clone)]
-pub struct Target {
+pub struct ChannelConfig {
+    /// The transport that opens connections.
     pub transport: Arc<dyn Transport>,
-    pub tls: Live<ClientConfig>,
-    /// host:port.
+    /// The TLS client configuration, which is read again for each connection.
+    pub tls: ReloadableTlsConfig<ClientConfig>,
+    /// The server's address, as `host:port`.
     pub address: String,
     /// The name that the server's certificate must carry.
     pub name: String,
-    pub connect_limit: Duration,
-    /// The connection is given up when a ping is not answered within this.
+    /// Timeout for the TCP connection and the TLS handshake together.
+    pub connect_timeout: Duration,
+    /// The connection is closed when a ping gets no response within this time.
     pub keep_alive: Duration,
-    /// Whether its connections carry bulk: see [`crate::tls::for_bulk`].
+    /// Whether the connections carry bulk data; see [`crate::tls::for_bulk`].
     pub bulk: bool,
-    /// Ends its connections, whatever streams are open on them.
-    pub severed: CancellationToken,
+    /// Cancelling this token closes the channel's connections, even if streams are open on them.
+    pub cancel: CancellationToken,
 }
 
-/// A connection that a token ends from outside.
-struct Severable<S> {
+/// A connection whose reads fail once a token is cancelled.
+struct CancellableStream<S> {
     stream: S,
-    severed: Pin<Box<WaitForCancellationFutureOwned>>,
+    cancelled: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
-impl<S> Severable<S> {
+impl<S> CancellableStream<S> {
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        match self.severed.as_mut().poll(cx) {
+        match self.cancelled.as_mut().poll(cx) {
             Poll::Pending => Ok(()),
-            Poll::Ready(()) => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "this end gave the other up")),
+            Poll::Ready(()) => {
+                Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the connection was closed locally"))
+            }
         }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Severable<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for CancellableStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.check(cx)?;
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Severable<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for CancellableStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
@@ -123,9 +129,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Severable<S> {
     }
 }
 
-impl Target {
+impl ChannelConfig {
     fn endpoint(&self) -> Endpoint {
-        // The scheme only has to keep tonic from setting up TLS of its own; the authority is not looked at.
+        // The `http` scheme keeps tonic from setting up its own TLS. The authority is not used.
         Endpoint::from_static("http://hactl")
             .http2_keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(self.keep_alive)
@@ -137,7 +143,7 @@ impl Target {
         &self,
     ) -> impl tower::Service<
         Uri,
-        Response = TokioIo<Severable<tokio_rustls::client::TlsStream<crate::transport::Io>>>,
+        Response = TokioIo<CancellableStream<tokio_rustls::client::TlsStream<crate::transport::BoxedConnection>>>,
         Error = std::io::Error,
         Future: Send,
     > + Send
@@ -146,26 +152,37 @@ impl Target {
         service_fn(move |_: Uri| {
             let target = target.clone();
             async move {
-                let Target { transport, tls, address, name, connect_limit, bulk, severed, .. } = target;
+                let ChannelConfig {
+                    transport,
+                    tls,
+                    address,
+                    name,
+                    connect_timeout: connect_limit,
+                    bulk,
+                    cancel: severed,
+                    ..
+                } = target;
                 let tls = if bulk { for_bulk(&tls.load()) } else { tls.load() };
                 let connected = connect_tls(&transport, &address, &name, tls, connect_limit).await;
                 let severed = Box::pin(severed.cancelled_owned());
-                connected.map(|stream| TokioIo::new(Severable { stream, severed })).map_err(NeverConnected::wrap)
+                connected
+                    .map(|stream| TokioIo::new(CancellableStream { stream, cancelled: severed }))
+                    .map_err(NeverConnectedError::wrap)
             }
         })
     }
 
-    /// A channel that connects when it is first used, and again when it broke.
-    pub fn lazy(&self) -> Channel {
+    /// Returns a channel that connects on first use, and reconnects after a failure.
+    pub fn connect_lazy(&self) -> Channel {
         self.endpoint().connect_with_connector_lazy(self.connector())
     }
 
-    /// A connected channel.
+    /// Connects and returns the channel.
     ///
     /// # Errors
-    /// The connection's or the handshake's.
+    /// Fails if the connection or the TLS handshake fails.
     pub async fn connect(&self) -> std::io::Result<Channel> {
-        // tonic wraps the cause several times; only the innermost says something.
+        // tonic wraps the cause several times, and only the innermost error is informative.
         self.endpoint().connect_with_connector(self.connector()).await.map_err(|error| {
             let mut cause: &(dyn std::error::Error + 'static) = &error;
             while let Some(deeper) = cause.source() {

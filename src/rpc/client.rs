@@ -1,4 +1,4 @@
-//! A client of the API port that knows all masters: it dials any, and moves on when one fails.
+//! A client for the masters' API port that connects to any master and fails over to the next.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -12,39 +12,44 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
-use crate::channel::Target;
+use crate::channel::ChannelConfig;
 use crate::dial::{ATTEMPT_DELAY, first_success_with_retries};
-use crate::tls::Live;
-use crate::transport::{CONNECT_TIMEOUT, Tcp, Transport};
+use crate::tls::ReloadableTlsConfig;
+use crate::transport::{CONNECT_TIMEOUT, TcpTransport, Transport};
 
-/// A connection is given up when a ping is not answered within this.
+/// A connection to a master is closed when a ping gets no response within this time.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-/// The head start of the other masters over one that answered badly, which would otherwise win again if it is the nearest.
+/// The head start of the other masters over one that has just failed, which would otherwise win again if it is the
+/// nearest.
 const AVOIDED_DELAY: Duration = Duration::from_secs(2);
 
+/// The error when no master accepts a connection. Holds one message for each master.
 #[derive(Debug, thiserror::Error)]
 #[error("no master can be reached: {}", .0.join("; "))]
-pub struct Unreachable(pub Vec<String>);
+pub struct MastersUnreachable(pub Vec<String>);
 
-/// Cheap to clone; clones share the addresses and the place in them.
+/// Connects to any of the cluster's masters, with failover. It is cheap to clone; clones share the address list and the
+/// current master.
 #[derive(Clone)]
-pub struct Masters {
+pub struct MasterFailoverClient {
     transport: Arc<dyn Transport>,
-    tls: Live<ClientConfig>,
+    tls: ReloadableTlsConfig<ClientConfig>,
     addresses: Arc<ArcSwap<Vec<String>>>,
     next: Arc<AtomicUsize>,
-    /// Whether the master before `next` answered badly.
+    /// Whether the master before `next` has just failed, and is therefore tried last.
     avoids_last: Arc<AtomicBool>,
     keep_alive: Duration,
 }
 
-impl Masters {
-    /// `addresses` are host:port of API ports; `tls` is a [`crate::tls::api_client`].
+impl MasterFailoverClient {
+    /// Creates a client over TCP. `addresses` are the `host:port` of API ports, and `tls` comes from
+    /// [`crate::tls::api_client`].
     pub fn new(addresses: Vec<String>, tls: Arc<ClientConfig>) -> Self {
-        Self::over(Arc::new(Tcp), addresses, tls)
+        Self::with_transport(Arc::new(TcpTransport), addresses, tls)
     }
 
-    pub fn over(transport: Arc<dyn Transport>, addresses: Vec<String>, tls: Arc<ClientConfig>) -> Self {
+    /// Creates a client that uses `transport` instead of TCP.
+    pub fn with_transport(transport: Arc<dyn Transport>, addresses: Vec<String>, tls: Arc<ClientConfig>) -> Self {
         let addresses = Arc::new(ArcSwap::from_pointee(addresses));
         Self {
             transport,
@@ -56,97 +61,101 @@ impl Masters {
         }
     }
 
-    /// A client that shares the addresses but has its own place in them, chosen at random. Its connections are given up when
-    /// a ping is not answered within `keep_alive`.
+    /// Returns a client that shares the address list but chooses its own current master at random. Its connections are
+    /// closed when a ping gets no response within `keep_alive`.
     pub fn independent(&self, keep_alive: Duration) -> Self {
         let next = Arc::new(AtomicUsize::new(rand::random::<u8>().into()));
         Self { next, avoids_last: Arc::default(), keep_alive, ..self.clone() }
     }
 
-    /// How connections are made from now on.
+    /// Replaces the TLS configuration for future connections.
     pub fn set_tls(&self, tls: Arc<ClientConfig>) {
         self.tls.replace(tls);
     }
 
+    /// Returns the known API addresses of the masters, as `host:port`.
     pub fn addresses(&self) -> Arc<Vec<String>> {
         self.addresses.load_full()
     }
 
-    /// What the masters say they are; an empty list changes nothing.
+    /// Replaces the masters' addresses with the list that a master has reported. An empty list is ignored.
     pub fn set_addresses(&self, addresses: Vec<String>) {
         if !addresses.is_empty() {
-            // The present one stays the present one, or moving on could lead back to it.
+            // Keep the current master current. Otherwise a failover could lead back to it.
             let old = self.addresses();
-            let present = old.get(self.next.load(Ordering::Relaxed) % old.len().max(1));
-            if let Some(place) = addresses.iter().position(|address| Some(address) == present) {
-                self.next.store(place, Ordering::Relaxed);
+            let current = old.get(self.next.load(Ordering::Relaxed) % old.len().max(1));
+            if let Some(position) = addresses.iter().position(|address| Some(address) == current) {
+                self.next.store(position, Ordering::Relaxed);
             }
             self.addresses.store(Arc::new(addresses));
         }
     }
 
-    /// Begins with another master next time: the present one answers, but badly.
-    pub fn move_on(&self) {
+    /// Makes the next connection start with another master, because the current one accepts connections but does not
+    /// work.
+    pub fn fail_over(&self) {
         self.next.fetch_add(1, Ordering::Relaxed);
         self.avoids_last.store(true, Ordering::Relaxed);
     }
 
-    /// Connects to the first master that takes it, beginning where the last call ended well.
-    /// The attempts overlap: see [`crate::dial`].
+    /// Connects to the first master that accepts, starting with the one that last worked, and returns its address and
+    /// channel. The attempts overlap; see [`crate::dial`].
     ///
     /// # Errors
-    /// Names every master with its reason.
-    pub async fn connect(&self) -> Result<(String, Channel), Unreachable> {
+    /// Fails if no master accepts. The error lists the failure of each.
+    pub async fn connect(&self) -> Result<(String, Channel), MastersUnreachable> {
         let addresses = self.addresses();
         if addresses.is_empty() {
-            return Err(Unreachable(vec!["no address is known".to_owned()]));
+            return Err(MastersUnreachable(vec!["no address is known".to_owned()]));
         }
-        let (place, count) = (self.next.load(Ordering::Relaxed), addresses.len());
+        let (position, count) = (self.next.load(Ordering::Relaxed), addresses.len());
         let avoided = self.avoids_last.load(Ordering::Relaxed).then_some(count - 1);
         let delay = move |index: usize| if Some(index) == avoided { AVOIDED_DELAY } else { ATTEMPT_DELAY };
         let addresses: &[String] = &addresses;
-        let attempt = move |index: usize| self.connect_to(&addresses[(place + index) % count]);
+        let attempt = move |index: usize| self.connect_to(&addresses[(position + index) % count]);
         match first_success_with_retries(count, attempt, delay).await {
             Ok((index, channel)) => {
-                // Unless another call moved on already.
-                if self.next.compare_exchange(place, place + index, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
+                // Remember this master, unless another call has failed over meanwhile.
+                if self.next.compare_exchange(position, position + index, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+                {
                     self.avoids_last.store(false, Ordering::Relaxed);
                 }
-                Ok((addresses[(place + index) % count].clone(), channel))
+                Ok((addresses[(position + index) % count].clone(), channel))
             }
-            Err(errors) => Err(Unreachable(errors.iter().map(ToString::to_string).collect())),
+            Err(errors) => Err(MastersUnreachable(errors.iter().map(ToString::to_string).collect())),
         }
     }
 
     /// Connects to one given master.
     ///
     /// # Errors
-    /// The connection's or the handshake's, with the address.
+    /// Fails if the connection or the TLS handshake fails. The error names the address.
     pub async fn connect_to(&self, address: &str) -> std::io::Result<Channel> {
-        let target = Target {
+        let target = ChannelConfig {
             transport: self.transport.clone(),
             tls: self.tls.clone(),
             address: address.to_owned(),
             name: crate::tls::API_NAME.to_owned(),
-            connect_limit: CONNECT_TIMEOUT,
+            connect_timeout: CONNECT_TIMEOUT,
             keep_alive: self.keep_alive,
             bulk: false,
-            severed: CancellationToken::new(),
+            cancel: CancellationToken::new(),
         };
         target.connect().await
     }
 }
 
-/// Posts JSON to the Kubernetes API, which a master serves on the port of its calls: status code and body.
+/// Posts JSON to the Kubernetes API over a master's gRPC channel, which shares the port. Returns the status code and
+/// the body.
 ///
 /// # Errors
-/// When the connection broke before the answer was complete.
+/// Fails if the connection breaks before the response is complete.
 pub async fn post(channel: Channel, path: &str, json: Vec<u8>) -> Result<(http::StatusCode, Bytes), String> {
     let body = tonic::body::Body::new(Full::new(Bytes::from(json)));
     let request = http::Request::post(path).header(http::header::CONTENT_TYPE, "application/json").body(body);
-    let answer =
+    let response =
         channel.oneshot(request.map_err(|error| error.to_string())?).await.map_err(|error| error.to_string())?;
-    let (head, body) = answer.into_parts();
+    let (head, body) = response.into_parts();
     let body = body.collect().await.map_err(|status| status.message().to_owned())?;
     Ok((head.status, body.to_bytes()))
 }

@@ -5,7 +5,7 @@ use std::fmt;
 /// Clocks that differ by more than this are reported.
 const MAX_OFFSET_MS: u64 = 5_000;
 
-/// The consequence and the cure, for a message about a wrong clock.
+/// The text that explains the consequences of clock skew and how to fix it, for use in messages.
 pub const ADVICE: &str = "certificates, tokens and timestamps depend on the time. Synchronize the clocks of all machines \
                           (`timedatectl set-ntp true`, and open UDP port 123 to the time servers)";
 
@@ -20,7 +20,7 @@ impl ClockOffset {
         Self(remote_ms.min(received_ms).max(sent_ms).saturating_sub(remote_ms))
     }
 
-    /// Whether the operator should be told.
+    /// Returns true if the offset is large enough to be reported to the operator.
     pub fn is_excessive(self) -> bool {
         self.0.unsigned_abs() > MAX_OFFSET_MS
     }

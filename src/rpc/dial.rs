@@ -7,7 +7,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::sync::Notify;
 
-/// How long an attempt runs alone before the next one starts beside it.
+/// How long a connection attempt runs alone before the next one starts in parallel.
 pub const ATTEMPT_DELAY: Duration = Duration::from_millis(500);
 
 /// Starts the attempts in order and returns the first success with its index; the others are dropped. The attempt with index `i`

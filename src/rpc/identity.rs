@@ -1,47 +1,39 @@
-//! Who is at the other end of a connection, as its certificate's issuer and names say.
+//! The identity of the other end of a connection, derived from its certificate's CA and names.
 
-/// The holder of a verified certificate. Port 6444 yields only peers, port 6443 only the others.
+/// The holder of a verified certificate. The peer port (6444) yields only `Peer`, and the API port (6443) only the
+/// other variants.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Identity {
-    Peer {
-        cluster_id: String,
-        epoch: u64,
-        member: u64,
-    },
-    Node {
-        cluster_id: String,
-        name: String,
-        uid: String,
-    },
-    /// A node whose certificate has ended, lately, or has not begun: it may have a new one, and nothing else.
-    LateNode {
-        cluster_id: String,
-        name: String,
-        uid: String,
-    },
-    User {
-        name: String,
-        groups: Vec<String>,
-    },
-    /// No certificate.
+pub enum TlsIdentity {
+    /// A master, with a certificate of the peer CA that names its Raft member ID and the cluster's epoch.
+    Peer { cluster_id: String, epoch: u64, member: u64 },
+    /// A kubelet, with a valid certificate of the node CA that names its Node object.
+    Node { cluster_id: String, name: String, uid: String },
+    /// A kubelet whose certificate has recently expired or is not valid yet. It may only request a new certificate.
+    ExpiredNode { cluster_id: String, name: String, uid: String },
+    /// A user, with a certificate of the client CA. The common name is the user name, and the organizations are the
+    /// groups.
+    User { name: String, groups: Vec<String> },
+    /// A client that presented no certificate.
     Anonymous,
 }
 
-impl Identity {
-    /// May do everything (until RBAC decides).
+impl TlsIdentity {
+    /// Returns true for a user in the group `system:masters`, who may do everything.
     pub fn is_admin(&self) -> bool {
-        matches!(self, Identity::User { groups, .. } if groups.iter().any(|group| group == "system:masters"))
+        matches!(self, TlsIdentity::User { groups, .. } if groups.iter().any(|group| group == "system:masters"))
     }
 }
 
-impl std::fmt::Display for Identity {
+impl std::fmt::Display for TlsIdentity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Identity::Peer { member, .. } => write!(f, "master {member}"),
-            Identity::Node { name, .. } => write!(f, "node {name}"),
-            Identity::LateNode { name, .. } => write!(f, "node {name}, whose certificate does not hold now,"),
-            Identity::User { name, .. } => write!(f, "user {name}"),
-            Identity::Anonymous => f.write_str("a client without certificate"),
+            TlsIdentity::Peer { member, .. } => write!(f, "master {member}"),
+            TlsIdentity::Node { name, .. } => write!(f, "node {name}"),
+            TlsIdentity::ExpiredNode { name, .. } => {
+                write!(f, "node {name}, whose certificate is not currently valid,")
+            }
+            TlsIdentity::User { name, .. } => write!(f, "user {name}"),
+            TlsIdentity::Anonymous => f.write_str("a client without certificate"),
         }
     }
 }

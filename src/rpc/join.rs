@@ -1,5 +1,6 @@
-//! The joiner's half of trust on first use: fetch the issuers over an unverified connection, compare them with the
-//! token's pin, and only then connect again, verified by them. The secret travels on the second connection alone.
+//! The joining machine's side of the trust bootstrap, like kubeadm's token discovery. It fetches the CA certificates
+//! over an unverified connection, compares them with the token's pin, and then reconnects with verification. The secret
+//! is sent only on the second connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,105 +8,137 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::channel::Target;
-use crate::http_proxy::{Connector, ProxyFirst, ProxyRules};
+use crate::channel::ChannelConfig;
+use crate::http_proxy::{HttpProxyConnector, HttpProxyRules, ProxyFirstTransport};
 use crate::pb::cluster_client::ClusterClient;
 use crate::pb::{IssuersRequest, IssuersResponse};
-use crate::pki::Bundles;
+use crate::pki::CaBundles;
 use crate::tls;
-use crate::token::Token;
-use crate::transport::{Tcp, Transport};
+use crate::token::JoinToken;
+use crate::transport::{TcpTransport, Transport};
 
-const CONNECT_LIMIT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
+/// A failure to open a verified connection to the cluster that a machine wants to join.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum JoinConnectError {
     #[error(
         "cannot reach a master at {address}: {cause}; check the address (host:port of the API, 6443 unless changed) and firewalls between"
     )]
+    /// No master responded at the address.
     Unreachable { address: String, cause: String },
     #[error(
-        "{address} is not a master of the cluster this token was made for (its issuers differ from the token's pin); the secret was \
+        "{address} is not a master of the cluster this token was made for (its CAs differ from the token's pin); the secret was \
          not sent. Check the address, and take a token of that cluster from `hactl cluster token create`"
     )]
+    /// The server's CA certificates do not match the token's pin, and it does not know the token.
     WrongCluster { address: String },
     #[error(
-        "the cluster at {address} has other issuers than when this token was made (`hactl cluster certs rotate-issuers`), so the token \
-         proves it no longer; the secret was not sent. Make a new one with `hactl cluster token create` and revoke this one"
+        "the cluster at {address} has rotated its CAs since this token was created (`hactl cluster certs rotate-issuers`), so the token \
+         is outdated; the secret was not sent. Create a new one with `hactl cluster token create` and revoke this one"
     )]
-    OtherIssuers { address: String },
+    /// The server knows the token, but its CAs have been rotated since the token was created.
+    AuthoritiesRotated { address: String },
+    /// A CA certificate is malformed, or TLS cannot be set up.
     #[error(transparent)]
-    Pki(#[from] crate::pki::Error),
+    Pki(#[from] crate::pki::PkiError),
 }
 
-/// A verified channel to the master at `address`, and the issuers that the token pins.
+/// Returns a verified channel to the master at `address`, and the CA certificates that the token pins.
 ///
 /// # Errors
-/// [`Error::WrongCluster`] or [`Error::OtherIssuers`] before anything secret is sent. Which of the two rests on the word of
-/// whoever answers there.
-pub async fn connect(address: &str, token: &Token) -> Result<(Channel, Bundles), Error> {
-    let (bundles, shown) =
-        unverified(Arc::new(Tcp), address, IssuersRequest { token_id: token.id.clone(), pin: token.pin.clone() })
-            .await?;
+/// Returns `WrongCluster` or `AuthoritiesRotated` before anything secret is sent. The choice between the two relies on
+/// the unverified server's response.
+pub async fn connect(address: &str, token: &JoinToken) -> Result<(Channel, CaBundles), JoinConnectError> {
+    let (bundles, response) = fetch_ca_bundles(
+        Arc::new(TcpTransport),
+        address,
+        IssuersRequest { token_id: token.id.clone(), pin: token.pin.clone() },
+    )
+    .await?;
     if bundles.pin().ok().as_deref() != Some(token.pin.as_str()) {
         let address = address.to_owned();
-        return Err(if shown.token_known { Error::OtherIssuers { address } } else { Error::WrongCluster { address } });
+        return Err(if response.token_known {
+            JoinConnectError::AuthoritiesRotated { address }
+        } else {
+            JoinConnectError::WrongCluster { address }
+        });
     }
-    Ok((dial(Arc::new(Tcp), address, tls::api_client(&bundles.client, None)?).await?, bundles))
+    Ok((dial(Arc::new(TcpTransport), address, tls::api_client(&bundles.client, None)?).await?, bundles))
 }
 
-async fn dial(transport: Arc<dyn Transport>, address: &str, tls: Arc<rustls::ClientConfig>) -> Result<Channel, Error> {
-    let target = Target {
+async fn dial(
+    transport: Arc<dyn Transport>,
+    address: &str,
+    tls: Arc<rustls::ClientConfig>,
+) -> Result<Channel, JoinConnectError> {
+    let target = ChannelConfig {
         transport,
         tls: tls.into(),
         address: address.to_owned(),
         name: tls::API_NAME.to_owned(),
-        connect_limit: CONNECT_LIMIT,
+        connect_timeout: CONNECT_TIMEOUT,
         keep_alive: KEEP_ALIVE,
         bulk: false,
-        severed: CancellationToken::new(),
+        cancel: CancellationToken::new(),
     };
-    target.connect().await.map_err(|cause| Error::Unreachable { address: address.to_owned(), cause: cause.to_string() })
+    target
+        .connect()
+        .await
+        .map_err(|cause| JoinConnectError::Unreachable { address: address.to_owned(), cause: cause.to_string() })
 }
 
-async fn unverified(
+async fn fetch_ca_bundles(
     transport: Arc<dyn Transport>,
     address: &str,
     request: IssuersRequest,
-) -> Result<(Bundles, IssuersResponse), Error> {
-    let shown = ClusterClient::new(dial(transport, address, tls::unverified_client()?).await?).issuers(request).await;
-    let shown = shown
-        .map_err(|status| Error::Unreachable { address: address.to_owned(), cause: status.message().to_owned() })?
+) -> Result<(CaBundles, IssuersResponse), JoinConnectError> {
+    let response =
+        ClusterClient::new(dial(transport, address, tls::unverified_client()?).await?).issuers(request).await;
+    let response = response
+        .map_err(|status| JoinConnectError::Unreachable {
+            address: address.to_owned(),
+            cause: status.message().to_owned(),
+        })?
         .into_inner();
     let [peer, node, client] =
-        [&shown.peer_issuer_pem, &shown.node_issuer_pem, &shown.client_issuer_pem].map(String::clone);
-    Ok((Bundles { peer, node, client }, shown))
+        [&response.peer_issuer_pem, &response.node_issuer_pem, &response.client_issuer_pem].map(String::clone);
+    Ok((CaBundles { peer, node, client }, response))
 }
 
-/// In the data dir of a first master that a cloud has started: what [`to_founder`] gave.
+/// Name of the file that holds the result of [`sign_founder_certificate`], in the data directory of a first master that was started
+/// in a cloud.
 pub const FOUNDER_FILE: &str = "founder";
 
-/// The certificate of whoever had the cluster made, sealed together with the issuers by the secret that they sent along. Anybody may
-/// see it: their key has never left them.
+/// Returns the certificate of the user who created the cluster, preceded by an HMAC over it and the CA pin, keyed with
+/// that user's `secret`. The result may be public, because the private key never left the user.
 ///
 /// # Errors
-/// When the issuers are damaged.
-pub fn to_founder(secret: &str, certificate_pem: &str, bundles: &Bundles) -> Result<String, Error> {
-    Ok(format!("{}\n{certificate_pem}", crate::token::seal(secret, &format!("{} {certificate_pem}", bundles.pin()?))))
+/// Fails if a CA bundle is malformed.
+pub fn sign_founder_certificate(
+    secret: &str,
+    certificate_pem: &str,
+    bundles: &CaBundles,
+) -> Result<String, JoinConnectError> {
+    Ok(format!(
+        "{}\n{certificate_pem}",
+        crate::token::hmac_hex(secret, &format!("{} {certificate_pem}", bundles.pin()?))
+    ))
 }
 
-/// Fetches that certificate, and the issuers.
+/// Fetches the cluster creator's certificate and the CA certificates from a new cluster, and verifies them with
+/// `secret`.
 ///
 /// # Errors
-/// [`Error::WrongCluster`] when whoever answers has not the secret.
-pub async fn as_founder(address: &str, secret: &str) -> Result<(String, Bundles), Error> {
-    // The founder is a workstation, which may reach the cloud only through a proxy.
-    let transport = Arc::new(ProxyFirst(Connector::new(ProxyRules::from_env())));
-    let (bundles, shown) = unverified(transport, address, IssuersRequest::default()).await?;
-    let (_, certificate) = shown.founder.split_once('\n').unwrap_or_default();
-    if to_founder(secret, certificate, &bundles)? != shown.founder {
-        return Err(Error::WrongCluster { address: address.to_owned() });
+/// Returns `WrongCluster` if the server does not know the secret.
+pub async fn fetch_founder_certificate(address: &str, secret: &str) -> Result<(String, CaBundles), JoinConnectError> {
+    // The cluster is created from a workstation, which may reach the cloud only through a proxy.
+    let transport = Arc::new(ProxyFirstTransport(HttpProxyConnector::new(HttpProxyRules::from_env())));
+    let (bundles, response) = fetch_ca_bundles(transport, address, IssuersRequest::default()).await?;
+    let (_, certificate) = response.founder.split_once('\n').unwrap_or_default();
+    if sign_founder_certificate(secret, certificate, &bundles)? != response.founder {
+        return Err(JoinConnectError::WrongCluster { address: address.to_owned() });
     }
     Ok((certificate.to_owned(), bundles))
 }

@@ -1,10 +1,10 @@
-//! How the parts of hactl reach and trust each other: the wire messages, certificates, TLS both ways, who is at the
-//! other end, the transport seam, and clients that know all masters. Only this crate sets up rustls and tonic.
+//! Communication and authentication between hactl's components: wire messages, certificates, mutual TLS, peer identity,
+//! the transport abstraction, and clients that fail over between masters. Only this crate sets up rustls and tonic.
 //!
-//! It decides nothing about the cluster: what a peer, node or user may do stands in `master` and `control`.
+//! It makes no authorization decisions; `master` and `control` decide what a peer, node or user may do.
 //!
-//! **Invariant:** the issuer of a certificate decides what its holder is: the peer issuer's never count as nodes or users,
-//! and nothing but the peer issuer's opens the peer port.
+//! **Invariant:** the certificate authority (CA) that signed a certificate determines its holder's role. Certificates
+//! of the peer CA never count as nodes or users, and only they are accepted on the peer port.
 
 pub mod pb {
     //! The messages and services of `proto/hactl/v1`.
@@ -13,13 +13,13 @@ pub mod pb {
 }
 
 pub mod cloud {
-    //! Those of cloud providers outside the binary.
+    //! The messages and services of external cloud providers (`proto/hactl/v1/cloud.proto`).
     #![allow(clippy::all, missing_docs)]
     tonic::include_proto!("hactl.v1.cloud");
 }
 
 pub mod etcd {
-    //! The few messages of etcd's API that the benchmark compares with (`proto/etcd`).
+    //! The part of etcd's API that the benchmark uses to compare hactl with etcd (`proto/etcd`).
     #![allow(clippy::all, missing_docs)]
     tonic::include_proto!("etcdserverpb");
 }
@@ -42,7 +42,7 @@ pub mod token;
 pub mod transport;
 pub mod version;
 
-pub use identity::Identity;
+pub use identity::TlsIdentity;
 
 #[cfg(test)]
 mod tests;

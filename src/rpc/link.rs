@@ -1,11 +1,11 @@
-//! What the kubelet and the proxy of one node tell each other. They share a process and no code.
+//! The channels between the kubelet and the proxy of one node, which run in one process but do not import each other.
 //!
 //! ```text
-//!   kubelet ── site, pods ──▶ proxy
-//!           ◀── offer, enforced, metrics ──
+//!   kubelet ── registration, pods ──▶ proxy
+//!           ◀── pod_network, enforced, metrics ──
 //! ```
 //!
-//! **Invariant:** each field has one writer, and says how things are, not what changed.
+//! **Invariant:** each channel has one writer, and holds the current state, not a change.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,24 +13,29 @@ use std::sync::Arc;
 
 use tokio::sync::watch::Sender;
 
-use crate::client::Masters;
+use crate::client::MasterFailoverClient;
 
+/// The watch channels through which a node's kubelet and proxy share state.
 #[derive(Default)]
-pub struct Link {
-    /// First set when `pods` holds those that run already, and again when the node's address changes. `None` while another
-    /// machine has this Node.
-    pub site: Sender<Option<Site>>,
-    pub pods: Sender<Pods>,
-    /// The machine's ports that pods ask for, also those on the host network. The proxy leaves these ports to them.
-    pub port_claims: Sender<PortClaims>,
-    /// How many sandboxes with host ports have started. A flow that is older than the runtime's rules bypasses them.
+pub struct KubeletProxyLink {
+    /// The node's address and its client for the masters. It is first set once `pods` holds the pods that already run,
+    /// and again when the address changes. `None` while another machine uses this Node object.
+    pub registration: Sender<Option<NodeRegistration>>,
+    /// The pods that have an IP address on this node. Written by the kubelet.
+    pub pods: Sender<LocalPods>,
+    /// The host ports that pods request, including pods on the host network. The proxy does not use these ports.
+    pub port_claims: Sender<HostPortClaims>,
+    /// Number of sandboxes with host ports that have started. A flow that is older than the container runtime's rules
+    /// bypasses them, so the proxy then cleans conntrack.
     pub published_sandboxes: Sender<u64>,
-    /// The revision that a new pod waits for: policies that are older than it count from its first packet.
-    pub wanted: Sender<u64>,
-    /// What pods get, or why they can have no network; `None` until that is known.
-    pub offer: Sender<Option<Result<Offer, String>>>,
-    pub enforced: Sender<Enforced>,
-    /// Traffic, in Prometheus' text format.
+    /// The revision that the proxy must reach before a new pod starts, so that older NetworkPolicies apply from the
+    /// pod's first packet.
+    pub required_revision: Sender<u64>,
+    /// The network settings for pods, or the reason why the pod network is not ready; `None` until that is known.
+    pub pod_network: Sender<Option<Result<PodNetworkSettings, String>>>,
+    /// The pods and the revision whose NetworkPolicies the kernel enforces. Written by the proxy.
+    pub enforced: Sender<EnforcedPolicies>,
+    /// The proxy's traffic metrics, in Prometheus text format.
     pub metrics: Sender<String>,
     /// The state of the proxy's network probe, for other nodes; `None` while it does not run.
     pub probe_report: Sender<Option<crate::pb::ProbeReport>>,
@@ -38,69 +43,83 @@ pub struct Link {
     pub problems: crate::node_problems::NodeProblems,
 }
 
-impl std::fmt::Debug for Link {
+impl std::fmt::Debug for KubeletProxyLink {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Link")
     }
 }
 
+/// The information that the proxy needs from a registered kubelet to join the cluster's network.
 #[derive(Clone)]
-pub struct Site {
-    /// Dials with the node's certificate.
-    pub masters: Masters,
-    /// By which other machines reach this one.
+pub struct NodeRegistration {
+    /// Connects to the masters with the node's certificate.
+    pub masters: MasterFailoverClient,
+    /// The IP address at which other machines reach this node.
     pub address: IpAddr,
 }
 
-/// Those that have an address on this node, by uid.
-pub type Pods = BTreeMap<String, Arc<Pod>>;
+/// The pods that have an IP address on this node, by UID.
+pub type LocalPods = BTreeMap<String, Arc<LocalPod>>;
 
+/// The network properties of a pod on this node, as the kubelet reports them to the proxy.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Pod {
+pub struct LocalPod {
+    /// The pod's namespace.
     pub namespace: String,
+    /// The pod's labels, which NetworkPolicies select.
     pub labels: BTreeMap<String, String>,
+    /// The pod's IP address.
     pub address: IpAddr,
-    pub host_ports: Vec<HostPort>,
+    /// The host ports that are forwarded to the pod.
+    pub host_ports: Vec<HostPortMapping>,
 }
 
-/// The claims of the pods that have host ports and have not finished, by uid.
-pub type PortClaims = BTreeMap<String, Arc<PortClaim>>;
+/// The host ports requested by each pod that has not finished, by pod UID.
+pub type HostPortClaims = BTreeMap<String, Arc<HostPortClaim>>;
 
 /// The host ports of one pod.
 #[derive(Debug, PartialEq, Eq)]
-pub struct PortClaim {
-    /// `NAMESPACE/NAME`.
+pub struct HostPortClaim {
+    /// The pod's name, as `NAMESPACE/NAME`.
     pub pod: String,
-    pub ports: Vec<HostPort>,
+    /// The host ports that the pod requests.
+    pub ports: Vec<HostPortMapping>,
 }
 
+/// A container port that is published on the host (`hostPort`).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HostPort {
-    /// Lower case.
+pub struct HostPortMapping {
+    /// The transport protocol in lower case: `tcp`, `udp` or `sctp`.
     pub protocol: String,
-    /// `None`: all of the machine's.
+    /// The host address (`hostIP`); `None` for all addresses of the machine.
     pub address: Option<IpAddr>,
+    /// Port number on the host.
     pub host: u16,
+    /// Port number in the pod.
     pub container: u16,
-    /// The pod runs, so the container runtime has bound the port and no program of the host has it.
+    /// Whether the container runtime has bound the port for the running pod, so that no other program has it.
     pub is_bound: bool,
 }
 
+/// The network settings that the proxy gives the kubelet for new pods.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Offer {
+pub struct PodNetworkSettings {
+    /// MTU of the pods' interfaces, in bytes; `None` keeps the container runtime's default.
     pub mtu: Option<u32>,
-    /// The address of the cluster's DNS.
+    /// The ClusterIP of the cluster's DNS Service.
     pub dns: Option<IpAddr>,
 }
 
-/// The kernel holds these pods to the policies of this revision.
+/// The proxy's confirmation that the kernel enforces the NetworkPolicies of a revision for a set of pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Enforced {
+pub struct EnforcedPolicies {
+    /// The revision of the network feed whose policies are applied.
     pub revision: u64,
-    pub pods: Pods,
+    /// The pods to which the policies are applied.
+    pub pods: LocalPods,
 }
 
-/// How the names of all interfaces of a cluster begin; 7 bytes.
+/// Returns the 7-byte prefix of the names of all network interfaces of a cluster.
 pub fn interface_prefix(cluster_id: &str) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, cluster_id.as_bytes());
     format!("h{}", hex::encode(&digest.as_ref()[..3]))

@@ -72,16 +72,16 @@ problem_types! {
 pub struct NodeProblem {
     /// The cause in CamelCase. It is the reason of the condition and of the Event.
     pub reason: &'static str,
-    /// The cause and the cure.
+    /// A description of the cause and of how to fix it.
     pub message: String,
 }
 
-/// The problems that are raised now.
-pub type RaisedProblems = BTreeMap<ProblemType, NodeProblem>;
+/// The problems that a node currently reports, by condition type.
+pub type ActiveNodeProblems = BTreeMap<ProblemType, NodeProblem>;
 
 /// A handle to the problems of one node. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct NodeProblems(watch::Sender<RaisedProblems>);
+pub struct NodeProblems(watch::Sender<ActiveNodeProblems>);
 
 impl NodeProblems {
     /// Sets the condition to True. Repeating a call costs nothing, but every new message is a write of the Node and an Event,
@@ -99,7 +99,7 @@ impl NodeProblems {
     }
 
     /// Returns a receiver that is notified of every change.
-    pub fn subscribe(&self) -> watch::Receiver<RaisedProblems> {
+    pub fn subscribe(&self) -> watch::Receiver<ActiveNodeProblems> {
         self.0.subscribe()
     }
 }

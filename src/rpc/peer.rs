@@ -1,7 +1,7 @@
-//! Channels to other members' peer port, and the check of who calls.
+//! gRPC clients for the peer port of other Raft members, and authentication of their calls.
 //!
-//! Each member is reached by several connections, one per [`Lane`], so that neither a big append nor a snapshot delays a
-//! heartbeat.
+//! There are several connections to each member, one per [`PeerTrafficClass`], so that neither a large append nor a snapshot delays
+//! a heartbeat.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,11 +17,11 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use crate::channel::Target;
-use crate::identity::Identity;
+use crate::channel::ChannelConfig;
+use crate::identity::TlsIdentity;
 use crate::pb::peer_client::PeerClient;
-use crate::pki::PeerName;
-use crate::tls::Live;
+use crate::pki::PeerCertSubject;
+use crate::tls::ReloadableTlsConfig;
 use crate::transport::{CONNECT_TIMEOUT, Transport};
 use crate::version;
 
@@ -32,44 +32,48 @@ const REMOVED: &str = "hactl-removed";
 const WIRE: &str = "hactl-wire";
 const WIRE_NEEDS: &str = "hactl-wire-needs";
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-/// Above the largest batch of commands, which stays below 8 MiB.
-const MESSAGE_MAX: usize = 16 << 20;
+/// Maximum size of a peer message, in bytes. It exceeds the largest batch of commands, which stays below 8 MiB.
+const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
-/// Which of the connections to a member a call takes.
+/// The kind of traffic to another Raft member. Each kind has its own connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Lane {
-    /// Votes and heartbeats.
-    Beat,
+pub enum PeerTrafficClass {
+    /// Raft votes and heartbeats.
+    Heartbeat,
+    /// Raft log replication (AppendEntries with entries).
     Append,
+    /// Raft snapshot transfers.
     Snapshot,
-    /// Proposals, read index, status.
+    /// Forwarded proposals, read index requests and status calls.
     General,
-    /// Streams of nodes. As fast as whoever reads them, so that the other end serves them apart from all else.
+    /// Relayed streams of nodes, such as exec and logs. They are as fast as their reader, so the other end serves them
+    /// separately from all other traffic.
     Relay,
 }
 
-/// Who this member is, as its certificate says.
-pub type Me = PeerName;
+/// The identity of the local Raft member, as its certificate states it.
+pub type LocalPeerName = PeerCertSubject;
 
-pub type Client = PeerClient<InterceptedService<Channel, Introduce>>;
+/// A gRPC client for another member's peer port, which identifies the caller in every call.
+pub type PeerRpcClient = PeerClient<InterceptedService<Channel, PeerMetadataInterceptor>>;
 
-/// Puts cluster, epoch, member and the version of the messages into the metadata of every call.
+/// A gRPC interceptor that adds the cluster ID, epoch, member ID and wire version to the metadata of every peer call.
 #[derive(Clone, Debug)]
-pub struct Introduce {
+pub struct PeerMetadataInterceptor {
     cluster_id: MetadataValue<Ascii>,
     epoch: MetadataValue<Ascii>,
     member: MetadataValue<Ascii>,
 }
 
-impl Introduce {
-    fn new(me: &Me) -> Self {
-        // A cluster id is a UUID; anything else cannot be said and is refused by the other side.
+impl PeerMetadataInterceptor {
+    fn new(me: &LocalPeerName) -> Self {
+        // A cluster ID is a UUID. An ID that is not valid metadata is sent as empty, which the other side rejects.
         let cluster_id = me.cluster_id.parse().unwrap_or_else(|_| MetadataValue::from_static(""));
         Self { cluster_id, epoch: me.epoch.into(), member: me.member.into() }
     }
 }
 
-impl Interceptor for Introduce {
+impl Interceptor for PeerMetadataInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         let metadata = request.metadata_mut();
         metadata.insert(CLUSTER, self.cluster_id.clone());
@@ -81,160 +85,172 @@ impl Interceptor for Introduce {
     }
 }
 
-/// The channel of each member and lane, and the address it leads to.
-type Channels = BTreeMap<(u64, Lane), (String, Channel)>;
+/// The gRPC channel for each member and traffic class, with the address that it connects to.
+type PeerChannels = BTreeMap<(u64, PeerTrafficClass), (String, Channel)>;
 
-/// Clients to other members. Cheap to clone.
+/// A pool of gRPC clients for the other Raft members. It is cheap to clone.
 #[derive(Clone)]
 pub struct PeerClients {
     transport: Arc<dyn Transport>,
-    tls: Live<ClientConfig>,
-    me: Arc<Me>,
-    channels: Arc<Mutex<Channels>>,
-    /// What ends the connections to each member.
-    severed: Arc<Mutex<BTreeMap<u64, CancellationToken>>>,
-    /// The highest epoch that anybody has shown us.
-    overtaken: Arc<watch::Sender<u64>>,
-    /// When each member last said or answered anything.
-    heard: Arc<Mutex<BTreeMap<u64, Instant>>>,
+    tls: ReloadableTlsConfig<ClientConfig>,
+    me: Arc<LocalPeerName>,
+    channels: Arc<Mutex<PeerChannels>>,
+    /// For each member, the token that closes all connections to it.
+    cancel_tokens: Arc<Mutex<BTreeMap<u64, CancellationToken>>>,
+    /// The highest cluster epoch that another member has reported.
+    highest_epoch: Arc<watch::Sender<u64>>,
+    /// The time of the last request or response from each member.
+    last_contact: Arc<Mutex<BTreeMap<u64, Instant>>>,
 }
 
 impl PeerClients {
-    /// `tls` is a [`crate::tls::peer_client`].
-    pub fn new(transport: Arc<dyn Transport>, tls: impl Into<Live<ClientConfig>>, me: Me) -> Self {
+    /// Creates an empty client pool. `tls` comes from [`crate::tls::peer_client`].
+    pub fn new(
+        transport: Arc<dyn Transport>,
+        tls: impl Into<ReloadableTlsConfig<ClientConfig>>,
+        me: LocalPeerName,
+    ) -> Self {
         Self {
             transport,
             tls: tls.into(),
             me: Arc::new(me),
             channels: Arc::default(),
-            severed: Arc::default(),
-            overtaken: Arc::new(watch::Sender::new(0)),
-            heard: Arc::default(),
+            cancel_tokens: Arc::default(),
+            highest_epoch: Arc::new(watch::Sender::new(0)),
+            last_contact: Arc::default(),
         }
     }
 
-    pub fn me(&self) -> &Me {
+    /// Returns the identity of the local member.
+    pub fn local_name(&self) -> &LocalPeerName {
         &self.me
     }
 
-    /// A client of member `id` at `address` (host:port). The connection is made at the first call, and again when it
-    /// broke; the same one serves all callers of a lane. Must be called within the runtime that shall drive it.
-    pub fn client(&self, id: u64, address: &str, lane: Lane) -> Client {
+    /// Returns a client for member `id` at `address` (`host:port`). It connects on the first call and after a failure,
+    /// and all callers of a traffic class share the connection. Call this in the runtime that should drive the
+    /// connection.
+    pub fn client(&self, id: u64, address: &str, lane: PeerTrafficClass) -> PeerRpcClient {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         let channel = match channels.get(&(id, lane)) {
             Some((known, channel)) if known == address => channel.clone(),
             _ => {
-                let name = PeerName::dns(&self.me.cluster_id, id);
-                let severed = self.severed().entry(id).or_default().clone();
-                let channel = Target { bulk: lane == Lane::Relay, ..self.target(address, name, severed) }.lazy();
+                let name = PeerCertSubject::dns(&self.me.cluster_id, id);
+                let severed = self.lock_cancel_tokens().entry(id).or_default().clone();
+                let channel =
+                    ChannelConfig { bulk: lane == PeerTrafficClass::Relay, ..self.target(address, name, severed) }
+                        .connect_lazy();
                 channels.insert((id, lane), (address.to_owned(), channel.clone()));
                 channel
             }
         };
-        self.over(channel)
+        self.client_for_channel(channel)
     }
 
-    /// A client of whichever member of the cluster has this address now. Its connection ends with it.
-    pub fn whoever(&self, address: &str) -> Client {
-        let name = PeerName::any_dns(&self.me.cluster_id);
-        self.over(self.target(address, name, CancellationToken::new()).lazy())
+    /// Returns a client for whichever member of the cluster now has this address. The connection closes when the client
+    /// is dropped.
+    pub fn client_by_address(&self, address: &str) -> PeerRpcClient {
+        let name = PeerCertSubject::any_dns(&self.me.cluster_id);
+        self.client_for_channel(self.target(address, name, CancellationToken::new()).connect_lazy())
     }
 
-    fn severed(&self) -> MutexGuard<'_, BTreeMap<u64, CancellationToken>> {
-        self.severed.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_cancel_tokens(&self) -> MutexGuard<'_, BTreeMap<u64, CancellationToken>> {
+        self.cancel_tokens.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn target(&self, address: &str, name: String, severed: CancellationToken) -> Target {
-        Target {
+    fn target(&self, address: &str, name: String, severed: CancellationToken) -> ChannelConfig {
+        ChannelConfig {
             transport: self.transport.clone(),
             tls: self.tls.clone(),
             address: address.to_owned(),
             name,
-            connect_limit: CONNECT_TIMEOUT,
+            connect_timeout: CONNECT_TIMEOUT,
             keep_alive: KEEP_ALIVE,
             bulk: false,
-            severed,
+            cancel: severed,
         }
     }
 
-    fn over(&self, channel: Channel) -> Client {
-        PeerClient::with_interceptor(channel, Introduce::new(&self.me))
-            .max_decoding_message_size(MESSAGE_MAX)
-            .max_encoding_message_size(MESSAGE_MAX)
+    fn client_for_channel(&self, channel: Channel) -> PeerRpcClient {
+        PeerClient::with_interceptor(channel, PeerMetadataInterceptor::new(&self.me))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 
-    /// Notes a refusal for what it says of our epoch.
-    pub fn refused(&self, status: &Status) {
+    /// Records the epoch that another member reported when it rejected a call, if it did.
+    pub fn record_rejection(&self, status: &Status) {
         if let Some(epoch) = epoch_of(status) {
-            self.heard_of_epoch(epoch);
+            self.record_epoch(epoch);
         }
     }
 
-    /// Notes that the cluster is in this epoch.
-    pub fn heard_of_epoch(&self, epoch: u64) {
-        self.overtaken.send_if_modified(|highest| std::mem::replace(highest, epoch.max(*highest)) < epoch);
+    /// Records that the cluster has reached `epoch`.
+    pub fn record_epoch(&self, epoch: u64) {
+        self.highest_epoch.send_if_modified(|highest| std::mem::replace(highest, epoch.max(*highest)) < epoch);
     }
 
-    /// The highest epoch that another member refused us for, or that was heard of otherwise; 0: none did.
-    pub fn overtaken(&self) -> watch::Receiver<u64> {
-        self.overtaken.subscribe()
+    /// Subscribes to the highest cluster epoch that another member has reported, which is 0 if none has.
+    pub fn highest_epoch(&self) -> watch::Receiver<u64> {
+        self.highest_epoch.subscribe()
     }
 
-    /// A member called or answered just now.
-    pub fn note_heard(&self, id: u64) {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner).insert(id, Instant::now());
+    /// Records that member `id` has just sent a request or response.
+    pub fn record_contact(&self, id: u64) {
+        self.last_contact.lock().unwrap_or_else(PoisonError::into_inner).insert(id, Instant::now());
     }
 
-    /// How long ago a member last called or answered; `None`: not since this process began.
-    pub fn heard(&self, id: u64) -> Option<Duration> {
-        let heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Returns the time since the last request or response from member `id`; `None` if there was none since this
+    /// process started.
+    pub fn since_last_contact(&self, id: u64) -> Option<Duration> {
+        let heard = self.last_contact.lock().unwrap_or_else(PoisonError::into_inner);
         heard.get(&id).map(|at| at.elapsed())
     }
 
-    /// Ends the connections to a member that left, with all that is open on them.
+    /// Closes all connections to a member that has left the cluster, including their open streams.
     pub fn forget(&self, id: u64) {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         channels.retain(|(member, _), _| *member != id);
-        if let Some(severed) = self.severed().remove(&id) {
+        if let Some(severed) = self.lock_cancel_tokens().remove(&id) {
             severed.cancel();
         }
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        self.last_contact.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
     }
 }
 
-/// Checks a call on the peer port: certificate and metadata name the same member, of our cluster and epoch. The epoch of
-/// the certificate may be older: it was issued before a recovery and is renewed later.
+/// Authenticates a call on the peer port and returns the caller's member ID. The certificate and the metadata must name
+/// the same member of this cluster and epoch. The certificate's epoch may be older, because it is renewed only some
+/// time after a recovery.
 ///
 /// # Errors
-/// `PERMISSION_DENIED` with the difference in words; `FAILED_PRECONDITION` when the two do not understand each other.
-pub fn check(metadata: &MetadataMap, identity: &Identity, cluster_id: &str, epoch: u64) -> Result<u64, Status> {
+/// `PERMISSION_DENIED` with a description of the mismatch, or `FAILED_PRECONDITION` if the wire versions are
+/// incompatible.
+pub fn check(metadata: &MetadataMap, identity: &TlsIdentity, cluster_id: &str, epoch: u64) -> Result<u64, Status> {
     let denied = |message: String| Err(Status::permission_denied(message));
-    let Identity::Peer { cluster_id: theirs, epoch: certified, member } = identity else {
-        return denied(format!("{identity} is no master; this port is for masters only"));
+    let TlsIdentity::Peer { cluster_id: theirs, epoch: certified, member } = identity else {
+        return denied(format!("{identity} is not a master; this port is for masters only"));
     };
     if theirs != cluster_id {
         return denied(format!("you belong to cluster {theirs}, this is {cluster_id}"));
     }
-    let said = |name| metadata.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    if said(CLUSTER) != cluster_id {
-        return denied(format!("you ask for cluster `{}`, this is {cluster_id}", said(CLUSTER)));
+    let header = |name| metadata.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    if header(CLUSTER) != cluster_id {
+        return denied(format!("you ask for cluster `{}`, this is {cluster_id}", header(CLUSTER)));
     }
-    if said(MEMBER).parse() != Ok(*member) {
-        return denied(format!("you say to be member `{}`, your certificate says {member}", said(MEMBER)));
+    if header(MEMBER).parse() != Ok(*member) {
+        return denied(format!("you claim to be member `{}`, your certificate says {member}", header(MEMBER)));
     }
-    let number = |name| said(name).parse().unwrap_or_default();
+    let number = |name| header(name).parse().unwrap_or_default();
     version::check(&format!("member {member}"), number(WIRE), number(WIRE_NEEDS))
         .map_err(Status::failed_precondition)?;
-    if said(EPOCH).parse() != Ok(epoch) || *certified > epoch {
+    if header(EPOCH).parse() != Ok(epoch) || *certified > epoch {
         let mut status =
-            Status::permission_denied(format!("you are in epoch `{}`, this cluster in {epoch}", said(EPOCH)));
+            Status::permission_denied(format!("you are in epoch `{}`, this cluster in {epoch}", header(EPOCH)));
         status.metadata_mut().insert(EPOCH, epoch.into());
         return Err(status);
     }
     Ok(*member)
 }
 
-/// To a member that was taken out of the cluster, which is for ever.
+/// Returns the error for a call from a member that was permanently removed from the cluster.
 pub fn removed(member: u64) -> Status {
     let mut status = Status::permission_denied(format!(
         "member {member} was removed from this cluster; `hactl cluster replace` on its machine makes it a new member"
@@ -243,13 +259,13 @@ pub fn removed(member: u64) -> Status {
     status
 }
 
-/// Whether a member refused us because this one was removed.
+/// Returns true if `status` says that `member` was removed from the cluster.
 pub fn is_removed(status: &Status, member: u64) -> bool {
     let named = status.metadata().get(REMOVED).and_then(|value| value.to_str().ok()?.parse().ok());
     named == Some(member)
 }
 
-/// The epoch that a member is in which refused us for ours.
+/// Returns the other member's epoch, if `status` rejects a call because of an epoch mismatch.
 pub fn epoch_of(status: &Status) -> Option<u64> {
     status.metadata().get(EPOCH)?.to_str().ok()?.parse().ok()
 }

@@ -4,12 +4,12 @@
 
 use crate::pb;
 
-/// The most entries for one Service. A proxy uses only as many of its endpoints as fit.
+/// Maximum number of nftables entries for one Service. A proxy uses only as many of its endpoints as fit.
 pub const MAX_SERVICE_ENTRIES: usize = 100_000;
 /// With session affinity an endpoint needs rules and a set, which take this many times longer to load than an entry.
 const AFFINITY_FACTOR: usize = 16;
 
-/// The size of a Service's rules, in entries.
+/// The estimated size of a Service's nftables rules, in entries.
 #[derive(Clone, Copy, Debug)]
 pub struct ServiceCost {
     per_endpoint: usize,
@@ -18,7 +18,7 @@ pub struct ServiceCost {
 
 impl ServiceCost {
     /// Estimates the cost. A Service without a cluster IP has no rules and costs nothing.
-    pub fn of(service: &pb::Service) -> Self {
+    pub fn estimate(service: &pb::Service) -> Self {
         let ports = if service.cluster_ips.is_empty() { &[][..] } else { &service.ports[..] };
         let addresses = service.external_ips.len() + service.balanced_ips.len();
         // External addresses and node ports have one frontend for the node and one for other machines.

@@ -1,9 +1,13 @@
-//! The channels of a `StreamFrame` of exec, attach and connect: what `raft.proto` says in words.
+//! The channel numbers in the `StreamFrame` messages of exec, attach and port forwarding. They match Kubernetes' remote
+//! command protocol.
 
-/// To the node.
+/// Stream channel for standard input, or forwarded bytes, sent to the node.
 pub const STDIN: u32 = 0;
+/// Stream channel for terminal size changes, sent to the node.
 pub const RESIZE: u32 = 4;
-/// From the node.
+/// Stream channel for standard output, or forwarded bytes, sent by the node.
 pub const DATA: u32 = 1;
+/// Stream channel for standard error, sent by the node.
 pub const STDERR: u32 = 2;
+/// Stream channel for the final status of the command, sent by the node.
 pub const STATUS: u32 = 3;

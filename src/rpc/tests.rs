@@ -1,4 +1,4 @@
-//! Certificates by issuer, both ports' TLS, tokens and joining, over loopback with port 0.
+//! Tests of certificates, TLS on both ports, join tokens and joining, over loopback connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,81 +6,86 @@ use std::time::Duration;
 use tokio_rustls::TlsAcceptor;
 use tonic::{Request, Response, Status};
 
-use crate::identity::Identity;
+use crate::identity::TlsIdentity;
 use crate::pb;
 use crate::pki::{
-    ApiName, Bundles, Credential, Dir, Issuers, Lifetimes, NodeName, PeerName, inspect, request, signing_request,
+    ApiCertSubject, CaBundles, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem, NodeCertSubject,
+    PeerCertSubject, PkiDir, inspect, request, signing_request,
 };
 use crate::tls;
-use crate::token::Token;
-use crate::transport::{Listener, Tcp, Transport, connect_tls};
+use crate::token::JoinToken;
+use crate::transport::{TcpTransport, Transport, TransportListener, connect_tls};
 
 const CLUSTER: &str = "0b1c";
 const LIFE: Duration = Duration::from_secs(3600);
 const GRACE: Duration = Duration::from_secs(600);
 
-struct World {
-    issuers: Issuers,
-    bundles: Bundles,
+struct TestPki {
+    issuers: CertificateAuthorities,
+    bundles: CaBundles,
     now: i64,
 }
 
-impl World {
+impl TestPki {
     fn new() -> Self {
         let now = crate::pki::unix_now();
-        let issuers = Issuers::create(CLUSTER, &Lifetimes::default(), now).expect("issuers");
+        let issuers = CertificateAuthorities::create(CLUSTER, &CertificateLifetimes::default(), now).expect("issuers");
         Self { bundles: issuers.bundles(), issuers, now }
     }
 
-    fn made(&self, sign: impl FnOnce(&Issuers, &str) -> Result<String, crate::pki::Error>) -> Credential {
+    fn issue_credential(
+        &self,
+        sign: impl FnOnce(&CertificateAuthorities, &str) -> Result<String, crate::pki::PkiError>,
+    ) -> CertifiedKeyPem {
         let (key_pem, csr_pem) = signing_request().expect("request");
-        Credential { certificate_pem: sign(&self.issuers, &csr_pem).expect("certificate"), key_pem }
+        CertifiedKeyPem { certificate_pem: sign(&self.issuers, &csr_pem).expect("certificate"), key_pem }
     }
 
-    fn peer(&self, member: u64) -> Credential {
-        let name = PeerName { cluster_id: CLUSTER.into(), epoch: 1, member };
-        self.made(|issuers, csr| issuers.issue_peer(csr, &name, LIFE, self.now))
+    fn peer(&self, member: u64) -> CertifiedKeyPem {
+        let name = PeerCertSubject { cluster_id: CLUSTER.into(), epoch: 1, member };
+        self.issue_credential(|issuers, csr| issuers.issue_peer(csr, &name, LIFE, self.now))
     }
 
-    fn node(&self) -> Credential {
-        let name = NodeName { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
-        self.made(|issuers, csr| issuers.issue_node(csr, &name, LIFE, self.now))
+    fn node(&self) -> CertifiedKeyPem {
+        let name = NodeCertSubject { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
+        self.issue_credential(|issuers, csr| issuers.issue_node(csr, &name, LIFE, self.now))
     }
 
-    fn user(&self) -> Credential {
-        self.made(|issuers, csr| issuers.issue_user(csr, "admin", Some("system:masters"), LIFE, self.now))
+    fn user(&self) -> CertifiedKeyPem {
+        self.issue_credential(|issuers, csr| issuers.issue_user(csr, "admin", Some("system:masters"), LIFE, self.now))
     }
 
-    fn api(&self) -> Credential {
-        let name = ApiName { member: 1, hosts: vec!["10.1.2.3".into()], shared_ips: vec![[10, 96, 0, 1].into()] };
-        self.made(|issuers, csr| issuers.issue_api(csr, &name, LIFE, self.now))
+    fn api(&self) -> CertifiedKeyPem {
+        let name =
+            ApiCertSubject { member: 1, hosts: vec!["10.1.2.3".into()], shared_ips: vec![[10, 96, 0, 1].into()] };
+        self.issue_credential(|issuers, csr| issuers.issue_api(csr, &name, LIFE, self.now))
     }
 }
 
-fn node_identity() -> Identity {
-    Identity::Node { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() }
+fn node_identity() -> TlsIdentity {
+    TlsIdentity::Node { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() }
 }
 
-fn admin_identity() -> Identity {
-    Identity::User { name: "admin".into(), groups: vec!["system:masters".into()] }
+fn admin_identity() -> TlsIdentity {
+    TlsIdentity::User { name: "admin".into(), groups: vec!["system:masters".into()] }
 }
 
 #[test]
-fn the_issuer_decides_the_identity() {
-    let world = World::new();
+fn the_signing_ca_determines_the_identity() {
+    let pki = TestPki::new();
     let cases = [
-        (world.peer(7), Some(Identity::Peer { cluster_id: CLUSTER.into(), epoch: 1, member: 7 })),
-        (world.node(), Some(node_identity())),
-        (world.user(), Some(admin_identity())),
+        (pki.peer(7), Some(TlsIdentity::Peer { cluster_id: CLUSTER.into(), epoch: 1, member: 7 })),
+        (pki.node(), Some(node_identity())),
+        (pki.user(), Some(admin_identity())),
     ];
     for (credential, want) in cases {
-        assert_eq!(inspect::identity_of_pem(&credential.certificate_pem, &world.bundles).expect("parses"), want);
-        let strangers = World::new().bundles;
+        assert_eq!(inspect::identity_of_pem(&credential.certificate_pem, &pki.bundles).expect("parses"), want);
+        let strangers = TestPki::new().bundles;
         assert_eq!(inspect::identity_of_pem(&credential.certificate_pem, &strangers).expect("parses"), None);
     }
 }
 
-/// Of a key on P-384, signed with SHA-256, as `openssl req -new` does.
+/// A certificate signing request for a P-384 key, signed with SHA-256, as `openssl req -new` creates it.
 const REQUEST: &str = "-----BEGIN CERTIFICATE REQUEST-----\n\
     MIIBJDCBqgIBADArMQwwCgYDVQQKDANkZXYxDDAKBgNVBAoMA29wczENMAsGA1UE\n\
     AwwEamFuZTB2MBAGByqGSM49AgEGBSuBBAAiA2IABCJYw3XTvFvEpeLO3nAPLI1H\n\
@@ -92,33 +97,34 @@ const REQUEST: &str = "-----BEGIN CERTIFICATE REQUEST-----\n\
     -----END CERTIFICATE REQUEST-----\n";
 
 #[test]
-fn a_request_of_others_is_answered_with_the_subject_and_key_that_it_names() {
-    let world = World::new();
+fn an_external_csr_is_signed_with_its_own_subject_and_key() {
+    let pki = TestPki::new();
     let groups = vec!["dev".to_owned(), "ops".to_owned()];
     let subject = request::subject(REQUEST).expect("parses");
     assert_eq!((subject.name.as_str(), &subject.organizations), ("jane", &groups));
     let month = Duration::from_secs(30 * 24 * 3600);
     for (digital_signature, key_encipherment) in [(false, false), (true, false), (false, true), (true, true)] {
-        let uses = request::Uses { digital_signature, key_encipherment };
-        let pem = world.issuers.issue_requested(REQUEST, uses, month, world.now).expect("signed");
-        let identity = inspect::identity_of_pem(&pem, &world.bundles).expect("parses");
-        assert_eq!(identity, Some(Identity::User { name: "jane".into(), groups: groups.clone() }));
+        let uses = request::CertificateKeyUsages { digital_signature, key_encipherment };
+        let pem = pki.issuers.issue_requested(REQUEST, uses, month, pki.now).expect("signed");
+        let identity = inspect::identity_of_pem(&pem, &pki.bundles).expect("parses");
+        assert_eq!(identity, Some(TlsIdentity::User { name: "jane".into(), groups: groups.clone() }));
         let expiry = crate::pki::expiry(&pem, "user").expect("parses");
-        assert_eq!((expiry.not_before, expiry.not_after), (world.now - 3600, world.now + 30 * 24 * 3600));
+        assert_eq!((expiry.not_before, expiry.not_after), (pki.now - 3600, pki.now + 30 * 24 * 3600));
         let der = &inspect::certificates(&pem, "user").expect("parses")[0];
         let (_, certificate) = x509_parser::parse_x509_certificate(der).expect("parses");
         assert!(!certificate.is_ca() && certificate.public_key().parsed().is_ok_and(|key| key.key_size() == 384));
-        let said = certificate.key_usage().expect("parses").map(|uses| uses.value);
-        let said = said.map_or((false, false), |uses| (uses.digital_signature(), uses.key_encipherment()));
-        assert_eq!(said, (digital_signature, key_encipherment));
+        let usages = certificate.key_usage().expect("parses").map(|uses| uses.value);
+        let usages = usages.map_or((false, false), |uses| (uses.digital_signature(), uses.key_encipherment()));
+        assert_eq!(usages, (digital_signature, key_encipherment));
         let extended = certificate.extended_key_usage().expect("parses").expect("there");
         assert!(extended.value.client_auth && !extended.value.server_auth);
     }
-    let for_ever = world.issuers.issue_requested(REQUEST, request::Uses::default(), month * 10_000, world.now);
-    let (own, issuer) = (for_ever.expect("signed"), world.issuers.own().client);
+    let for_ever =
+        pki.issuers.issue_requested(REQUEST, request::CertificateKeyUsages::default(), month * 10_000, pki.now);
+    let (own, issuer) = (for_ever.expect("signed"), pki.issuers.signing_certificates().client);
     let end = |pem: &str| crate::pki::expiry(pem, "a certificate").expect("parses").not_after;
     assert_eq!(end(&own), end(&issuer), "no longer than its issuer");
-    // Another name under the same signature.
+    // Change the subject but keep the signature.
     let forged = REQUEST.replace("ANkZXYx", "ANkZXcx");
     assert_ne!(forged, REQUEST);
     assert!(request::subject(&forged).is_err());
@@ -126,35 +132,35 @@ fn a_request_of_others_is_answered_with_the_subject_and_key_that_it_names() {
 
 #[test]
 fn a_certificate_is_back_dated_and_renewed_at_two_thirds() {
-    let world = World::new();
-    let expiry = crate::pki::expiry(&world.node().certificate_pem, "node").expect("parses");
-    assert_eq!(expiry.not_before, world.now - 3600);
-    assert_eq!(expiry.not_after, world.now + 3600);
-    assert_eq!((expiry.issued(), expiry.renew_at()), (world.now, world.now + 2400));
-    assert!(!expiry.is_over(world.now) && expiry.is_over(world.now + 3600));
-    assert!(!expiry.is_late(world.now + 2700) && expiry.is_late(world.now + 2701));
+    let pki = TestPki::new();
+    let expiry = crate::pki::expiry(&pki.node().certificate_pem, "node").expect("parses");
+    assert_eq!(expiry.not_before, pki.now - 3600);
+    assert_eq!(expiry.not_after, pki.now + 3600);
+    assert_eq!((expiry.issued(), expiry.renew_at()), (pki.now, pki.now + 2400));
+    assert!(!expiry.is_expired(pki.now) && expiry.is_expired(pki.now + 3600));
+    assert!(!expiry.is_renewal_overdue(pki.now + 2700) && expiry.is_renewal_overdue(pki.now + 2701));
     for life in [10, 60, 90 * 24 * 3600] {
-        let name = NodeName { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
+        let name = NodeCertSubject { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
         let life_ = Duration::from_secs(life);
-        let made = world.made(|issuers, csr| issuers.issue_node(csr, &name, life_, world.now));
+        let made = pki.issue_credential(|issuers, csr| issuers.issue_node(csr, &name, life_, pki.now));
         let expiry = crate::pki::expiry(&made.certificate_pem, "node").expect("parses");
         let third = i64::try_from(life).expect("fits") / 3;
-        assert_eq!((expiry.issued(), (expiry.renew_at() - world.now) / third), (world.now, 2), "{life}");
+        assert_eq!((expiry.issued(), (expiry.renew_at() - pki.now) / third), (pki.now, 2), "{life}");
     }
 }
 
 #[test]
-fn the_directory_gives_back_what_was_put_in() {
-    let world = World::new();
+fn the_pki_directory_round_trips_credentials_and_encrypts_ca_keys() {
+    let pki = TestPki::new();
     let temporary = tempfile::tempdir().expect("tempdir");
-    let dir = Dir::of(temporary.path());
-    dir.write_issuers(&world.issuers).expect("writes");
-    let peer = world.peer(1);
+    let dir = PkiDir::new(temporary.path());
+    dir.write_authorities(&pki.issuers).expect("writes");
+    let peer = pki.peer(1);
     dir.write_credential("peer", &peer).expect("writes");
-    assert_eq!(dir.bundles().expect("reads"), world.bundles);
+    assert_eq!(dir.bundles().expect("reads"), pki.bundles);
     assert_eq!(dir.credential("peer").expect("reads"), peer);
-    let again = dir.issuers().expect("opens");
-    assert_eq!(again.keys_pem(), world.issuers.keys_pem());
+    let again = dir.authorities().expect("opens");
+    assert_eq!(again.keys_pem(), pki.issuers.keys_pem());
     use std::os::unix::fs::PermissionsExt;
     for entry in std::fs::read_dir(dir.path()).expect("lists") {
         let entry = entry.expect("entry");
@@ -163,32 +169,32 @@ fn the_directory_gives_back_what_was_put_in() {
     let sealed = std::fs::read(dir.path().join("issuers.sealed")).expect("reads");
     assert!(!sealed.windows(7).any(|window| window == b"PRIVATE"));
     std::fs::write(dir.path().join("seal.key"), "00".repeat(32)).expect("writes");
-    let error = dir.issuers().expect_err("another key").to_string();
+    let error = dir.authorities().expect_err("another key").to_string();
     assert!(error.contains("issuers.sealed"), "{error}");
 }
 
 #[test]
 fn tokens_parse_and_show_no_secret() {
-    let pin = World::new().bundles.pin().expect("pin");
-    let token = Token::generate(&pin).expect("token");
-    assert_eq!(Token::parse(&format!(" {token}\n")).expect("parses"), token);
+    let pin = TestPki::new().bundles.pin().expect("pin");
+    let token = JoinToken::generate(&pin).expect("token");
+    assert_eq!(JoinToken::parse(&format!(" {token}\n")).expect("parses"), token);
     assert!(!format!("{token:?}").contains(&token.secret));
     for bad in ["", "hactl-", "hactl-a.b", "abcdef.0123456789abcdef", &token.to_string()[1..], &format!("{token}0")] {
-        assert!(Token::parse(bad).is_err(), "{bad}");
+        assert!(JoinToken::parse(bad).is_err(), "{bad}");
     }
-    let other = Token { id: "00000000".into(), ..token.clone() };
+    let other = JoinToken { id: "00000000".into(), ..token.clone() };
     assert_ne!(other.hashed(), token.hashed());
 }
 
-/// One handshake; what the server made of the client, or its refusal as the client learns of it.
+/// Performs one TLS handshake. Returns the client's identity as the server sees it, or the error of either side.
 async fn handshake(
     server: Arc<rustls::ServerConfig>,
     client: Arc<rustls::ClientConfig>,
     name: &str,
-    bundles: &Bundles,
-) -> Result<Identity, String> {
-    let identifier = tls::Identifier::new(bundles).expect("identifier");
-    let listener = Tcp.listen("127.0.0.1:0").await.expect("listens");
+    bundles: &CaBundles,
+) -> Result<TlsIdentity, String> {
+    let identifier = tls::CertificateAuthenticator::new(bundles).expect("identifier");
+    let listener = TcpTransport.listen("127.0.0.1:0").await.expect("listens");
     let address = listener.local_address().expect("address").to_string();
     let serve = async {
         let (stream, _) = listener.accept().await.map_err(|e| e.to_string())?;
@@ -197,7 +203,7 @@ async fn handshake(
             .identify(stream.get_ref().1.peer_certificates(), crate::pki::unix_now())
             .ok_or_else(|| "names nobody".to_owned())
     };
-    let transport: Arc<dyn Transport> = Arc::new(Tcp);
+    let transport: Arc<dyn Transport> = Arc::new(TcpTransport);
     let dial = connect_tls(&transport, &address, name, client, Duration::from_secs(20));
     let (served, dialled) = tokio::join!(serve, dial);
     dialled.map_err(|e| e.to_string())?;
@@ -205,55 +211,55 @@ async fn handshake(
 }
 
 #[tokio::test]
-async fn the_peer_port_takes_peers_only() {
-    let world = World::new();
-    let certificate = |credential: Credential| tls::Certificate::new(&credential, "test").expect("pair");
-    let server = tls::peer_server(&certificate(world.peer(1)), &world.bundles).expect("server");
-    let name = PeerName::dns(CLUSTER, 1);
-    let member = tls::peer_client(&certificate(world.peer(2)), &world.bundles).expect("client");
-    let got = handshake(server.clone(), member.clone(), &name, &world.bundles).await;
-    assert_eq!(got, Ok(Identity::Peer { cluster_id: CLUSTER.into(), epoch: 1, member: 2 }));
-    for (what, credential) in [("node", world.node()), ("user", world.user()), ("stranger", World::new().peer(2))] {
-        let client = tls::peer_client(&certificate(credential), &world.bundles).expect("client");
-        let got = handshake(server.clone(), client, &name, &world.bundles).await;
+async fn the_peer_port_accepts_only_peer_certificates() {
+    let pki = TestPki::new();
+    let certificate = |credential: CertifiedKeyPem| tls::ReloadableCertificate::new(&credential, "test").expect("pair");
+    let server = tls::peer_server(&certificate(pki.peer(1)), &pki.bundles).expect("server");
+    let name = PeerCertSubject::dns(CLUSTER, 1);
+    let member = tls::peer_client(&certificate(pki.peer(2)), &pki.bundles).expect("client");
+    let got = handshake(server.clone(), member.clone(), &name, &pki.bundles).await;
+    assert_eq!(got, Ok(TlsIdentity::Peer { cluster_id: CLUSTER.into(), epoch: 1, member: 2 }));
+    for (what, credential) in [("node", pki.node()), ("user", pki.user()), ("stranger", TestPki::new().peer(2))] {
+        let client = tls::peer_client(&certificate(credential), &pki.bundles).expect("client");
+        let got = handshake(server.clone(), client, &name, &pki.bundles).await;
         assert!(got.is_err(), "{what}: {got:?}");
     }
-    let got = handshake(server, member, &PeerName::dns(CLUSTER, 3), &world.bundles).await;
+    let got = handshake(server, member, &PeerCertSubject::dns(CLUSTER, 3), &pki.bundles).await;
     assert!(got.is_err(), "another member answered: {got:?}");
 }
 
 #[tokio::test]
-async fn the_api_port_knows_nodes_users_and_nobody() {
-    let world = World::new();
-    let certificate = |credential: Credential| tls::Certificate::new(&credential, "test").expect("pair");
-    let server = tls::api_server(&certificate(world.api()), &world.bundles, GRACE).expect("server");
+async fn the_api_port_accepts_nodes_users_and_anonymous_clients() {
+    let pki = TestPki::new();
+    let certificate = |credential: CertifiedKeyPem| tls::ReloadableCertificate::new(&credential, "test").expect("pair");
+    let server = tls::api_server(&certificate(pki.api()), &pki.bundles, GRACE).expect("server");
     let cases = [
-        (None, Some(Identity::Anonymous)),
-        (Some(world.node()), Some(node_identity())),
-        (Some(world.user()), Some(admin_identity())),
-        (Some(world.peer(2)), None),
-        (Some(World::new().user()), None),
+        (None, Some(TlsIdentity::Anonymous)),
+        (Some(pki.node()), Some(node_identity())),
+        (Some(pki.user()), Some(admin_identity())),
+        (Some(pki.peer(2)), None),
+        (Some(TestPki::new().user()), None),
     ];
     for (credential, want) in cases {
         let own = credential.map(certificate);
-        let client = tls::api_client(&world.bundles.client, own.as_ref()).expect("client");
-        let got = handshake(server.clone(), client, tls::API_NAME, &world.bundles).await;
+        let client = tls::api_client(&pki.bundles.client, own.as_ref()).expect("client");
+        let got = handshake(server.clone(), client, tls::API_NAME, &pki.bundles).await;
         assert_eq!(got.clone().ok(), want, "{got:?}");
     }
-    let client = tls::api_client(&world.bundles.client, None).expect("client");
+    let client = tls::api_client(&pki.bundles.client, None).expect("client");
     for name in ["localhost", "10.1.2.3", "10.96.0.1", "kubernetes.default.svc.cluster.local"] {
-        let got = handshake(server.clone(), client.clone(), name, &world.bundles).await;
-        assert_eq!(got, Ok(Identity::Anonymous), "{name}");
+        let got = handshake(server.clone(), client.clone(), name, &pki.bundles).await;
+        assert_eq!(got, Ok(TlsIdentity::Anonymous), "{name}");
     }
-    let got = handshake(server, client, "example.org", &world.bundles).await;
+    let got = handshake(server, client, "example.org", &pki.bundles).await;
     assert!(got.is_err());
 }
 
-/// Shows the issuers it was given; everything else is unimplemented.
-struct Shows(Bundles);
+/// A fake cluster service that returns the given CA certificates and fails every other call.
+struct FakeClusterService(CaBundles);
 
 #[tonic::async_trait]
-impl pb::cluster_server::Cluster for Shows {
+impl pb::cluster_server::Cluster for FakeClusterService {
     type RotateStream = tokio_stream::Pending<Result<pb::Progress, Status>>;
 
     async fn rotate(&self, _: Request<pb::RotateRequest>) -> Result<Response<Self::RotateStream>, Status> {
@@ -268,7 +274,7 @@ impl pb::cluster_server::Cluster for Shows {
     }
 
     async fn issuers(&self, _: Request<pb::IssuersRequest>) -> Result<Response<pb::IssuersResponse>, Status> {
-        let Bundles { peer, node, client } = self.0.clone();
+        let CaBundles { peer, node, client } = self.0.clone();
         Ok(Response::new(pb::IssuersResponse {
             founder: String::new(),
             peer_issuer_pem: peer,
@@ -331,37 +337,37 @@ impl pb::cluster_server::Cluster for Shows {
     }
 }
 
-/// Serves `shown` behind the API certificate of `world`; the address.
-async fn serve_issuers(world: &World, shown: Bundles) -> String {
-    let certificate = tls::Certificate::new(&world.api(), "api").expect("pair");
-    let acceptor = TlsAcceptor::from(tls::api_server(&certificate, &world.bundles, GRACE).expect("server"));
+/// Serves the CA certificates `shown` with the API certificate of `pki`, and returns the address.
+async fn serve_issuers(pki: &TestPki, shown: CaBundles) -> String {
+    let certificate = tls::ReloadableCertificate::new(&pki.api(), "api").expect("pair");
+    let acceptor = TlsAcceptor::from(tls::api_server(&certificate, &pki.bundles, GRACE).expect("server"));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listens");
     let address = listener.local_address().expect("address").to_string();
     let incoming = futures::stream::unfold((listener, acceptor), |(listener, acceptor)| async move {
         let (stream, _) = listener.accept().await.ok()?;
         Some((acceptor.accept(stream).await, (listener, acceptor)))
     });
-    let service = pb::cluster_server::ClusterServer::new(Shows(shown));
+    let service = pb::cluster_server::ClusterServer::new(FakeClusterService(shown));
     tokio::spawn(tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming));
     address
 }
 
 #[tokio::test]
-async fn a_joiner_refuses_a_cluster_that_its_token_does_not_pin() {
-    let world = World::new();
-    let stranger = World::new();
-    let token = Token::generate(&world.bundles.pin().expect("pin")).expect("token");
+async fn joining_rejects_a_cluster_that_the_token_does_not_pin() {
+    let pki = TestPki::new();
+    let stranger = TestPki::new();
+    let token = JoinToken::generate(&pki.bundles.pin().expect("pin")).expect("token");
 
-    let address = serve_issuers(&world, world.bundles.clone()).await;
+    let address = serve_issuers(&pki, pki.bundles.clone()).await;
     let (_, bundles) = crate::join::connect(&address, &token).await.expect("the right cluster");
-    assert_eq!(bundles, world.bundles);
+    assert_eq!(bundles, pki.bundles);
 
     let address = serve_issuers(&stranger, stranger.bundles.clone()).await;
     let error = crate::join::connect(&address, &token).await.expect_err("another cluster");
-    assert!(matches!(error, crate::join::Error::WrongCluster { .. }), "{error}");
+    assert!(matches!(error, crate::join::JoinConnectError::WrongCluster { .. }), "{error}");
 
-    // One that shows our issuers but cannot prove to hold their certificate.
-    let address = serve_issuers(&stranger, world.bundles.clone()).await;
+    // This server returns the right CA certificates, but its own certificate is not signed by them.
+    let address = serve_issuers(&stranger, pki.bundles.clone()).await;
     assert!(crate::join::connect(&address, &token).await.is_err());
 }
 
@@ -384,13 +390,13 @@ async fn delayed(to: String, delay: Duration) -> String {
 
 #[tokio::test]
 async fn a_client_waits_for_a_slow_master_but_not_for_a_silent_one() {
-    let world = World::new();
-    let near = serve_issuers(&world, world.bundles.clone()).await;
+    let pki = TestPki::new();
+    let near = serve_issuers(&pki, pki.bundles.clone()).await;
     let slow = delayed(near.clone(), Duration::from_millis(900)).await;
     let silent = delayed(near.clone(), Duration::from_secs(600)).await;
-    let tls = tls::api_client(&world.bundles.client, None).expect("client");
+    let tls = tls::api_client(&pki.bundles.client, None).expect("client");
     let masters = |addresses: &[&String]| {
-        crate::client::Masters::new(addresses.iter().map(ToString::to_string).collect(), tls.clone())
+        crate::client::MasterFailoverClient::new(addresses.iter().map(ToString::to_string).collect(), tls.clone())
     };
 
     let start = std::time::Instant::now();
@@ -398,19 +404,19 @@ async fn a_client_waits_for_a_slow_master_but_not_for_a_silent_one() {
     assert!(start.elapsed() < crate::transport::CONNECT_TIMEOUT, "{:?}", start.elapsed());
 
     let both = masters(&[&near, &slow]);
-    both.move_on();
+    both.fail_over();
     assert_eq!(both.connect().await.expect("one answers").0, slow, "the near one answered badly");
 }
 
 #[tokio::test]
-async fn a_client_moves_on_to_a_master_that_answers() {
-    let world = World::new();
-    let good = serve_issuers(&world, world.bundles.clone()).await;
+async fn a_client_fails_over_to_a_reachable_master() {
+    let pki = TestPki::new();
+    let good = serve_issuers(&pki, pki.bundles.clone()).await;
     let free = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listens");
     let closed = free.local_addr().expect("address").to_string();
     drop(free);
-    let tls = tls::api_client(&world.bundles.client, None).expect("client");
-    let masters = crate::client::Masters::new(vec![closed.clone(), good.clone()], tls);
+    let tls = tls::api_client(&pki.bundles.client, None).expect("client");
+    let masters = crate::client::MasterFailoverClient::new(vec![closed.clone(), good.clone()], tls);
     for _ in 0..2 {
         let (address, _) = masters.connect().await.expect("one answers");
         assert_eq!(address, good);
@@ -421,40 +427,43 @@ async fn a_client_moves_on_to_a_master_that_answers() {
 }
 
 #[tokio::test]
-async fn a_call_that_found_nobody_says_so() {
-    let world = World::new();
-    let closed = Tcp.listen("127.0.0.1:0").await.expect("a port").local_address().expect("bound");
-    let target = crate::channel::Target {
-        transport: Arc::new(Tcp),
-        tls: tls::api_client(&world.bundles.client, None).expect("a configuration").into(),
+async fn a_failure_to_connect_is_distinguishable_from_a_broken_connection() {
+    let pki = TestPki::new();
+    let closed = TcpTransport.listen("127.0.0.1:0").await.expect("a port").local_address().expect("bound");
+    let target = crate::channel::ChannelConfig {
+        transport: Arc::new(TcpTransport),
+        tls: tls::api_client(&pki.bundles.client, None).expect("a configuration").into(),
         address: closed.to_string(),
         name: tls::API_NAME.to_owned(),
-        connect_limit: Duration::from_secs(5),
+        connect_timeout: Duration::from_secs(5),
         keep_alive: Duration::from_secs(5),
         bulk: false,
-        severed: Default::default(),
+        cancel: Default::default(),
     };
-    let mut client = pb::cluster_client::ClusterClient::new(target.lazy());
+    let mut client = pb::cluster_client::ClusterClient::new(target.connect_lazy());
     let refused = client.issuers(pb::IssuersRequest::default()).await.expect_err("nobody listens");
-    assert!(crate::channel::NeverConnected::is_behind(&refused), "{refused:?}");
-    assert!(!crate::channel::NeverConnected::is_behind(&Status::unavailable("broken later")));
+    assert!(crate::channel::NeverConnectedError::is_cause_of(&refused), "{refused:?}");
+    assert!(!crate::channel::NeverConnectedError::is_cause_of(&Status::unavailable("broken later")));
 }
 
 #[tokio::test]
-async fn a_node_whose_certificate_does_not_hold_now_is_let_in_as_such_and_nobody_else() {
-    let world = World::new();
-    let certificate = |credential: Credential| tls::Certificate::new(&credential, "test").expect("pair");
-    let server = tls::api_server(&certificate(world.api()), &world.bundles, GRACE).expect("server");
-    let node = NodeName { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
+async fn only_nodes_may_connect_with_a_recently_expired_or_future_certificate() {
+    let pki = TestPki::new();
+    let certificate = |credential: CertifiedKeyPem| tls::ReloadableCertificate::new(&credential, "test").expect("pair");
+    let server = tls::api_server(&certificate(pki.api()), &pki.bundles, GRACE).expect("server");
+    let node = NodeCertSubject { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
     let minute = Duration::from_secs(60);
-    // Each lived a minute; how long ago it ended.
-    let ended = |ago: i64| world.now - 60 - ago;
-    let node_of = |ago| world.made(|issuers, csr| issuers.issue_node(csr, &node, minute, ended(ago)));
-    let late = Identity::LateNode { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
-    let user_of =
-        |ago| world.made(|issuers, csr| issuers.issue_user(csr, "admin", Some("system:masters"), minute, ended(ago)));
-    let strangers = World::new();
-    let stranger = strangers.made(|issuers, csr| issuers.issue_node(csr, &node, minute, ended(10)));
+    // Each certificate is valid for a minute. The argument is the number of seconds since it expired.
+    let ended = |ago: i64| pki.now - 60 - ago;
+    let node_of = |ago| pki.issue_credential(|issuers, csr| issuers.issue_node(csr, &node, minute, ended(ago)));
+    let late = TlsIdentity::ExpiredNode { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
+    let user_of = |ago| {
+        pki.issue_credential(|issuers, csr| {
+            issuers.issue_user(csr, "admin", Some("system:masters"), minute, ended(ago))
+        })
+    };
+    let strangers = TestPki::new();
+    let stranger = strangers.issue_credential(|issuers, csr| issuers.issue_node(csr, &node, minute, ended(10)));
     for (what, credential, want) in [
         ("a node of a moment ago", node_of(10), Some(late.clone())),
         ("a node of long ago", node_of(700), None),
@@ -464,64 +473,66 @@ async fn a_node_whose_certificate_does_not_hold_now_is_let_in_as_such_and_nobody
         ("a node of another cluster", stranger, None),
     ] {
         let own = certificate(credential);
-        let client = tls::api_client(&world.bundles.client, Some(&own)).expect("client");
-        let got = handshake(server.clone(), client, tls::API_NAME, &world.bundles).await;
+        let client = tls::api_client(&pki.bundles.client, Some(&own)).expect("client");
+        let got = handshake(server.clone(), client, tls::API_NAME, &pki.bundles).await;
         assert_eq!(got.clone().ok(), want, "{what}: {got:?}");
     }
 }
 
 #[test]
-fn issuers_overlap_while_they_rotate() {
-    use crate::pki::files::Other;
-    let world = World::new();
-    let lifetimes = Lifetimes::default();
-    let old = world.issuers.keys_pem();
-    let new = Issuers::create(CLUSTER, &lifetimes, world.now).expect("issuers");
-    let both = world.bundles.and(&new.bundles()).expect("merged");
-    assert_eq!(both, both.and(&world.bundles).expect("merged"), "each once");
-    let turned = new.bundles().and(&world.bundles).expect("merged");
+fn old_and_new_cas_overlap_during_rotation() {
+    use crate::pki::files::CaGeneration;
+    let pki = TestPki::new();
+    let lifetimes = CertificateLifetimes::default();
+    let old = pki.issuers.keys_pem();
+    let new = CertificateAuthorities::create(CLUSTER, &lifetimes, pki.now).expect("issuers");
+    let both = pki.bundles.union(&new.bundles()).expect("merged");
+    assert_eq!(both, both.union(&pki.bundles).expect("merged"), "each once");
+    let turned = new.bundles().union(&pki.bundles).expect("merged");
     assert_eq!(both.pin().expect("pin"), turned.pin().expect("pin"), "whichever comes first");
-    assert_ne!(both.pin().expect("pin"), world.bundles.pin().expect("pin"));
+    assert_ne!(both.pin().expect("pin"), pki.bundles.pin().expect("pin"));
 
     let temporary = tempfile::tempdir().expect("tempdir");
-    let dir = Dir::of(temporary.path());
-    dir.write_issuers(&world.issuers).expect("writes");
-    // Trusted, signing, alone.
-    let trusted = Issuers::from_parts(&both, &old).expect("fits");
-    assert!(trusted.are_rotating() && trusted.own() == world.bundles);
-    dir.write_other_keys(Other::Next, Some(&new.keys_pem())).expect("writes");
-    dir.write_issuers(&trusted).expect("writes");
-    assert_eq!(dir.other_keys(Other::Next).expect("reads"), Some(new.keys_pem()));
-    assert_eq!(dir.issuers().expect("opens").keys_pem(), old);
-    let signing = Issuers::from_parts(&both, &new.keys_pem()).expect("fits");
+    let dir = PkiDir::new(temporary.path());
+    dir.write_authorities(&pki.issuers).expect("writes");
+    // The new CAs are first trusted, then sign, and finally are the only ones.
+    let trusted = CertificateAuthorities::from_parts(&both, &old).expect("fits");
+    assert!(trusted.are_rotating() && trusted.signing_certificates() == pki.bundles);
+    dir.write_rotation_keys(CaGeneration::Next, Some(&new.keys_pem())).expect("writes");
+    dir.write_authorities(&trusted).expect("writes");
+    assert_eq!(dir.rotation_keys(CaGeneration::Next).expect("reads"), Some(new.keys_pem()));
+    assert_eq!(dir.authorities().expect("opens").keys_pem(), old);
+    let signing = CertificateAuthorities::from_parts(&both, &new.keys_pem()).expect("fits");
     let key = signing_request().expect("request");
-    let name = NodeName { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
-    let made = signing.issue_node(&key.1, &name, LIFE, world.now).expect("signs");
-    let of_new = inspect::about(&made, &new.bundles().node, "node").expect("parses");
+    let name = NodeCertSubject { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
+    let made = signing.issue_node(&key.1, &name, LIFE, pki.now).expect("signs");
+    let of_new = inspect::summarize(&made, &new.bundles().node, "node").expect("parses");
     assert!(
-        !of_new.issuer.is_empty() && of_new.issuer == inspect::about(&made, &both.node, "node").expect("parses").issuer
+        !of_new.issuer.is_empty()
+            && of_new.issuer == inspect::summarize(&made, &both.node, "node").expect("parses").issuer
     );
-    assert_eq!(inspect::about(&made, &world.bundles.node, "node").expect("parses").issuer, "");
-    dir.write_issuers(&signing).expect("writes");
-    dir.write_other_keys(Other::Next, None).expect("removes");
-    dir.write_other_keys(Other::Next, None).expect("is gone already");
-    assert_eq!(dir.issuers().expect("opens").own(), new.bundles());
-    // A crash after the keys were written, and before the bundles: both certificates are there, whichever the key is of.
-    dir.write_issuers(&new).expect("writes");
-    assert!(!dir.issuers().expect("opens").are_rotating());
+    assert_eq!(inspect::summarize(&made, &pki.bundles.node, "node").expect("parses").issuer, "");
+    dir.write_authorities(&signing).expect("writes");
+    dir.write_rotation_keys(CaGeneration::Next, None).expect("removes");
+    dir.write_rotation_keys(CaGeneration::Next, None).expect("is gone already");
+    assert_eq!(dir.authorities().expect("opens").signing_certificates(), new.bundles());
+    // After a crash between writing the keys and the bundles, both CA certificates exist, so either key matches.
+    dir.write_authorities(&new).expect("writes");
+    assert!(!dir.authorities().expect("opens").are_rotating());
     assert_eq!(dir.bundles().expect("reads"), new.bundles());
 }
 
 #[test]
-fn a_kubeconfig_of_ours_is_renewed_and_no_other() {
-    use crate::pki::kubeconfig::{self, Server};
-    let world = World::new();
-    let servers = [Server { context: "a".into(), url: "https://h:1".into(), tls_name: Some("kubernetes".into()) }];
-    let before = world.user();
-    let text = kubeconfig::render("admin", &servers, &before, &world.bundles);
+fn only_a_kubeconfig_that_hactl_wrote_is_renewed() {
+    use crate::pki::kubeconfig::{self, KubeconfigServer};
+    let pki = TestPki::new();
+    let servers =
+        [KubeconfigServer { context: "a".into(), url: "https://h:1".into(), tls_name: Some("kubernetes".into()) }];
+    let before = pki.user();
+    let text = kubeconfig::render("admin", &servers, &before, &pki.bundles);
     assert_eq!(kubeconfig::certificate(&text).expect("ours"), before.certificate_pem);
-    let after = world.user();
-    let other = World::new().bundles;
+    let after = pki.user();
+    let other = TestPki::new().bundles;
     let renewed = kubeconfig::renewed(&text, &after, &other.client).expect("ours");
     assert_eq!(renewed, kubeconfig::render("admin", &servers, &after, &other));
     for foreign in ["", "apiVersion: v1", "{\"users\":[]}", &text.replace("client-key-data", "token")] {

@@ -1,8 +1,9 @@
-//! TLS 1.3 configurations of both ports and of every client, with certificates and issuers that change while running.
+//! TLS configurations for both server ports and all clients, with certificates and CAs that can be replaced at run
+//! time.
 //!
-//! **Invariant:** the peer port trusts the peer issuer alone; the API port trusts node and client issuers, and asks for no
-//! certificate. Our own clients verify an API server by the name `kubernetes`, which every master's certificate carries,
-//! and a member by its own name.
+//! **Invariant:** the peer port trusts only the peer CA. The API port trusts the node and client CAs, and does not
+//! require a certificate. hactl's clients verify an API server by the name `kubernetes`, which every master's
+//! certificate has, and a Raft member by its own name.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,84 +22,89 @@ use rustls::{
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 
-use crate::identity::Identity;
-use crate::pki::{Bundles, Credential, Error, Role, inspect};
+use crate::identity::TlsIdentity;
+use crate::pki::{CaBundles, CaRole, CertifiedKeyPem, PkiError, inspect};
 
-/// The name by which our own clients verify any master's API port.
+/// The server name by which hactl's clients verify the API port of any master.
 pub const API_NAME: &str = "kubernetes";
 
 const H2: &[u8] = b"h2";
 const HTTP1: &[u8] = b"http/1.1";
-/// Said with a client's hello, beside the protocol that is spoken: this connection is for bulk.
+/// An extra ALPN value with which a client announces that the connection carries bulk data.
 const BULK: &[u8] = b"hactl-bulk";
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// A configuration that is taken anew for each handshake, since issuers change. Clones share it.
+/// A TLS configuration that can be replaced at run time, for example when CAs rotate. It is read for each handshake,
+/// and clones share it.
 #[derive(Debug)]
-pub struct Live<T>(Arc<ArcSwap<T>>);
+pub struct ReloadableTlsConfig<T>(Arc<ArcSwap<T>>);
 
-impl<T> Live<T> {
+impl<T> ReloadableTlsConfig<T> {
+    /// Returns the current TLS configuration.
     pub fn load(&self) -> Arc<T> {
         self.0.load_full()
     }
 
-    /// Takes effect with the next handshake.
+    /// Replaces the TLS configuration, starting with the next handshake.
     pub fn replace(&self, config: Arc<T>) {
         self.0.store(config);
     }
 }
 
-impl<T> Clone for Live<T> {
+impl<T> Clone for ReloadableTlsConfig<T> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
 }
 
-impl<T> From<Arc<T>> for Live<T> {
+impl<T> From<Arc<T>> for ReloadableTlsConfig<T> {
     fn from(config: Arc<T>) -> Self {
         Self(Arc::new(ArcSwap::new(config)))
     }
 }
 
-/// A certificate with its key that both ends of connections read anew at each handshake.
+/// A certificate and its key, for a TLS server or client, that can be replaced at run time. It is read for each
+/// handshake.
 #[derive(Clone, Debug)]
-pub struct Certificate(Arc<ArcSwap<CertifiedKey>>);
+pub struct ReloadableCertificate(Arc<ArcSwap<CertifiedKey>>);
 
-impl Certificate {
+impl ReloadableCertificate {
+    /// Parses a certificate and its key. `what` names the pair in errors.
+    ///
     /// # Errors
-    /// When certificate or key is malformed or they do not belong together; `what` names the pair.
-    pub fn new(credential: &Credential, what: &str) -> Result<Self, Error> {
+    /// Fails if the certificate or the key is malformed, or if they do not match.
+    pub fn new(credential: &CertifiedKeyPem, what: &str) -> Result<Self, PkiError> {
         Ok(Self(Arc::new(ArcSwap::from_pointee(certified(credential, what)?))))
     }
 
-    /// Takes effect with the next handshake.
+    /// Replaces the certificate and key, starting with the next handshake.
     ///
     /// # Errors
-    /// As [`Certificate::new`]; the present one then stays.
-    pub fn replace(&self, credential: &Credential, what: &str) -> Result<(), Error> {
+    /// Fails like [`ReloadableCertificate::new`], and then keeps the current pair.
+    pub fn replace(&self, credential: &CertifiedKeyPem, what: &str) -> Result<(), PkiError> {
         self.0.store(Arc::new(certified(credential, what)?));
         Ok(())
     }
 }
 
-fn certified(credential: &Credential, what: &str) -> Result<CertifiedKey, Error> {
+fn certified(credential: &CertifiedKeyPem, what: &str) -> Result<CertifiedKey, PkiError> {
     let chain = inspect::certificates(&credential.certificate_pem, &format!("the {what} certificate"))?;
     let key = PrivateKeyDer::from_pem_slice(credential.key_pem.as_bytes())
-        .map_err(|cause| Error::malformed(format!("the {what} key"), cause))?;
+        .map_err(|cause| PkiError::malformed(format!("the {what} key"), cause))?;
     CertifiedKey::from_der(chain, key, &provider())
-        .map_err(|cause| Error::malformed(format!("the {what} certificate with its key"), cause))
+        .map_err(|cause| PkiError::malformed(format!("the {what} certificate with its key"), cause))
 }
 
-impl ResolvesServerCert for Certificate {
+impl ResolvesServerCert for ReloadableCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.0.load_full())
     }
 }
 
-impl ResolvesClientCert for Certificate {
+impl ResolvesClientCert for ReloadableCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(self.0.load_full())
     }
@@ -108,80 +114,86 @@ impl ResolvesClientCert for Certificate {
     }
 }
 
-fn roots(pems: &[(&str, &str)]) -> Result<Arc<RootCertStore>, Error> {
+fn roots(pems: &[(&str, &str)]) -> Result<Arc<RootCertStore>, PkiError> {
     let mut store = RootCertStore::empty();
     for (what, pem) in pems {
         for certificate in inspect::certificates(pem, &format!("the {what} issuer"))? {
-            store.add(certificate).map_err(|cause| Error::malformed(format!("the {what} issuer"), cause))?;
+            store.add(certificate).map_err(|cause| PkiError::malformed(format!("the {what} issuer"), cause))?;
         }
     }
     Ok(Arc::new(store))
 }
 
 fn server(
-    certificate: &Certificate,
+    certificate: &ReloadableCertificate,
     clients: Arc<dyn ClientCertVerifier>,
     protocols: &[&[u8]],
-) -> Result<Arc<ServerConfig>, Error> {
+) -> Result<Arc<ServerConfig>, PkiError> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|cause| Error::Issue(cause.to_string()))?
+        .map_err(|cause| PkiError::Issue(cause.to_string()))?
         .with_client_cert_verifier(clients)
         .with_cert_resolver(Arc::new(certificate.clone()));
     config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
-    // Resumption would keep the identity of a certificate that is over.
+    // Session resumption would keep the identity of an expired certificate.
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(Arc::new(config))
 }
 
-/// Of a site behind an Ingress: TLS 1.2 too, which browsers and devices still need.
+/// Returns the TLS server configuration for a site behind an Ingress. It also allows TLS 1.2, which some browsers and
+/// devices need.
 ///
 /// # Errors
-/// As [`Certificate::new`].
-pub fn web_server(credential: &Credential) -> Result<Arc<ServerConfig>, Error> {
+/// Fails if the certificate or the key is malformed, or if they do not match.
+pub fn web_server(credential: &CertifiedKeyPem) -> Result<Arc<ServerConfig>, PkiError> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .map_err(|cause| Error::Issue(cause.to_string()))?
+        .map_err(|cause| PkiError::Issue(cause.to_string()))?
         .with_no_client_auth()
-        .with_cert_resolver(Arc::new(Certificate::new(credential, "site's")?));
+        .with_cert_resolver(Arc::new(ReloadableCertificate::new(credential, "site's")?));
     config.alpn_protocols = vec![H2.to_vec(), HTTP1.to_vec()];
     Ok(Arc::new(config))
 }
 
-/// Of port 6443: node and client certificates are welcome, none is required. A node's certificate opens it for as long as
-/// `grace` after its end, and before it begins, as [`Identity::LateNode`].
+/// Returns the TLS server configuration of the API port (6443). It accepts node and client certificates, and requires
+/// neither. A node certificate that expired less than `grace` ago, or is not valid yet, is accepted as
+/// [`Identity::ExpiredNode`].
 ///
 /// # Errors
-/// When an issuer is malformed.
-pub fn api_server(certificate: &Certificate, bundles: &Bundles, grace: Duration) -> Result<Arc<ServerConfig>, Error> {
+/// Fails if a CA certificate is malformed.
+pub fn api_server(
+    certificate: &ReloadableCertificate,
+    bundles: &CaBundles,
+    grace: Duration,
+) -> Result<Arc<ServerConfig>, PkiError> {
     let verifier = |issuers: &[(&str, &str)]| {
         WebPkiClientVerifier::builder_with_provider(roots(issuers)?, provider())
             .allow_unauthenticated()
             .build()
-            .map_err(|cause| Error::malformed("the issuers", cause))
+            .map_err(|cause| PkiError::malformed("the issuers", cause))
     };
     let all = verifier(&[("node", &bundles.node), ("client", &bundles.client)])?;
     let nodes = verifier(&[("node", &bundles.node)])?;
-    server(certificate, Arc::new(LateNodes { all, nodes, grace }), &[H2, HTTP1])
+    server(certificate, Arc::new(ExpiredNodeCertVerifier { all, nodes, grace }), &[H2, HTTP1])
 }
 
-/// Verifies as `all` does, but lets certificates of nodes in that have ended within `grace`, or that a master made whose
-/// clock was ahead. What they may then do is not decided here.
+/// A client certificate verifier that also accepts node certificates that expired within `grace`, or that were issued
+/// by a master whose clock was ahead. Authorization of such nodes happens elsewhere.
 #[derive(Debug)]
-struct LateNodes {
+struct ExpiredNodeCertVerifier {
     all: Arc<dyn ClientCertVerifier>,
     nodes: Arc<dyn ClientCertVerifier>,
     grace: Duration,
 }
 
-impl LateNodes {
-    /// A moment at which a certificate holds that is refused now: the last of one that ended lately, the first of one that
-    /// has not begun.
-    fn held(&self, leaf: &CertificateDer<'_>, refused: &rustls::Error, now: UnixTime) -> Option<UnixTime> {
+impl ExpiredNodeCertVerifier {
+    /// Returns a time at which a rejected certificate is valid: its last second if it expired recently, or its first if
+    /// it is not valid yet.
+    fn valid_time(&self, leaf: &CertificateDer<'_>, rejection: &rustls::Error, now: UnixTime) -> Option<UnixTime> {
         use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
-        let rustls::Error::InvalidCertificate(why) = refused else { return None };
-        let inspect::Expiry { not_before, not_after } = inspect::validity(leaf)?;
+        let rustls::Error::InvalidCertificate(why) = rejection else { return None };
+        let inspect::CertificateValidity { not_before, not_after } = inspect::validity(leaf)?;
         let at = match why {
             Expired | ExpiredContext { .. } => {
                 let last = u64::try_from(not_after).ok()?.checked_sub(1)?;
@@ -194,7 +206,7 @@ impl LateNodes {
     }
 }
 
-impl ClientCertVerifier for LateNodes {
+impl ClientCertVerifier for ExpiredNodeCertVerifier {
     fn offer_client_auth(&self) -> bool {
         self.all.offer_client_auth()
     }
@@ -213,13 +225,13 @@ impl ClientCertVerifier for LateNodes {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let refused = match self.all.verify_client_cert(leaf, intermediates, now) {
+        let rejection = match self.all.verify_client_cert(leaf, intermediates, now) {
             Ok(verified) => return Ok(verified),
-            Err(refused) => refused,
+            Err(rejection) => rejection,
         };
-        match self.held(leaf, &refused, now) {
-            Some(then) => self.nodes.verify_client_cert(leaf, intermediates, then).map_err(|_| refused),
-            None => Err(refused),
+        match self.valid_time(leaf, &rejection, now) {
+            Some(then) => self.nodes.verify_client_cert(leaf, intermediates, then).map_err(|_| rejection),
+            None => Err(rejection),
         }
     }
 
@@ -246,21 +258,21 @@ impl ClientCertVerifier for LateNodes {
     }
 }
 
-/// Of port 6444: a certificate of the peer issuer is required.
+/// Returns the TLS server configuration of the peer port (6444), which requires a certificate of the peer CA.
 ///
 /// # Errors
-/// When the issuer is malformed.
-pub fn peer_server(certificate: &Certificate, bundles: &Bundles) -> Result<Arc<ServerConfig>, Error> {
+/// Fails if the CA certificate is malformed.
+pub fn peer_server(certificate: &ReloadableCertificate, bundles: &CaBundles) -> Result<Arc<ServerConfig>, PkiError> {
     let clients = WebPkiClientVerifier::builder_with_provider(roots(&[("peer", &bundles.peer)])?, provider())
         .build()
-        .map_err(|cause| Error::malformed("the peer issuer", cause))?;
+        .map_err(|cause| PkiError::malformed("the peer issuer", cause))?;
     server(certificate, clients, &[H2])
 }
 
-fn client(issuer: (&str, &str), certificate: Option<&Certificate>) -> Result<Arc<ClientConfig>, Error> {
+fn client(issuer: (&str, &str), certificate: Option<&ReloadableCertificate>) -> Result<Arc<ClientConfig>, PkiError> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|cause| Error::Issue(cause.to_string()))?
+        .map_err(|cause| PkiError::Issue(cause.to_string()))?
         .with_root_certificates(roots(&[issuer])?);
     let mut config = match certificate {
         Some(certificate) => builder.with_client_cert_resolver(Arc::new(certificate.clone())),
@@ -271,54 +283,59 @@ fn client(issuer: (&str, &str), certificate: Option<&Certificate>) -> Result<Arc
     Ok(Arc::new(config))
 }
 
-/// To other members' peer port.
+/// Returns the TLS client configuration for the peer port of other members.
 ///
 /// # Errors
-/// When the issuer is malformed.
-pub fn peer_client(certificate: &Certificate, bundles: &Bundles) -> Result<Arc<ClientConfig>, Error> {
+/// Fails if the CA certificate is malformed.
+pub fn peer_client(certificate: &ReloadableCertificate, bundles: &CaBundles) -> Result<Arc<ClientConfig>, PkiError> {
     client(("peer", &bundles.peer), Some(certificate))
 }
 
-/// Of a connection that carries bulk: says so in the hello, where the other end can still choose who serves it. One that
-/// does not know of it takes it for any other.
+/// Returns a copy of `config` that announces bulk traffic in the ClientHello, so that the server can choose where to
+/// serve the connection. A server that does not know the ALPN value ignores it.
 pub fn for_bulk(config: &ClientConfig) -> Arc<ClientConfig> {
     let mut config = config.clone();
     config.alpn_protocols.insert(0, BULK.to_vec());
     Arc::new(config)
 }
 
-/// Whether a client announces bulk.
+/// Returns true if a ClientHello announces bulk traffic.
 pub fn is_bulk(hello: &ClientHello<'_>) -> bool {
     hello.alpn().is_some_and(|mut protocols| protocols.any(|protocol| protocol == BULK))
 }
 
-/// To masters' API port, as node (node certificate), user (client certificate) or nobody.
+/// Returns the TLS client configuration for the masters' API port, with a node certificate, a user certificate or none.
 ///
 /// # Errors
-/// When the issuer is malformed.
-pub fn api_client(client_issuer_pem: &str, certificate: Option<&Certificate>) -> Result<Arc<ClientConfig>, Error> {
+/// Fails if the CA certificate is malformed.
+pub fn api_client(
+    client_issuer_pem: &str,
+    certificate: Option<&ReloadableCertificate>,
+) -> Result<Arc<ClientConfig>, PkiError> {
     client(("client", client_issuer_pem), certificate)
 }
 
-/// Accepts any server and only encrypts. For fetching the issuers that a token pins, before anything secret is sent.
+/// Returns a TLS client configuration that encrypts but accepts any server. It is used to fetch the CA certificates
+/// that a join token pins, before anything secret is sent.
 ///
 /// # Errors
 /// When this build lacks TLS 1.3.
-pub(crate) fn unverified_client() -> Result<Arc<ClientConfig>, Error> {
+pub(crate) fn unverified_client() -> Result<Arc<ClientConfig>, PkiError> {
     any_server(&[&rustls::version::TLS13], H2)
 }
 
-/// To servers of the wide world, verified by the machine's own roots. HTTP/1.1.
+/// Returns the TLS client configuration for public HTTP/1.1 servers, which are verified with the system's root
+/// certificates.
 ///
 /// # Errors
 /// When this machine has no root certificates.
-pub fn web_client() -> Result<ClientConfig, Error> {
+pub fn web_client() -> Result<ClientConfig, PkiError> {
     let mut store = RootCertStore::empty();
     // `SSL_CERT_FILE` and `SSL_CERT_DIR` replace the system's locations.
-    // Single unreadable ones do not matter as long as there are others.
+    // Unreadable certificates are ignored as long as there are others.
     store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     if store.is_empty() {
-        return Err(Error::malformed(
+        return Err(PkiError::malformed(
             "the root certificates of this machine",
             "none found; install `ca-certificates`, or correct SSL_CERT_FILE and SSL_CERT_DIR",
         ));
@@ -330,10 +347,10 @@ pub fn web_client() -> Result<ClientConfig, Error> {
 ///
 /// # Errors
 /// When the file cannot be read, is malformed or holds no certificate.
-pub fn web_client_trusting(ca_bundle: Option<&std::path::Path>) -> Result<ClientConfig, Error> {
+pub fn web_client_trusting(ca_bundle: Option<&std::path::Path>) -> Result<ClientConfig, PkiError> {
     let Some(path) = ca_bundle else { return web_client() };
     let unusable = |cause: &dyn std::fmt::Display| {
-        Error::malformed(format!("the CA bundle {}", path.display()), cause.to_string())
+        PkiError::malformed(format!("the CA bundle {}", path.display()), cause.to_string())
     };
     let mut store = RootCertStore::empty();
     for certificate in CertificateDer::pem_file_iter(path).map_err(|error| unusable(&error))? {
@@ -345,39 +362,40 @@ pub fn web_client_trusting(ca_bundle: Option<&std::path::Path>) -> Result<Client
     web_client_with(store)
 }
 
-fn web_client_with(store: RootCertStore) -> Result<ClientConfig, Error> {
+fn web_client_with(store: RootCertStore) -> Result<ClientConfig, PkiError> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
-        .map_err(|cause| Error::Issue(cause.to_string()))?;
+        .map_err(|cause| PkiError::Issue(cause.to_string()))?;
     Ok(builder.with_root_certificates(store).with_no_client_auth())
 }
 
-/// Accepts any server, as Kubernetes does of pods: its probes and proxies ask what answers and not who it is. HTTP/1.1.
+/// Returns a TLS client configuration for HTTP/1.1 to pods. It accepts any server certificate, as Kubernetes' probes
+/// and proxies do.
 ///
 /// # Errors
 /// When this build lacks TLS.
-pub fn pod_client() -> Result<Arc<ClientConfig>, Error> {
+pub fn pod_client() -> Result<Arc<ClientConfig>, PkiError> {
     any_server(&[&rustls::version::TLS13, &rustls::version::TLS12], HTTP1)
 }
 
 fn any_server(
     versions: &[&'static rustls::SupportedProtocolVersion],
     protocol: &[u8],
-) -> Result<Arc<ClientConfig>, Error> {
+) -> Result<Arc<ClientConfig>, PkiError> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(versions)
-        .map_err(|cause| Error::Issue(cause.to_string()))?
+        .map_err(|cause| PkiError::Issue(cause.to_string()))?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyServer(provider())))
+        .with_custom_certificate_verifier(Arc::new(InsecureServerCertVerifier(provider())))
         .with_no_client_auth();
     config.alpn_protocols = vec![protocol.to_vec()];
     Ok(Arc::new(config))
 }
 
 #[derive(Debug)]
-struct AnyServer(Arc<CryptoProvider>);
+struct InsecureServerCertVerifier(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for AnyServer {
+impl ServerCertVerifier for InsecureServerCertVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -414,45 +432,49 @@ impl ServerCertVerifier for AnyServer {
     }
 }
 
-/// Tells who holds a certificate that a handshake accepted. Clones share the issuers.
+/// Maps the certificate of a completed handshake to the identity of its holder. Clones share the CA certificates.
 #[derive(Clone, Debug)]
-pub struct Identifier(Arc<ArcSwap<Issued>>);
+pub struct CertificateAuthenticator(Arc<ArcSwap<CaCertificatesByRole>>);
 
-type Issued = Vec<(Role, Vec<CertificateDer<'static>>)>;
+type CaCertificatesByRole = Vec<(CaRole, Vec<CertificateDer<'static>>)>;
 
-impl Identifier {
-    /// # Errors
-    /// When an issuer is malformed.
-    pub fn new(bundles: &Bundles) -> Result<Self, Error> {
-        Ok(Self(Arc::new(ArcSwap::from_pointee(issued(bundles)?))))
-    }
-
-    /// From now on by these issuers.
+impl CertificateAuthenticator {
+    /// Creates an authenticator that trusts the CA certificates in `bundles`.
     ///
     /// # Errors
-    /// When an issuer is malformed; those of before then stay.
-    pub fn replace(&self, bundles: &Bundles) -> Result<(), Error> {
-        self.0.store(Arc::new(issued(bundles)?));
+    /// Fails if a CA certificate is malformed.
+    pub fn new(bundles: &CaBundles) -> Result<Self, PkiError> {
+        Ok(Self(Arc::new(ArcSwap::from_pointee(parse_ca_certificates(bundles)?))))
+    }
+
+    /// Replaces the trusted CA certificates.
+    ///
+    /// # Errors
+    /// Fails if a CA certificate is malformed, and then keeps the previous ones.
+    pub fn replace(&self, bundles: &CaBundles) -> Result<(), PkiError> {
+        self.0.store(Arc::new(parse_ca_certificates(bundles)?));
         Ok(())
     }
 
-    /// Of the chain that the other end presented, at a time in seconds since 1970. `None`: a verified certificate that
-    /// names nobody we know, or one that does not hold at that time.
-    pub fn identify(&self, chain: Option<&[CertificateDer<'_>]>, now: i64) -> Option<Identity> {
-        let Some(leaf) = chain.and_then(<[_]>::first) else { return Some(Identity::Anonymous) };
+    /// Returns the identity for the certificate chain that the other end presented, at the Unix time `now`, in seconds.
+    /// Returns `None` if the certificate names no known identity, or is not valid at that time and is not a node's.
+    pub fn identify(&self, chain: Option<&[CertificateDer<'_>]>, now: i64) -> Option<TlsIdentity> {
+        let Some(leaf) = chain.and_then(<[_]>::first) else { return Some(TlsIdentity::Anonymous) };
         let identity = inspect::identity(leaf, &self.0.load())?;
-        match (identity, inspect::validity(leaf)?.holds(now)) {
+        match (identity, inspect::validity(leaf)?.is_valid_at(now)) {
             (identity, true) => Some(identity),
-            (Identity::Node { cluster_id, name, uid }, false) => Some(Identity::LateNode { cluster_id, name, uid }),
+            (TlsIdentity::Node { cluster_id, name, uid }, false) => {
+                Some(TlsIdentity::ExpiredNode { cluster_id, name, uid })
+            }
             _ => None,
         }
     }
 }
 
-fn issued(bundles: &Bundles) -> Result<Issued, Error> {
+fn parse_ca_certificates(bundles: &CaBundles) -> Result<CaCertificatesByRole, PkiError> {
     let mut issuers = Vec::new();
-    for role in Role::ALL {
-        issuers.push((role, inspect::certificates(bundles.of(role), &format!("the {} issuer", role.name()))?));
+    for role in CaRole::ALL {
+        issuers.push((role, inspect::certificates(bundles.for_role(role), &format!("the {} issuer", role.name()))?));
     }
     Ok(issuers)
 }

@@ -1,5 +1,5 @@
-//! The transport seam: listen and connect. Everything between our own processes goes through it, so that a simulation
-//! can put something else in the place of TCP.
+//! The transport abstraction for listening and connecting. All traffic between hactl's processes uses it, so that a
+//! simulation can replace TCP.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,39 +15,46 @@ use tokio_rustls::TlsConnector;
 
 use crate::dial::ATTEMPT_DELAY;
 
-/// The time for TCP and TLS together. It suits distant and slow machines; [`crate::dial`] passes over dead ones sooner.
+/// Timeout for the TCP connection and the TLS handshake together. It allows for distant and slow machines;
+/// [`crate::dial`] skips dead ones sooner.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A bidirectional byte stream.
-pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
+pub trait AsyncReadWrite: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> AsyncReadWrite for T {}
 
-pub type Io = Pin<Box<dyn Duplex>>;
+/// An open connection of any [`Transport`].
+pub type BoxedConnection = Pin<Box<dyn AsyncReadWrite>>;
 
+/// A way to listen for and open byte stream connections: TCP, a proxy or a simulated network.
 #[async_trait::async_trait]
 pub trait Transport: Send + Sync + 'static {
-    /// `address` is host:port; port 0 takes a free one.
-    async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>>;
-    async fn connect(&self, address: &str) -> io::Result<Io>;
+    /// Listens on `address` (`host:port`). Port 0 selects a free port.
+    async fn listen(&self, address: &str) -> io::Result<Box<dyn TransportListener>>;
+    /// Opens a connection to `address` (`host:port`).
+    async fn connect(&self, address: &str) -> io::Result<BoxedConnection>;
 }
 
+/// A listening socket of a [`Transport`].
 #[async_trait::async_trait]
-pub trait Listener: Send + Sync + 'static {
-    async fn accept(&self) -> io::Result<(Io, SocketAddr)>;
+pub trait TransportListener: Send + Sync + 'static {
+    /// Waits for the next connection, and returns it with the client's address.
+    async fn accept(&self) -> io::Result<(BoxedConnection, SocketAddr)>;
+    /// Returns the address that the listener is bound to.
     fn local_address(&self) -> io::Result<SocketAddr>;
 }
 
-/// TCP without delay, with keep-alive through hyper's pings.
+/// The TCP transport, with `TCP_NODELAY`. Keepalive is left to HTTP/2 pings.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Tcp;
+pub struct TcpTransport;
 
 #[async_trait::async_trait]
-impl Transport for Tcp {
-    async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
+impl Transport for TcpTransport {
+    async fn listen(&self, address: &str) -> io::Result<Box<dyn TransportListener>> {
         Ok(Box::new(TcpListener::bind(address).await?))
     }
 
-    async fn connect(&self, address: &str) -> io::Result<Io> {
+    async fn connect(&self, address: &str) -> io::Result<BoxedConnection> {
         let stream = connect_any(Vec::from_iter(tokio::net::lookup_host(address).await?)).await?;
         stream.set_nodelay(true)?;
         Ok(Box::pin(stream))
@@ -64,8 +71,8 @@ async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
 }
 
 #[async_trait::async_trait]
-impl Listener for TcpListener {
-    async fn accept(&self) -> io::Result<(Io, SocketAddr)> {
+impl TransportListener for TcpListener {
+    async fn accept(&self) -> io::Result<(BoxedConnection, SocketAddr)> {
         let (stream, from) = TcpListener::accept(self).await?;
         stream.set_nodelay(true)?;
         Ok((Box::pin(stream), from))
@@ -76,22 +83,22 @@ impl Listener for TcpListener {
     }
 }
 
-/// TLS on a connection that stands.
+/// Performs the client's TLS handshake on an open connection, and verifies the server by `name`.
 ///
 /// # Errors
-/// The handshake's.
-pub async fn secure(
-    stream: Io,
+/// Fails if the name is invalid or the handshake fails.
+pub async fn tls_handshake(
+    stream: BoxedConnection,
     name: &str,
     config: Arc<ClientConfig>,
-) -> io::Result<tokio_rustls::client::TlsStream<Io>> {
+) -> io::Result<tokio_rustls::client::TlsStream<BoxedConnection>> {
     let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
     TlsConnector::from(config).connect(name, stream).await
 }
 
 /// Connects. Beside the first attempt, which a slow link needs, it keeps making short ones: the kernel waits for seconds
 /// between retransmissions, which would delay the end of a partition.
-async fn connect_with_retries(transport: &Arc<dyn Transport>, address: &str) -> io::Result<Io> {
+async fn connect_with_retries(transport: &Arc<dyn Transport>, address: &str) -> io::Result<BoxedConnection> {
     let retries = async {
         tokio::time::sleep(ATTEMPT_DELAY).await;
         loop {
@@ -110,19 +117,19 @@ async fn connect_with_retries(transport: &Arc<dyn Transport>, address: &str) -> 
 /// Connects, and verifies the server by `name`.
 ///
 /// # Errors
-/// The connection's or the handshake's; `TimedOut` when both together take longer than `limit`.
+/// Fails if the connection or the handshake fails, and with `TimedOut` if both together take longer than `limit`.
 pub async fn connect_tls(
     transport: &Arc<dyn Transport>,
     address: &str,
     name: &str,
     config: Arc<ClientConfig>,
     limit: Duration,
-) -> io::Result<tokio_rustls::client::TlsStream<Io>> {
+) -> io::Result<tokio_rustls::client::TlsStream<BoxedConnection>> {
     let connected = tokio::time::timeout(limit, async {
-        secure(connect_with_retries(transport, address).await?, name, config).await
+        tls_handshake(connect_with_retries(transport, address).await?, name, config).await
     });
     match connected.await {
         Ok(result) => result,
-        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("{address} did not answer within {limit:?}"))),
+        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("{address} did not respond within {limit:?}"))),
     }
 }

@@ -1,23 +1,23 @@
-//! The version of the messages between our own parts. Every peer call and every session of a node says it, so that what
-//! one side cannot understand is refused with the cure instead of being misread.
+//! The version of the wire protocol between hactl's components. Every peer call and node session states it, so that an
+//! incompatible side is rejected with upgrade advice instead of being misread.
 //!
-//! Adding a field or a call changes nothing here: who does not know it ignores it, or says so. Raise [`WIRE`] where the
-//! other side must know whether it may send something, and [`OLDEST`] where older ones can no longer be talked to.
+//! Adding a field or a call needs no new version, because older builds ignore or reject it. Raise [`WIRE`] when the
+//! other side must know whether it may send something, and [`OLDEST`] when older builds are no longer supported.
 //!
-//! **Invariant:** two neighbouring releases understand each other.
+//! **Invariant:** two consecutive releases are compatible.
 
-/// What this build speaks. 2: nodes tell what they use.
+/// The wire protocol version of this build. Version 2 added resource usage reports from nodes.
 pub const WIRE: u32 = 2;
-/// From which version on a master takes what a node uses.
+/// The first wire protocol version in which masters accept resource usage reports from nodes.
 pub const USAGE: u32 = 2;
-/// The oldest that this build still talks to.
+/// The oldest wire protocol version that this build supports.
 pub const OLDEST: u32 = 1;
 
-/// Whether this build and another understand each other. `speaks` is what the other speaks, `needs` the oldest it talks
-/// to; 0 for both: one from before they were said, which is version 1.
+/// Checks that this build is compatible with another one. `speaks` is the other side's version, and `needs` the oldest
+/// that it supports. Both are 0 for a build that states no version, which means version 1.
 ///
 /// # Errors
-/// In words that name who must be upgraded.
+/// Returns a message that says which side must be upgraded.
 pub fn check(who: &str, speaks: u32, needs: u32) -> Result<(), String> {
     if needs > WIRE {
         return Err(format!(
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_understood_is_refused_with_the_cure() {
+    fn an_incompatible_version_is_rejected_with_upgrade_advice() {
         assert_eq!(check("a", 0, 0), Ok(()), "one that does not say");
         assert_eq!(check("a", WIRE, OLDEST), Ok(()));
         assert_eq!(check("a", WIRE + 5, WIRE), Ok(()), "newer, but it understands us");

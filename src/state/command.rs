@@ -1,201 +1,227 @@
-//! The one way in: a command, its preconditions and operations, and its outcome. Stored in the log and sent between
-//! masters, so everything here is append-only: a new tag, never a changed meaning.
+//! Commands, the only way to change the state, with their preconditions, operations and outcomes. They are stored in
+//! the Raft log and sent between masters, so the format is append-only: add new tags, never change the meaning of one.
 
 use bytes::Bytes;
 
-use crate::{Exceeded, Header, Key, Revision};
+use crate::{Key, QuotaExceeded, RecordHeader, Revision};
 
-/// 128 random bits that name one proposal for ever, so that a retried one is answered and not applied twice.
+/// A random 128-bit ID of a proposal. It ensures that a retried proposal gets its original outcome and is not applied
+/// twice.
 pub type ProposalId = u128;
 
-/// One atomic change. All `expects` hold and every rule of `apply` accepts every op, or nothing changes.
+/// One atomic change to the state. If any precondition fails or any op is rejected, nothing changes.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Command {
-    /// The `ProposalId`, 16 bytes big-endian.
+    /// The command's `ProposalId`, as 16 big-endian bytes.
     #[prost(bytes = "bytes", tag = "1")]
     pub proposal: Bytes,
-    /// The leader term this was planned in; 0 for proposals of users. `apply` refuses it in an entry of another term.
+    /// Raft term of the leader that issued the command, or 0 for user requests. `apply` rejects the command in an entry
+    /// of another term.
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// The proposer's wall clock, milliseconds since 1970.
+    /// The proposer's wall-clock time, in milliseconds since the Unix epoch.
     #[prost(int64, tag = "3")]
     pub time_ms: i64,
+    /// Preconditions that must all hold before the first op is applied.
     #[prost(message, repeated, tag = "4")]
-    pub expects: Vec<Expect>,
+    pub preconditions: Vec<Precondition>,
+    /// Operations to apply, in order.
     #[prost(message, repeated, tag = "5")]
-    pub ops: Vec<Op>,
-    /// Of the cluster itself though no leader planned it: what a node reports, who joins. Since version 3.
+    pub ops: Vec<CommandOp>,
+    /// Marks a system write that does not come from the leader, such as node status or a join. It may use the store
+    /// quota's reserved headroom. Since state version 3.
     #[prost(bool, tag = "6")]
     pub system: bool,
 }
 
-/// A precondition on one key, checked in `apply` where nothing can change between check and write.
+/// A precondition on one key. `apply` checks it atomically with the command's writes.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Expect {
+pub struct Precondition {
+    /// Key of the object that the precondition tests.
     #[prost(message, required, tag = "1")]
     pub key: Key,
-    #[prost(oneof = "Condition", tags = "2, 3, 4, 5")]
-    pub condition: Option<Condition>,
+    /// The test to perform. `None` is a test from a newer version, and the command is rejected.
+    #[prost(oneof = "PreconditionKind", tags = "2, 3, 4, 5")]
+    pub condition: Option<PreconditionKind>,
 }
 
+/// The test that a precondition performs on an object: absence, existence, revision or UID.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
-pub enum Condition {
-    /// No such object (the value is always true).
+pub enum PreconditionKind {
+    /// The object must not exist. The value is always true.
     #[prost(bool, tag = "2")]
     Absent(bool),
-    /// Some object of that key (the value is always true).
+    /// The object must exist. The value is always true.
     #[prost(bool, tag = "3")]
     Exists(bool),
-    /// The object is at exactly this revision.
+    /// The object must be at exactly this revision.
     #[prost(uint64, tag = "4")]
     Revision(Revision),
-    /// The object has this uid.
+    /// The object must have this UID.
     #[prost(string, tag = "5")]
     Uid(String),
 }
 
-/// One operation. Each that changes something takes one new revision.
+/// One operation of a command. Each operation that changes an object consumes one new revision.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Op {
-    #[prost(oneof = "op::Kind", tags = "1, 2, 3, 4, 5")]
-    pub kind: Option<op::Kind>,
+pub struct CommandOp {
+    /// The operation to perform. `None` is an operation from a newer version, and the command is rejected.
+    #[prost(oneof = "op::OpKind", tags = "1, 2, 3, 4, 5")]
+    pub kind: Option<op::OpKind>,
 }
 
 pub mod op {
-    //! The kinds of operation.
+    //! The variants of a command operation.
 
+    /// The variants of a command operation: put, delete, compact, raise version and set quota.
     #[derive(Clone, PartialEq, prost::Oneof)]
     #[expect(clippy::large_enum_variant, reason = "nearly every operation is the large one")]
-    pub enum Kind {
-        /// Create or replace.
+    pub enum OpKind {
+        /// Creates or replaces an object.
         #[prost(message, tag = "1")]
-        Put(super::Put),
-        /// Remove the key; nothing if it is absent.
+        Put(super::PutOp),
+        /// Deletes the object with this key. Does nothing if it does not exist.
         #[prost(message, tag = "2")]
         Delete(crate::Key),
-        /// Forget history up to a revision.
+        /// Discards the change history up to a revision.
         #[prost(message, tag = "3")]
-        Compact(super::Compact),
-        /// Raise `state.version`.
+        Compact(super::CompactOp),
+        /// Raises the state version, which enables newer apply rules.
         #[prost(message, tag = "4")]
-        RaiseVersion(super::RaiseVersion),
-        /// Since version 2.
+        RaiseVersion(super::RaiseVersionOp),
+        /// Sets the store's byte quota. Since state version 2.
         #[prost(message, tag = "5")]
-        SetQuota(super::SetQuota),
+        SetQuota(super::SetQuotaOp),
     }
 }
 
+/// An operation that creates or replaces one object.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Put {
+pub struct PutOp {
+    /// Key of the object to write.
     #[prost(message, required, tag = "1")]
     pub key: Key,
+    /// Record header that the proposer computed from the object.
     #[prost(message, required, tag = "2")]
-    pub header: Header,
-    /// See [`crate::Record::body`].
+    pub header: RecordHeader,
+    /// The object's JSON without `resourceVersion` and `managedFields`; see [`crate::Record::body`].
     #[prost(bytes = "bytes", tag = "3")]
     pub body: Bytes,
+    /// Byte offset in `body` at which the `resourceVersion` value is inserted.
     #[prost(uint32, tag = "4")]
     pub split: u32,
+    /// JSON array of the object's `metadata.managedFields`; empty if there are none.
     #[prost(bytes = "bytes", tag = "5")]
     pub managed_fields: Bytes,
 }
 
+/// An operation that discards old change history, like etcd's compaction.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Compact {
+pub struct CompactOp {
+    /// History up to and including this revision is discarded.
     #[prost(uint64, tag = "1")]
     pub revision: Revision,
 }
 
+/// An operation that raises the state version once all members support it.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct RaiseVersion {
+pub struct RaiseVersionOp {
+    /// New state version. A value below the current version has no effect.
     #[prost(uint32, tag = "1")]
     pub version: u32,
 }
 
-/// Bounds the bytes of all present objects, as [`crate::State::bytes`] counts them. The limit travels in the log, so that
-/// every member refuses the same commands, whatever its own settings say.
+/// An operation that limits the total size of all current objects, as [`crate::State::bytes`] counts it. The limit is
+/// in the Raft log, so that every member rejects the same commands regardless of its local settings.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct SetQuota {
-    /// 0: no bound.
+pub struct SetQuotaOp {
+    /// The store's quota in bytes; 0 means unlimited.
     #[prost(uint64, tag = "1")]
     pub bytes: u64,
 }
 
-impl Op {
-    pub fn put(put: Put) -> Self {
-        Self { kind: Some(op::Kind::Put(put)) }
+impl CommandOp {
+    /// Creates an operation that creates or replaces an object.
+    pub fn put(put: PutOp) -> Self {
+        Self { kind: Some(op::OpKind::Put(put)) }
     }
 
+    /// Creates an operation that deletes the object with this key.
     pub fn delete(key: Key) -> Self {
-        Self { kind: Some(op::Kind::Delete(key)) }
+        Self { kind: Some(op::OpKind::Delete(key)) }
     }
 }
 
-impl Expect {
+impl Precondition {
+    /// Creates a precondition that the object does not exist.
     pub fn absent(key: Key) -> Self {
-        Self { key, condition: Some(Condition::Absent(true)) }
+        Self { key, condition: Some(PreconditionKind::Absent(true)) }
     }
 
+    /// Creates a precondition that the object exists.
     pub fn exists(key: Key) -> Self {
-        Self { key, condition: Some(Condition::Exists(true)) }
+        Self { key, condition: Some(PreconditionKind::Exists(true)) }
     }
 
+    /// Creates a precondition that the object was last changed at exactly this revision.
     pub fn revision(key: Key, revision: Revision) -> Self {
-        Self { key, condition: Some(Condition::Revision(revision)) }
+        Self { key, condition: Some(PreconditionKind::Revision(revision)) }
     }
 
+    /// Creates a precondition that the object exists with this UID.
     pub fn uid(key: Key, uid: impl Into<String>) -> Self {
-        Self { key, condition: Some(Condition::Uid(uid.into())) }
+        Self { key, condition: Some(PreconditionKind::Uid(uid.into())) }
     }
 }
 
-/// What became of a command, equal on every replica. A refused command is an ordinary outcome.
+/// The result of applying a command, which is identical on every replica. A rejection is a normal outcome.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Outcome {
-    /// The store's revision after the command (also when nothing changed).
+pub struct CommandOutcome {
+    /// The store's revision after the command, even if nothing changed.
     #[prost(uint64, tag = "1")]
     pub revision: Revision,
-    /// Per op: the revision it took, or the object's present revision (0 if absent) where it changed nothing.
+    /// For each op, the revision it created or, if it changed nothing, the object's current revision (0 if absent).
     #[prost(uint64, repeated, tag = "2")]
     pub revisions: Vec<Revision>,
-    #[prost(oneof = "Refusal", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
-    pub refusal: Option<Refusal>,
+    /// Reason the command was rejected; `None` if it was accepted.
+    #[prost(oneof = "ApplyError", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
+    pub rejection: Option<ApplyError>,
 }
 
-/// Why a command changed nothing.
+/// The reason the state machine rejected a command. A rejected command changes nothing.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
-pub enum Refusal {
-    /// An expected-absent key exists.
+pub enum ApplyError {
+    /// A precondition required the object to be absent, but it exists.
     #[prost(message, tag = "3")]
     AlreadyExists(Key),
-    /// An expected key is absent.
+    /// A precondition required the object to exist, but it does not.
     #[prost(message, tag = "4")]
     NotFound(Key),
-    /// The key is at another revision or has another uid.
+    /// The object's revision or UID differs from the precondition.
     #[prost(message, tag = "5")]
     Conflict(Key),
-    /// The namespace (named by its key) does not exist.
+    /// The new object's namespace, whose key is given, does not exist.
     #[prost(message, tag = "6")]
     NamespaceMissing(Key),
-    /// The namespace is being deleted and takes no new objects.
+    /// The new object's namespace is being deleted.
     #[prost(message, tag = "7")]
     NamespaceTerminating(Key),
-    /// A claim is held by another object: `<claim> held by <key>`.
+    /// Another object holds one of the allocations or the UID. The message is `<allocation> held by <key>`.
     #[prost(string, tag = "8")]
-    Claimed(String),
-    /// The pod is bound to another node already, or the node does not exist: the message says which.
+    AlreadyAllocated(String),
+    /// The pod is already bound to another node, or the node does not exist. The message says which.
     #[prost(string, tag = "9")]
-    Bind(String),
-    /// Planned in a term that is over.
+    InvalidBinding(String),
+    /// The command was issued by the leader of this term, which has ended.
     #[prost(uint64, tag = "10")]
     Deposed(u64),
-    /// Malformed, or from a newer version than this state: the message says what.
+    /// The command is malformed or needs a newer state version. The message gives details.
     #[prost(string, tag = "11")]
     Invalid(String),
-    /// The objects of the store take more bytes than its quota: the message has the figures and the cure.
+    /// The store would exceed its byte quota. The message gives the sizes and the remedy.
     #[prost(string, tag = "12")]
-    OverQuota(String),
-    /// It would take more than the bounds of its namespace leave. Since version 4.
+    StoreFull(String),
+    /// The change would exceed a ResourceQuota of its namespace. Since state version 4.
     #[prost(message, tag = "13")]
-    Exceeded(Exceeded),
+    QuotaExceeded(QuotaExceeded),
 }

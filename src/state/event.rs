@@ -1,47 +1,55 @@
-//! A change of one key, as watchers see it: two stored versions, so nothing is written twice.
+//! Change events and watch topics. An event refers to two stored versions of a key, so nothing is written twice.
 
 use std::sync::Arc;
 
 use crate::{Key, Record, Revision, hash};
 
-/// One change. `old` is the version before, `new` the version after; one of them is present.
+/// One change to a stored object, as watchers see it. At least one of `old` and `new` is set.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Event {
-    /// The revision of the change; of a deletion too, where `new` is absent.
+pub struct ChangeEvent {
+    /// Revision at which the change happened, including for a deletion.
     pub revision: Revision,
+    /// Key of the changed object.
     pub key: Key,
+    /// Version of the object before the change; `None` for a creation.
     pub old: Option<Arc<Record>>,
+    /// Version of the object after the change; `None` for a deletion.
     pub new: Option<Arc<Record>>,
 }
 
+/// Whether a change event created, updated or deleted its object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum EventKind {
+pub enum ChangeEventKind {
+    /// The object did not exist before the change.
     Created,
+    /// The object was replaced by a new version.
     Updated,
+    /// The object was removed from the store.
     Deleted,
 }
 
-impl Event {
-    pub fn kind(&self) -> EventKind {
+impl ChangeEvent {
+    /// Returns whether this event is a creation, an update or a deletion.
+    pub fn kind(&self) -> ChangeEventKind {
         match (&self.old, &self.new) {
-            (None, _) => EventKind::Created,
-            (Some(_), Some(_)) => EventKind::Updated,
-            (Some(_), None) => EventKind::Deleted,
+            (None, _) => ChangeEventKind::Created,
+            (Some(_), Some(_)) => ChangeEventKind::Updated,
+            (Some(_), None) => ChangeEventKind::Deleted,
         }
     }
 
-    /// Everything a watcher may have asked for that this event is part of.
-    pub fn topics(&self) -> impl Iterator<Item = Topic> + use<> {
+    /// Iterates over the watch topics that this event belongs to: its resource, namespace, name and nodes.
+    pub fn topics(&self) -> impl Iterator<Item = WatchTopic> + use<> {
         let (group, resource) = (self.key.group.as_str(), self.key.resource.as_str());
         let node = |record: &Option<Arc<Record>>| {
             let node = record.as_ref().map_or("", |record| record.header.node.as_str());
-            (!node.is_empty()).then(|| Topic::node(group, resource, node))
+            (!node.is_empty()).then(|| WatchTopic::node(group, resource, node))
         };
         let (old, new) = (node(&self.old), node(&self.new));
         [
-            Some(Topic::resource(group, resource)),
-            (!self.key.namespace.is_empty()).then(|| Topic::namespace(group, resource, &self.key.namespace)),
-            Some(Topic::name(group, resource, &self.key.name)),
+            Some(WatchTopic::resource(group, resource)),
+            (!self.key.namespace.is_empty()).then(|| WatchTopic::namespace(group, resource, &self.key.namespace)),
+            Some(WatchTopic::name(group, resource, &self.key.name)),
             old,
             new.filter(|new| old != Some(*new)),
         ]
@@ -50,32 +58,36 @@ impl Event {
     }
 }
 
-/// What history is indexed by and watchers are woken by: all of a resource, or its objects of one namespace, one name
-/// or one node. It is a hash, so that it costs no allocation: who reads events by topic still compares what it asked
-/// for, because two topics may, very rarely, be one. It is never stored or sent.
+/// A group of objects by which history is indexed and watchers are woken: a whole resource, or its objects with one
+/// namespace, name or node.
+///
+/// A topic is a hash, to avoid allocation. Hashes can collide, so readers must still check each event against their
+/// filter. It is never stored or sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Topic(u64);
+pub struct WatchTopic(u64);
 
-impl Topic {
+impl WatchTopic {
+    /// Returns the watch topic of all objects of a resource.
     pub fn resource(group: &str, resource: &str) -> Self {
-        Self::of(b'r', group, resource, "")
+        Self::from_parts(b'r', group, resource, "")
     }
 
+    /// Returns the watch topic of a resource's objects in one namespace.
     pub fn namespace(group: &str, resource: &str, namespace: &str) -> Self {
-        Self::of(b's', group, resource, namespace)
+        Self::from_parts(b's', group, resource, namespace)
     }
 
-    /// The objects of this name in all namespaces.
+    /// Returns the watch topic of a resource's objects with this name, in any namespace.
     pub fn name(group: &str, resource: &str, name: &str) -> Self {
-        Self::of(b'n', group, resource, name)
+        Self::from_parts(b'n', group, resource, name)
     }
 
-    /// The objects bound to this node before or after the change.
+    /// Returns the watch topic of a resource's objects that are bound to this node before or after a change.
     pub fn node(group: &str, resource: &str, node: &str) -> Self {
-        Self::of(b'o', group, resource, node)
+        Self::from_parts(b'o', group, resource, node)
     }
 
-    fn of(kind: u8, group: &str, resource: &str, rest: &str) -> Self {
-        Self(hash::names(kind, &[group, resource, rest]))
+    fn from_parts(kind: u8, group: &str, resource: &str, rest: &str) -> Self {
+        Self(hash::index_key(kind, &[group, resource, rest]))
     }
 }

@@ -1,7 +1,7 @@
-//! The hash that members compare at equal revisions.
+//! The state hash that members compare at equal revisions, and the hashes used as index keys.
 //!
-//! The state's hash is the wrapping sum of one 128-bit SipHash per object: kept up to date by adding and subtracting,
-//! whatever the order of changes. It covers what is true now, not history and not the table of outcomes.
+//! The state hash is the wrapping sum of one 128-bit SipHash per object, so it can be updated incrementally in any
+//! order. It covers current objects only, not history or the table of outcomes.
 
 use std::hash::Hasher;
 
@@ -10,9 +10,9 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 
 use crate::{Key, Record};
 
-/// What an index is looked up by: some names in 64 bits, so that an entry costs no allocation. Two may, very rarely, be
-/// one: who reads the index compares with the object. It is never stored or sent.
-pub(crate) fn names(kind: u8, names: &[&str]) -> u64 {
+/// Hashes a list of names into a 64-bit index key, which needs no allocation. Hashes can collide, so readers must check
+/// the object they find. The hash is never stored or sent.
+pub(crate) fn index_key(kind: u8, names: &[&str]) -> u64 {
     let mut hasher = siphasher::sip::SipHasher13::new();
     hasher.write(&[kind]);
     for name in names {
@@ -22,8 +22,8 @@ pub(crate) fn names(kind: u8, names: &[&str]) -> u64 {
     hasher.finish()
 }
 
-/// The hash of one object at one revision, the same in every build.
-pub(crate) fn of(key: &Key, record: &Record) -> u128 {
+/// Hashes one version of an object. The result is the same in every build.
+pub(crate) fn record_hash(key: &Key, record: &Record) -> u128 {
     let mut hasher = SipHasher13::new();
     let header = record.header.encode_to_vec();
     for part in [

@@ -1,59 +1,59 @@
-//! Putting one version of an object in place of another, with every index, the hash and the byte counts. Undoing a
-//! change is the same call with the versions swapped.
+//! Replaces one version of an object by another and updates all indexes, the state hash and the byte counts. A change
+//! is undone by the same call with the versions swapped.
 
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use prost::Message;
 
-use crate::key::{Shared, Sought};
-use crate::{Event, Header, Key, Put, Record, State, hash, visits};
+use crate::key::{LookupKey, SharedKey};
+use crate::{ChangeEvent, Key, PutOp, Record, RecordHeader, State, hash, visits};
 
-/// Bytes counted per object or event beside its contents: keys, pointers, index entries.
-const OVERHEAD: u64 = 256;
+/// Bytes charged per object or event in addition to its content, for keys, pointers and index entries.
+const OVERHEAD_BYTES: u64 = 256;
 
 impl State {
-    /// Makes `new` the present version of `key` (none: absent). Returns the version before.
-    pub(crate) fn replace(&mut self, key: &Shared, new: Option<Arc<Record>>) -> Option<Arc<Record>> {
+    /// Sets the current version of `key`, or removes the object if `new` is `None`. Returns the previous version.
+    pub(crate) fn replace(&mut self, key: &SharedKey, new: Option<Arc<Record>>) -> Option<Arc<Record>> {
         let old = match &new {
             Some(record) => self.objects.insert(key.clone(), record.clone()),
-            None => self.objects.remove(&Sought::new(key)),
+            None => self.objects.remove(&LookupKey::new(key)),
         };
         self.reindex(key, old.as_deref(), new.as_deref());
         old
     }
 
-    fn reindex(&mut self, key: &Shared, old: Option<&Record>, new: Option<&Record>) {
+    fn reindex(&mut self, key: &SharedKey, old: Option<&Record>, new: Option<&Record>) {
         let (old_bytes, new_bytes) = (old.map_or(0, size), new.map_or(0, size));
         self.bytes = self.bytes - old_bytes + new_bytes;
         if !key.namespace.is_empty() && old_bytes != new_bytes {
             self.resize_namespace(&key.namespace, old_bytes, new_bytes);
         }
         if let Some(record) = old {
-            self.hash = self.hash.wrapping_sub(hash::of(key, record));
+            self.hash = self.hash.wrapping_sub(hash::record_hash(key, record));
         }
         if let Some(record) = new {
-            self.hash = self.hash.wrapping_add(hash::of(key, record));
+            self.hash = self.hash.wrapping_add(hash::record_hash(key, record));
         }
         let (old, new) = (old.map(|record| &record.header), new.map(|record| &record.header));
         if !key.namespace.is_empty() {
             if old.is_some() != new.is_some() {
-                self.count(&key.namespace, new.is_some());
+                self.update_object_count(&key.namespace, new.is_some());
             }
-            self.account(key, old, new);
+            self.update_quota_accounting(key, old, new);
         }
-        unique(&mut self.claims, key, claims(old), claims(new));
-        self.enter(key, old, new);
+        update_unique_index(&mut self.allocations, key, allocations(old), allocations(new));
+        self.update_index(key, old, new);
     }
 
-    /// Only what differs is touched: most changes are of a status, and leave every entry as it is.
-    fn enter(&mut self, key: &Shared, old: Option<&Header>, new: Option<&Header>) {
+    /// Updates only the secondary index entries that differ. Most changes affect only status and touch no entry.
+    fn update_index(&mut self, key: &SharedKey, old: Option<&RecordHeader>, new: Option<&RecordHeader>) {
         if let (Some(old), Some(new)) = (old, new)
-            && is_found_alike(old, new)
+            && has_same_index_keys(old, new)
         {
             return;
         }
-        let of = |header: Option<&Header>| header.map_or_else(Vec::new, |header| entries(key, header));
+        let of = |header: Option<&RecordHeader>| header.map_or_else(Vec::new, |header| index_keys(key, header));
         let (mut old, mut new) = (of(old), of(new));
         old.sort_unstable();
         new.sort_unstable();
@@ -73,17 +73,17 @@ impl State {
         }
     }
 
-    fn count(&mut self, namespace: &str, one_more: bool) {
-        let count = self.population(namespace);
+    fn update_object_count(&mut self, namespace: &str, one_more: bool) {
+        let count = self.namespace_object_count(namespace);
         match (one_more, count) {
-            (true, _) => drop(self.population.insert(namespace.into(), count + 1)),
-            (false, 0 | 1) => drop(self.population.remove(namespace)),
-            (false, _) => drop(self.population.insert(namespace.into(), count - 1)),
+            (true, _) => drop(self.namespace_object_counts.insert(namespace.into(), count + 1)),
+            (false, 0 | 1) => drop(self.namespace_object_counts.remove(namespace)),
+            (false, _) => drop(self.namespace_object_counts.insert(namespace.into(), count - 1)),
         }
     }
 
-    /// Adds a change that has been made to history.
-    pub(crate) fn record(&mut self, event: &Arc<Event>) {
+    /// Appends an applied change to the history.
+    pub(crate) fn append_to_history(&mut self, event: &Arc<ChangeEvent>) {
         for topic in event.topics() {
             self.topics.insert((topic, event.revision));
         }
@@ -91,8 +91,8 @@ impl State {
         self.events.insert(event.revision, event.clone());
     }
 
-    /// Drops the oldest change from history.
-    pub(crate) fn forget(&mut self, event: &Event) {
+    /// Removes the oldest change from the history.
+    pub(crate) fn remove_from_history(&mut self, event: &ChangeEvent) {
         for topic in event.topics() {
             self.topics.remove(&(topic, event.revision));
         }
@@ -101,88 +101,95 @@ impl State {
     }
 }
 
-/// Bytes one version of an object takes.
+/// Returns the number of bytes charged for one version of an object.
 pub(crate) fn size(record: &Record) -> u64 {
-    (record.body.len() + record.managed_fields.len() + record.header.encoded_len()) as u64 + OVERHEAD
+    (record.body.len() + record.managed_fields.len() + record.header.encoded_len()) as u64 + OVERHEAD_BYTES
 }
 
 impl Record {
-    /// The bytes that this version counts for in [`State::bytes`].
+    /// Returns the number of bytes that this record contributes to [`State::bytes`].
     pub fn stored_bytes(&self) -> u64 {
         size(self)
     }
 }
 
-impl Put {
-    /// The bytes that the object will count for in [`State::bytes`].
+impl PutOp {
+    /// Returns the number of bytes that the written object will contribute to [`State::bytes`].
     pub fn stored_bytes(&self) -> u64 {
-        (self.body.len() + self.managed_fields.len() + self.header.encoded_len()) as u64 + OVERHEAD
+        (self.body.len() + self.managed_fields.len() + self.header.encoded_len()) as u64 + OVERHEAD_BYTES
     }
 }
 
-/// Bytes history takes for one event: `new` is either the present version or the next event's `old`.
-pub(crate) fn history_size(event: &Event) -> u64 {
-    OVERHEAD + event.old.as_deref().map_or(0, size)
+/// Returns the bytes that history holds for one event. `new` is not counted, because it is the current version or the
+/// next event's `old`.
+pub(crate) fn history_size(event: &ChangeEvent) -> u64 {
+    OVERHEAD_BYTES + event.old.as_deref().map_or(0, size)
 }
 
-/// What an object is found by beside its key: its uid, its owners, its node, each of its labels in its namespace, and
-/// what it says to select there.
+/// A hashed secondary index key: an object's UID, an owner, its node, a label, or the label that its selector requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Entry(u64);
+pub(crate) struct IndexKey(u64);
 
-impl Entry {
+impl IndexKey {
+    /// Returns the index key of the object with this UID.
     pub fn uid(uid: &str) -> Self {
-        Self(hash::names(b'u', &[uid]))
+        Self(hash::index_key(b'u', &[uid]))
     }
 
+    /// Returns the index key of the objects owned by this UID.
     pub fn owner(uid: &str) -> Self {
-        Self(hash::names(b'w', &[uid]))
+        Self(hash::index_key(b'w', &[uid]))
     }
 
+    /// Returns the index key of the objects bound to this node.
     pub fn node(node: &str) -> Self {
-        Self(hash::names(b'o', &[node]))
+        Self(hash::index_key(b'o', &[node]))
     }
 
+    /// Returns the index key of a resource's objects in a namespace that have this label.
     pub fn label(group: &str, resource: &str, namespace: &str, label: (&str, &str)) -> Self {
-        Self(hash::names(b'l', &[group, resource, namespace, label.0, label.1]))
+        Self(hash::index_key(b'l', &[group, resource, namespace, label.0, label.1]))
     }
 
-    /// `pair` is `name=value`, or "" of one that demands no label.
+    /// Returns the index key of the objects whose selector requires the label `pair` (`name=value`), or no label if it
+    /// is `""`.
     pub fn selector(group: &str, resource: &str, namespace: &str, pair: &str) -> Self {
-        Self(hash::names(b's', &[group, resource, namespace, pair]))
+        Self(hash::index_key(b's', &[group, resource, namespace, pair]))
     }
 }
 
-/// The header field of objects that select others by label: one pair, `name=value`, that all of those carry, or "".
+/// Header field of objects that select others by label: one `name=value` label that the selector requires, or `""`.
 const SELECTOR: &str = "selector";
 
-/// Every entry of every object, in one set: sets of their own for few keys each would take a node of a tree each.
-pub(crate) type Index = OrdSet<(Entry, Shared)>;
+/// All secondary index entries in one ordered set. A separate set per index key would cost a tree node for only a few
+/// objects.
+pub(crate) type SecondaryIndex = OrdSet<(IndexKey, SharedKey)>;
 
-/// The keys that may be meant by an entry, in key order. They are compared with the object by whoever asked.
-pub(crate) fn keys(index: &Index, entry: Entry) -> impl Iterator<Item = &Key> {
-    let from = index.range((entry, Shared::first())..).inspect(|_| visits::one());
+/// Iterates over the object keys under an index key, in key order. Hashes can collide, so the caller must check each
+/// object.
+pub(crate) fn keys(index: &SecondaryIndex, entry: IndexKey) -> impl Iterator<Item = &Key> {
+    let from = index.range((entry, SharedKey::first())..).inspect(|_| visits::increment());
     from.take_while(move |(found, _)| *found == entry).map(|(_, key)| &**key)
 }
 
-/// The entries of one object.
-fn entries(key: &Key, header: &Header) -> Vec<Entry> {
+/// Returns all secondary index keys of one object.
+fn index_keys(key: &Key, header: &RecordHeader) -> Vec<IndexKey> {
     let mut all = Vec::with_capacity(8);
     if !header.uid.is_empty() {
-        all.push(Entry::uid(&header.uid));
+        all.push(IndexKey::uid(&header.uid));
     }
-    all.extend(header.owners.iter().map(|owner| Entry::owner(&owner.uid)));
+    all.extend(header.owners.iter().map(|owner| IndexKey::owner(&owner.uid)));
     if !header.node.is_empty() {
-        all.push(Entry::node(&header.node));
+        all.push(IndexKey::node(&header.node));
     }
     let (group, resource, namespace) = (&key.group, &key.resource, &key.namespace);
-    all.extend(header.labels.iter().map(|label| Entry::label(group, resource, namespace, label)));
-    all.extend(header.fields.get(SELECTOR).map(|pair| Entry::selector(group, resource, namespace, pair)));
+    all.extend(header.labels.iter().map(|label| IndexKey::label(group, resource, namespace, label)));
+    all.extend(header.fields.get(SELECTOR).map(|pair| IndexKey::selector(group, resource, namespace, pair)));
     all
 }
 
-/// Whether two versions of an object have the same entries: cheaper to see than the entries are to make.
-fn is_found_alike(old: &Header, new: &Header) -> bool {
+/// Returns whether two versions of an object have the same index keys, without computing the hashes.
+fn has_same_index_keys(old: &RecordHeader, new: &RecordHeader) -> bool {
     old.uid == new.uid
         && old.node == new.node
         && old.labels == new.labels
@@ -190,14 +197,14 @@ fn is_found_alike(old: &Header, new: &Header) -> bool {
         && old.owners.iter().map(|owner| &owner.uid).eq(new.owners.iter().map(|owner| &owner.uid))
 }
 
-fn claims(header: Option<&Header>) -> impl Iterator<Item = &str> + Clone {
-    header.into_iter().flat_map(|header| header.claims.iter().map(String::as_str))
+fn allocations(header: Option<&RecordHeader>) -> impl Iterator<Item = &str> + Clone {
+    header.into_iter().flat_map(|header| header.allocations.iter().map(String::as_str))
 }
 
-/// An index whose entries belong to one key each.
-fn unique<'a>(
-    index: &mut OrdMap<Arc<str>, Shared>,
-    key: &Shared,
+/// Updates a unique index, in which each entry maps to exactly one object.
+fn update_unique_index<'a>(
+    index: &mut OrdMap<Arc<str>, SharedKey>,
+    key: &SharedKey,
     old: impl Iterator<Item = &'a str> + Clone,
     new: impl Iterator<Item = &'a str> + Clone,
 ) {

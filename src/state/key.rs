@@ -1,4 +1,4 @@
-//! Where an object stands: (group, resource, namespace, name).
+//! The storage key of an object: group, resource, namespace and name.
 
 use std::cmp::Ordering;
 use std::ops::Deref;
@@ -6,21 +6,25 @@ use std::sync::Arc;
 
 use equivalent::{Comparable, Equivalent};
 
-/// The key of one object. `resource` is the lower-case plural (`pods`); `namespace` is empty for cluster-scoped kinds;
-/// `group` is empty for the core group. Keys order by these four in turn, which is also the order of lists.
+/// The storage key of one object. Keys sort by group, resource, namespace and name, which is also the order of lists.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Message)]
 pub struct Key {
+    /// API group of the object; empty for the core group.
     #[prost(string, tag = "1")]
     pub group: String,
+    /// Lower-case plural resource name, such as `pods`.
     #[prost(string, tag = "2")]
     pub resource: String,
+    /// Namespace of the object; empty for cluster-scoped objects.
     #[prost(string, tag = "3")]
     pub namespace: String,
+    /// Name of the object.
     #[prost(string, tag = "4")]
     pub name: String,
 }
 
 impl Key {
+    /// Creates an object key from its group, resource, namespace and name.
     pub fn new(
         group: impl Into<String>,
         resource: impl Into<String>,
@@ -30,19 +34,19 @@ impl Key {
         Self { group: group.into(), resource: resource.into(), namespace: namespace.into(), name: name.into() }
     }
 
-    /// The key of the Namespace object `name`.
+    /// Returns the key of the Namespace object `name`.
     pub fn namespace(name: impl Into<String>) -> Self {
         Self::new("", "namespaces", "", name)
     }
 
-    /// The key of the Node object `name`.
+    /// Returns the key of the Node object `name`.
     pub fn node(name: impl Into<String>) -> Self {
         Self::new("", "nodes", "", name)
     }
 }
 
 impl std::fmt::Display for Key {
-    /// `deployments.apps/default/web`, `nodes/node-1`: as the logs and errors name an object.
+    /// Formats the key for logs and errors, such as `deployments.apps/default/web` or `nodes/node-1`.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.resource)?;
         if !self.group.is_empty() {
@@ -55,10 +59,10 @@ impl std::fmt::Display for Key {
     }
 }
 
-/// The first bytes of the four parts, each with a zero byte behind it: they sort as the keys do.
-type Head = [u8; 64];
+/// The first 64 bytes of a key's four parts, each followed by a zero byte. Prefixes sort in the same order as keys.
+type KeySortPrefix = [u8; 64];
 
-fn head(key: &Key) -> Head {
+fn sort_prefix(key: &Key) -> KeySortPrefix {
     let mut head = [0; 64];
     let mut at = 0;
     for part in [&key.group, &key.resource, &key.namespace, &key.name] {
@@ -70,23 +74,24 @@ fn head(key: &Key) -> Head {
     head
 }
 
-/// A key as maps hold it: shared, and compared by its head, which lies at one place, before its parts, which lie at four.
-/// Most of what a search in a large map costs is waiting for memory.
+/// A reference-counted object key with an inline sort prefix. Comparing the prefix first avoids reading four separate
+/// strings, and cache misses dominate lookups in a large map.
 #[derive(Clone, Debug)]
-pub(crate) struct Shared(Arc<(Head, Key)>);
+pub(crate) struct SharedKey(Arc<(KeySortPrefix, Key)>);
 
-impl Shared {
+impl SharedKey {
+    /// Wraps an object key and computes its sort prefix.
     pub fn new(key: Key) -> Self {
-        Self(Arc::new((head(&key), key)))
+        Self(Arc::new((sort_prefix(&key), key)))
     }
 
-    /// Before all others.
+    /// Returns the key that sorts before all others.
     pub fn first() -> Self {
         Self::new(Key::default())
     }
 }
 
-impl Deref for Shared {
+impl Deref for SharedKey {
     type Target = Key;
 
     fn deref(&self) -> &Key {
@@ -94,44 +99,45 @@ impl Deref for Shared {
     }
 }
 
-impl PartialEq for Shared {
+impl PartialEq for SharedKey {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for Shared {}
+impl Eq for SharedKey {}
 
-impl PartialOrd for Shared {
+impl PartialOrd for SharedKey {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Shared {
+impl Ord for SharedKey {
     fn cmp(&self, other: &Self) -> Ordering {
         let ((head, key), (other_head, other_key)) = (&*self.0, &*other.0);
         head.cmp(other_head).then_with(|| key.cmp(other_key))
     }
 }
 
-/// A key that is looked up among [`Shared`] ones.
-pub(crate) struct Sought<'a>(Head, &'a Key);
+/// A borrowed object key with its sort prefix, for lookups in maps of `SharedKey`.
+pub(crate) struct LookupKey<'a>(KeySortPrefix, &'a Key);
 
-impl<'a> Sought<'a> {
+impl<'a> LookupKey<'a> {
+    /// Borrows an object key and computes its sort prefix.
     pub fn new(key: &'a Key) -> Self {
-        Self(head(key), key)
+        Self(sort_prefix(key), key)
     }
 }
 
-impl Equivalent<Shared> for Sought<'_> {
-    fn equivalent(&self, key: &Shared) -> bool {
+impl Equivalent<SharedKey> for LookupKey<'_> {
+    fn equivalent(&self, key: &SharedKey) -> bool {
         self.compare(key).is_eq()
     }
 }
 
-impl Comparable<Shared> for Sought<'_> {
-    fn compare(&self, key: &Shared) -> Ordering {
+impl Comparable<SharedKey> for LookupKey<'_> {
+    fn compare(&self, key: &SharedKey) -> Ordering {
         self.0.cmp(&key.0.0).then_with(|| self.1.cmp(&key.0.1))
     }
 }
@@ -148,8 +154,8 @@ mod tests {
             let [a, b, c, d, e, f, g, h] = parts;
             let (left, right) = (Key::new(a, b, c, d), Key::new(e, f, g, h));
             let expected = left.cmp(&right);
-            prop_assert_eq!(Shared::new(left.clone()).cmp(&Shared::new(right.clone())), expected);
-            prop_assert_eq!(Sought::new(&left).compare(&Shared::new(right)), expected);
+            prop_assert_eq!(SharedKey::new(left.clone()).cmp(&SharedKey::new(right.clone())), expected);
+            prop_assert_eq!(LookupKey::new(&left).compare(&SharedKey::new(right)), expected);
         }
     }
 }

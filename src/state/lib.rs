@@ -1,56 +1,59 @@
-//! What the cluster believes: every object as a record, one revision counter, and the only way to change either.
+//! The replicated cluster state: every object as a record, one revision counter, and the commands that change them.
 //!
-//! `apply(state, command)` is deterministic: it reads no clock, draws no random number, iterates no hash map and never
-//! parses or writes JSON; time, uids and names arrive stamped in the command. This crate knows no Kubernetes type: what
-//! an object means stands in `objects`, and `control` turns one into the other.
+//! `apply(state, command)` is deterministic. It reads no clock, uses no randomness, iterates no hash map and never
+//! parses or writes JSON; the proposer puts times, UIDs and names into the command. This crate knows no Kubernetes
+//! types: `objects` defines their semantics, and `control` converts between objects and records.
 //!
 //! ```text
-//! Command { proposal, term, time, expects, ops } ──apply──▶ Outcome + Events, state at revision + n
+//! Command { proposal, term, preconditions, ops } ──apply──▶ outcome + events, state at revision + n
 //!                                                    └──codec──▶ rows to store; restore(rows) = the same state
 //! ```
 //!
-//! **Invariant:** the same log gives the same bytes on every member; a revision never names two different states.
+//! **Invariant:** the same log produces the same bytes on every member, and a revision never refers to two different
+//! states.
 
 mod apply;
-pub mod bounds;
 pub mod codec;
 mod command;
 mod event;
-mod export;
 mod hash;
 mod history;
 mod index;
 mod key;
 pub mod mutants;
+pub mod namespace_quota;
 mod outcomes;
-mod pairs;
 mod record;
-mod restore;
 mod store;
+mod string_map;
 pub mod visits;
 
 #[cfg(test)]
 mod tests;
 
-pub use bounds::{Beyond, Bound, Bounds, Exceeded};
+pub use codec::export::EPOCH_REVISION_BUMP;
+pub use codec::restore::{CorruptStateError, StateRestorer};
 pub use command::{
-    Command, Compact, Condition, Expect, Op, Outcome, ProposalId, Put, RaiseVersion, Refusal, SetQuota, op,
+    ApplyError, Command, CommandOp, CommandOutcome, CompactOp, Precondition, PreconditionKind, ProposalId, PutOp,
+    RaiseVersionOp, SetQuotaOp, op,
 };
-pub use event::{Event, EventKind, Topic};
-pub use export::EPOCH_AHEAD;
+pub use event::{ChangeEvent, ChangeEventKind, WatchTopic};
 pub use key::Key;
-pub use outcomes::{OUTCOMES_MAX, Remembered};
-pub use pairs::Pairs;
-pub use record::{Header, Owner, Record};
-pub use restore::{CorruptError, Restore};
-pub use store::{Applied, Compacted, EntryId, State};
+pub use namespace_quota::{ExceededQuotaLimit, QuotaExceeded, QuotaLimit, QuotaLimits};
+pub use outcomes::{MAX_OUTCOMES, RecordedOutcome};
+pub use record::{Record, RecordHeader, RecordOwner};
+pub use store::{AppliedCommand, CompactedError, RaftEntryId, State};
+pub use string_map::CompactStringMap;
 
-/// The one counter of the whole store; `resourceVersion` is its decimal form.
+/// The store-wide change counter. An object's `resourceVersion` is a revision in decimal form.
 pub type Revision = u64;
 
-/// The newest `State::version` whose rules this build knows. A member whose state was raised beyond it must stop:
-/// it would apply commands differently from the others.
+/// The newest state version whose apply rules this build implements. A member whose state has a higher version must
+/// stop, because it would apply commands differently from the others.
 ///
-/// 2: quota. 3: half of its headroom is the cluster's own. 4: bounds of namespaces. 5: nothing new here, but pods get the token of
-/// their account. 6: nothing new here, but fencing leases are opt-in and kubelets announce restarts.
+/// - 2: the store's byte quota.
+/// - 3: half of the quota headroom is reserved for system writes.
+/// - 4: namespace quota limits.
+/// - 5: no change in this crate; pods get ServiceAccount tokens.
+/// - 6: no change in this crate; fencing leases are opt-in and kubelets announce restarts.
 pub const VERSION: u32 = 6;

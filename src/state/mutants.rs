@@ -1,23 +1,25 @@
-//! Bugs planted on purpose: a checker that never failed proves nothing. Each is an `if` at the place it is planted in, and none
-//! acts before it is chosen, which only `chaos` does.
+//! Deliberately injected bugs (mutants) that prove that the chaos checkers can detect failures. Each is an `if` at the
+//! injection site and is inactive until `chaos` enables it.
 //!
-//! **Invariant:** a release build has none: there [`is_chosen`] is a constant, and the compiler drops what it guards. Builds for
-//! development and tests have them all, so that no second build is needed to see them caught; the feature `mutants` puts them
-//! into an optimized one.
+//! **Invariant:** a release build contains none, because [`is_chosen`] is constant false there and the guarded code is
+//! removed. Debug and test builds contain all of them, so no second build is needed. The `mutants` feature adds them to
+//! an optimized build.
 
 #[cfg(any(debug_assertions, feature = "mutants"))]
 mod planted {
     use std::sync::OnceLock;
 
+    /// Whether this build contains the injected bugs.
     pub const ARE_PLANTED: bool = true;
 
     static CHOSEN: OnceLock<String> = OnceLock::new();
 
-    /// Plants one in this process, for good. False where a build has none.
+    /// Enables the named injected bug for the rest of the process. Returns false if one is already enabled.
     pub fn choose(name: &str) -> bool {
         CHOSEN.set(name.to_owned()).is_ok()
     }
 
+    /// Returns whether the named injected bug is enabled in this process.
     pub fn is_chosen(name: &str) -> bool {
         CHOSEN.get().is_some_and(|chosen| chosen == name)
     }
@@ -25,13 +27,15 @@ mod planted {
 
 #[cfg(not(any(debug_assertions, feature = "mutants")))]
 mod planted {
+    /// Whether this build contains the injected bugs.
     pub const ARE_PLANTED: bool = false;
 
-    /// Plants one in this process, for good. False where a build has none.
+    /// Always returns false, because this build contains no injected bugs to enable.
     pub fn choose(_: &str) -> bool {
         false
     }
 
+    /// Always returns false, because this build contains no injected bugs.
     #[inline(always)]
     pub fn is_chosen(_: &str) -> bool {
         false
@@ -41,7 +45,8 @@ mod planted {
 pub use planted::{ARE_PLANTED, choose, is_chosen};
 
 impl crate::State {
-    /// A revision that nothing present was made by is free again, as it would be if the counter were not stored.
+    /// Injected bug: reuses the revisions of trailing deletions, as would happen if the revision counter were not
+    /// persisted.
     pub(crate) fn forget_last_deletions(&mut self) {
         while self.events.get(&self.revision).is_some_and(|event| event.new.is_none()) {
             self.events.remove(&self.revision);

@@ -1,5 +1,5 @@
-//! The table proposal id → outcome, so that a proposal repeated after a lost leader is answered and not applied twice.
-//! It holds the last [`OUTCOMES_MAX`] proposals; the oldest leaves first.
+//! The table from proposal ID to outcome. A proposal that is retried after a leader change gets its original outcome
+//! and is not applied twice. The table keeps the last [`MAX_OUTCOMES`] proposals and evicts the oldest first.
 
 use std::hash::BuildHasherDefault;
 use std::sync::{Arc, OnceLock};
@@ -7,78 +7,81 @@ use std::sync::{Arc, OnceLock};
 use imbl::OrdMap;
 use siphasher::sip::SipHasher13;
 
-use crate::{Outcome, ProposalId, State};
+use crate::{CommandOutcome, ProposalId, State};
 
-/// How many outcomes the state remembers.
-pub const OUTCOMES_MAX: usize = 65_536;
+/// Maximum number of proposal outcomes that the state retains for deduplication.
+pub const MAX_OUTCOMES: usize = 65_536;
 
-/// One new row of the table.
+/// An entry that was added to the table of proposal outcomes, and the entry it evicted.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Remembered {
-    /// The row's number; each is one higher than the one before.
+pub struct RecordedOutcome {
+    /// Sequence number of the new entry in the outcome table. Numbers are consecutive.
     pub number: u64,
+    /// ID of the proposal whose outcome was recorded.
     pub proposal: ProposalId,
-    /// The row that had to leave.
+    /// Sequence number of the oldest entry, if it was evicted to make space.
     pub evicted: Option<u64>,
 }
 
-/// The outcomes in the order they were applied in, under a number that only grows.
-pub(crate) type Outcomes = OrdMap<u64, (ProposalId, Arc<Outcome>)>;
+/// Proposal outcomes in the order they were applied, keyed by an increasing sequence number.
+pub(crate) type OutcomeTable = OrdMap<u64, (ProposalId, Arc<CommandOutcome>)>;
 
-/// The number of each proposal. It follows from the outcomes, so it is no part of what a state is: a clone begins without
-/// and makes it when it first needs it, which a root for readers never does. Ids are random; in a persistent map each would
-/// cost the copy of a path, and in an ordered one a walk through cold memory.
+/// A lazily built index from proposal ID to sequence number in the outcome table.
+///
+/// It is derived data: it is ignored in comparisons, and a clone rebuilds it on first use, which clones for readers
+/// never do. A hash map is used because IDs are random, so a persistent or ordered map would cost a path copy or cache
+/// misses per ID.
 #[derive(Debug, Default)]
-pub(crate) struct Numbers(OnceLock<ByProposal>);
+pub(crate) struct LazyProposalIndex(OnceLock<OutcomeNumberByProposal>);
 
-/// Hashed alike on every member and in every run: only masters choose ids.
-#[expect(clippy::disallowed_types, reason = "it is only looked up in: nothing depends on its order")]
-type ByProposal = std::collections::HashMap<ProposalId, u64, BuildHasherDefault<SipHasher13>>;
+/// Map from proposal ID to outcome sequence number. A fixed hash key is safe, because only masters choose the IDs.
+#[expect(clippy::disallowed_types, reason = "used only for lookups, so nothing depends on its order")]
+type OutcomeNumberByProposal = std::collections::HashMap<ProposalId, u64, BuildHasherDefault<SipHasher13>>;
 
-impl Clone for Numbers {
+impl Clone for LazyProposalIndex {
     fn clone(&self) -> Self {
         Self::default()
     }
 }
 
-impl PartialEq for Numbers {
+impl PartialEq for LazyProposalIndex {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Numbers {
-    fn of(&self, outcomes: &Outcomes) -> &ByProposal {
+impl LazyProposalIndex {
+    fn get_or_build(&self, outcomes: &OutcomeTable) -> &OutcomeNumberByProposal {
         self.0.get_or_init(|| outcomes.iter().map(|(number, (proposal, _))| (*proposal, *number)).collect())
     }
 
-    fn change(&mut self, outcomes: &Outcomes) -> &mut ByProposal {
-        self.of(outcomes);
-        self.0.get_mut().expect("made in the line above")
+    fn get_or_build_mut(&mut self, outcomes: &OutcomeTable) -> &mut OutcomeNumberByProposal {
+        self.get_or_build(outcomes);
+        self.0.get_mut().expect("the index was built above")
     }
 }
 
 impl State {
-    /// What became of a proposal, if it was applied lately.
-    pub fn outcome_of(&self, proposal: ProposalId) -> Option<&Outcome> {
-        let number = self.numbers.of(&self.outcomes).get(&proposal)?;
+    /// Returns the outcome of a proposal if it was applied recently enough to be still retained.
+    pub fn outcome_of(&self, proposal: ProposalId) -> Option<&CommandOutcome> {
+        let number = self.proposal_index.get_or_build(&self.outcomes).get(&proposal)?;
         self.outcomes.get(number).map(|(_, outcome)| outcome.as_ref())
     }
 
-    pub(crate) fn remember(&mut self, proposal: ProposalId, outcome: &Outcome) -> Remembered {
+    pub(crate) fn record_outcome(&mut self, proposal: ProposalId, outcome: &CommandOutcome) -> RecordedOutcome {
         let number = self.proposals_next;
         self.proposals_next += 1;
-        self.enter_outcome(number, proposal, outcome.clone());
-        let evicted = (self.outcomes.len() > OUTCOMES_MAX).then(|| number - OUTCOMES_MAX as u64);
+        self.insert_outcome(number, proposal, outcome.clone());
+        let evicted = (self.outcomes.len() > MAX_OUTCOMES).then(|| number - MAX_OUTCOMES as u64);
         if let Some((oldest, _)) = evicted.and_then(|oldest| self.outcomes.remove(&oldest)) {
-            self.numbers.change(&self.outcomes).remove(&oldest);
+            self.proposal_index.get_or_build_mut(&self.outcomes).remove(&oldest);
         }
-        Remembered { number, proposal, evicted }
+        RecordedOutcome { number, proposal, evicted }
     }
 
-    /// Whether the proposal had no outcome yet.
-    pub(crate) fn enter_outcome(&mut self, number: u64, proposal: ProposalId, outcome: Outcome) -> bool {
-        let new = self.numbers.change(&self.outcomes).insert(proposal, number).is_none();
+    /// Inserts an outcome into the table. Returns false if the proposal already had one.
+    pub(crate) fn insert_outcome(&mut self, number: u64, proposal: ProposalId, outcome: CommandOutcome) -> bool {
+        let new = self.proposal_index.get_or_build_mut(&self.outcomes).insert(proposal, number).is_none();
         self.outcomes.insert(number, (proposal, Arc::new(outcome)));
         new
     }

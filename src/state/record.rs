@@ -1,4 +1,4 @@
-//! One stored object: a header that plans and selectors read without parsing, and the JSON body as bytes.
+//! One stored object: a header that controllers and selectors read without parsing, and the JSON body as bytes.
 
 use std::io::Write;
 
@@ -6,47 +6,59 @@ use bytes::{Buf, BufMut, Bytes};
 use prost::DecodeError;
 use prost::encoding::{DecodeContext, WireType, int64, message, skip_field, string};
 
-use crate::{Pairs, Revision};
+use crate::{CompactStringMap, Revision};
 
-/// One entry of `metadata.ownerReferences`, reduced to what garbage collection and controllers ask.
+/// One entry of `metadata.ownerReferences`, reduced to the fields that controllers and the garbage collector need.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Owner {
+pub struct RecordOwner {
+    /// UID of the owner object.
     #[prost(string, tag = "1")]
     pub uid: String,
+    /// Whether the owner is the object's managing controller.
     #[prost(bool, tag = "2")]
     pub controller: bool,
+    /// Whether foreground deletion of the owner waits for this object (`blockOwnerDeletion`).
     #[prost(bool, tag = "3")]
     pub block_deletion: bool,
 }
 
-/// What selectors, plans, indexes and printing need, computed by the proposer (`control::record`) from the body.
+/// The metadata of a stored object that selectors, controllers and indexes read without parsing its JSON. The proposer
+/// computes it from the body.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Header {
+pub struct RecordHeader {
+    /// The object's `metadata.uid`.
     pub uid: String,
-    pub labels: Pairs,
-    pub owners: Vec<Owner>,
-    /// Selectable and planned-on fields by their JSON path: `status.phase`, `spec.nodeName`, `type`, …
-    pub fields: Pairs,
-    /// Names held by at most one object of the store: `clusterip/10.96.0.7`, `nodeport/TCP/30007`, `podcidr/10.244.3.0/24`.
-    pub claims: Vec<String>,
-    /// The node this object is bound to; empty while unbound. Only Pods have one.
+    /// The object's `metadata.labels`.
+    pub labels: CompactStringMap,
+    /// The object's `metadata.ownerReferences`, in reduced form.
+    pub owners: Vec<RecordOwner>,
+    /// Values extracted from the body for field selectors and controllers, keyed by names such as `status.phase` or
+    /// `spec.nodeName`.
+    pub fields: CompactStringMap,
+    /// Cluster-wide unique values that the object holds, such as `clusterip/10.96.0.7`, `nodeport/TCP/30007` or
+    /// `podcidr/10.244.3.0/24`.
+    pub allocations: Vec<String>,
+    /// Name of the node that the Pod is bound to. Empty for unbound Pods and for all other kinds.
     pub node: String,
-    /// `metadata.deletionTimestamp` in milliseconds since 1970; 0 while the object is not being deleted.
+    /// `metadata.deletionTimestamp` in milliseconds since the Unix epoch; 0 if the object is not being deleted.
     pub deletion_ms: i64,
-    /// `metadata.creationTimestamp` in milliseconds since 1970.
+    /// `metadata.creationTimestamp` in milliseconds since the Unix epoch.
     pub creation_ms: i64,
+    /// The object's `metadata.generation`; 0 if it has none.
     pub generation: i64,
+    /// The object's `metadata.finalizers`.
     pub finalizers: Vec<String>,
 }
 
-/// The stored and sent form. Fields 2 and 4 are `map<string, string>`; 3 is a repeated [`Owner`].
-impl prost::Message for Header {
+/// Protobuf encoding of a record header. Fields 2 and 4 are `map<string, string>`, and field 3 is a repeated
+/// [`RecordOwner`].
+impl prost::Message for RecordHeader {
     fn encode_raw(&self, out: &mut impl BufMut) {
         encode_text(1, &self.uid, out);
         self.labels.encode(2, out);
         message::encode_repeated(3, &self.owners, out);
         self.fields.encode(4, out);
-        string::encode_repeated(5, &self.claims, out);
+        string::encode_repeated(5, &self.allocations, out);
         encode_text(6, &self.node, out);
         for (tag, number) in self.numbers() {
             if number != 0 {
@@ -63,7 +75,7 @@ impl prost::Message for Header {
             + self.labels.encoded_len(2)
             + message::encoded_len_repeated(3, &self.owners)
             + self.fields.encoded_len(4)
-            + string::encoded_len_repeated(5, &self.claims)
+            + string::encoded_len_repeated(5, &self.allocations)
             + text(6, &self.node)
             + self.numbers().into_iter().map(number).sum::<usize>()
             + string::encoded_len_repeated(10, &self.finalizers)
@@ -81,7 +93,7 @@ impl prost::Message for Header {
             2 => self.labels.merge(wire_type, from, context),
             3 => message::merge_repeated(wire_type, &mut self.owners, from, context),
             4 => self.fields.merge(wire_type, from, context),
-            5 => string::merge_repeated(wire_type, &mut self.claims, from, context),
+            5 => string::merge_repeated(wire_type, &mut self.allocations, from, context),
             6 => string::merge(wire_type, &mut self.node, from, context),
             7 => int64::merge(wire_type, &mut self.deletion_ms, from, context),
             8 => int64::merge(wire_type, &mut self.creation_ms, from, context),
@@ -96,18 +108,18 @@ impl prost::Message for Header {
     }
 }
 
-impl Header {
+impl RecordHeader {
     fn numbers(&self) -> [(u32, i64); 3] {
         [(7, self.deletion_ms), (8, self.creation_ms), (9, self.generation)]
     }
 
-    /// Gives back memory that only decoding needed.
+    /// Releases the excess capacity left over from decoding.
     pub(crate) fn shrink(&mut self) {
         self.uid.shrink_to_fit();
         self.labels.shrink();
         self.owners.shrink_to_fit();
         self.fields.shrink();
-        self.claims.shrink_to_fit();
+        self.allocations.shrink_to_fit();
         self.node.shrink_to_fit();
         self.finalizers.shrink_to_fit();
     }
@@ -119,19 +131,20 @@ fn encode_text(tag: u32, text: &String, out: &mut impl BufMut) {
     }
 }
 
-/// One version of one object. Shared by `Arc` between the state, its history and every reader.
+/// One stored version of one object. The state, its history and all readers share it through an `Arc`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
-    pub header: Header,
+    /// Metadata that can be read without parsing the body.
+    pub header: RecordHeader,
     /// The object's JSON without `metadata.resourceVersion` and `metadata.managedFields`.
     pub body: Bytes,
-    /// Where in `body` the quoted revision goes: just behind the bytes `"resourceVersion":`.
+    /// Byte offset in `body` at which the quoted revision is inserted, directly after `"resourceVersion":`.
     pub split: u32,
-    /// The JSON array of `metadata.managedFields`; empty when there is none.
+    /// JSON array of the object's `metadata.managedFields`; empty if there are none.
     pub managed_fields: Bytes,
-    /// The revision that created this key.
+    /// Revision at which the object was created, like etcd's `create_revision`.
     pub created: Revision,
-    /// The revision of this version.
+    /// Revision at which this version was written, like etcd's `mod_revision`.
     pub revision: Revision,
 }
 
@@ -141,7 +154,8 @@ impl Record {
         self.write_json_at(self.revision, out);
     }
 
-    /// The same with another revision: a deletion shows the last version at its own.
+    /// Appends the object's JSON with the given `resourceVersion`. A delete event shows the last version at the
+    /// revision of the deletion.
     pub fn write_json_at(&self, revision: Revision, out: &mut Vec<u8>) {
         let (head, tail) = self.body.split_at((self.split as usize).min(self.body.len()));
         out.reserve(self.body.len() + self.managed_fields.len() + 40);
@@ -155,7 +169,7 @@ impl Record {
         out.extend_from_slice(tail);
     }
 
-    /// The complete JSON object.
+    /// Returns the complete JSON of the object, including `resourceVersion` and `managedFields`.
     pub fn json(&self) -> Vec<u8> {
         let mut out = Vec::new();
         self.write_json(&mut out);

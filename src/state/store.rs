@@ -1,68 +1,75 @@
-//! The state itself: persistent (shared, immutable) maps, so that a clone is a root a reader may keep for as long as it
-//! likes. Keys and records are shared by `Arc`, so that copying a path of a map copies pointers.
+//! The in-memory state. It consists of persistent (immutable, structurally shared) maps, so a reader can keep a clone
+//! for as long as it needs. Keys and records are in `Arc`s, so copying a map node copies only pointers.
 
 use std::ops::Bound;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
-use crate::bounds::{Bounding, Taken};
-use crate::index::{Entry, Index, keys};
-use crate::key::{Shared, Sought};
-use crate::outcomes::{Numbers, Outcomes};
-use crate::{Event, Key, Outcome, Pairs, Record, Remembered, Revision, Topic, visits};
+use crate::index::{IndexKey, SecondaryIndex, keys};
+use crate::key::{LookupKey, SharedKey};
+use crate::namespace_quota::{QuotaUsageTotals, QuotasByNamespace};
+use crate::outcomes::{LazyProposalIndex, OutcomeTable};
+use crate::{
+    ChangeEvent, CommandOutcome, CompactStringMap, Key, Record, RecordedOutcome, Revision, WatchTopic, visits,
+};
 
-/// Where in the Raft log an entry stands.
+/// The term and index that identify an entry in the Raft log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct EntryId {
+pub struct RaftEntryId {
+    /// Raft term in which the entry was created.
     pub term: u64,
+    /// Position of the entry in the Raft log.
     pub index: u64,
 }
 
-/// A revision at or below the last compaction was asked for.
+/// An error that reports that the requested revision has been compacted (HTTP 410 Gone).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("too old resource version: {asked} ({compacted})")]
-pub struct Compacted {
-    pub asked: Revision,
+#[error("too old resource version: {requested} ({compacted})")]
+pub struct CompactedError {
+    /// Revision that the caller requested.
+    pub requested: Revision,
+    /// Revision up to which history has been compacted.
     pub compacted: Revision,
 }
 
-/// What `apply` hands back beside the changed state. [`crate::codec::rows`] turns it into what must be stored.
+/// The effects of applying one command. [`crate::codec::rows`] converts them into storage writes.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Applied {
-    pub outcome: Outcome,
-    /// In order of their revisions.
-    pub events: Vec<Arc<Event>>,
-    /// Events that a compaction dropped from history.
-    pub forgotten: Vec<Arc<Event>>,
-    /// The outcome's row in the table of proposals; `None` for a command without a proposal id, and for one that had
-    /// been applied before, whose first outcome is repeated here.
-    pub remembered: Option<Remembered>,
+pub struct AppliedCommand {
+    /// Result to return to the proposer.
+    pub outcome: CommandOutcome,
+    /// Change events that the command produced, in revision order.
+    pub events: Vec<Arc<ChangeEvent>>,
+    /// Events that a compaction in the command dropped from history.
+    pub compacted_events: Vec<Arc<ChangeEvent>>,
+    /// The entry added to the outcome table. `None` if the command has no proposal ID or is a duplicate of an earlier
+    /// proposal.
+    pub recorded_outcome: Option<RecordedOutcome>,
 }
 
-/// Everything the cluster believes at one revision. `Clone` is O(1); writers clone, change and publish.
+/// The complete cluster state at one revision. Cloning takes O(1): a writer changes its own copy and publishes a clone.
 #[derive(Clone, Debug, PartialEq)]
 pub struct State {
-    pub(crate) objects: OrdMap<Shared, Arc<Record>>,
-    /// All changes after `compacted`, without a gap.
-    pub(crate) events: OrdMap<Revision, Arc<Event>>,
-    /// Which changes are of which topic.
-    pub(crate) topics: OrdSet<(Topic, Revision)>,
-    pub(crate) index: Index,
-    pub(crate) claims: OrdMap<Arc<str>, Shared>,
-    /// How many objects each namespace holds; no entry for none.
-    pub(crate) population: OrdMap<Arc<str>, u64>,
-    /// The bytes of each namespace's objects; no entry for none. Derived from the objects, and never stored.
+    pub(crate) objects: OrdMap<SharedKey, Arc<Record>>,
+    /// All change events after `compacted`, without gaps.
+    pub(crate) events: OrdMap<Revision, Arc<ChangeEvent>>,
+    /// Index of the change history by watch topic.
+    pub(crate) topics: OrdSet<(WatchTopic, Revision)>,
+    pub(crate) index: SecondaryIndex,
+    pub(crate) allocations: OrdMap<Arc<str>, SharedKey>,
+    /// Number of objects in each non-empty namespace.
+    pub(crate) namespace_object_counts: OrdMap<Arc<str>, u64>,
+    /// Total object size in each non-empty namespace, in bytes. Derived from the objects and never stored.
     pub(crate) namespace_bytes: OrdMap<Arc<str>, u64>,
-    pub(crate) taken: Taken,
-    pub(crate) bounding: Bounding,
-    pub(crate) outcomes: Outcomes,
-    pub(crate) numbers: Numbers,
+    pub(crate) quota_usage: QuotaUsageTotals,
+    pub(crate) quotas: QuotasByNamespace,
+    pub(crate) outcomes: OutcomeTable,
+    pub(crate) proposal_index: LazyProposalIndex,
     pub(crate) proposals_next: u64,
     pub(crate) revision: Revision,
     pub(crate) compacted: Revision,
     pub(crate) version: u32,
-    pub(crate) applied: EntryId,
+    pub(crate) applied: RaftEntryId,
     pub(crate) hash: u128,
     pub(crate) bytes: u64,
     pub(crate) history_bytes: u64,
@@ -70,25 +77,25 @@ pub struct State {
 }
 
 impl Default for State {
-    /// The empty state at revision 0, under the first version's rules.
+    /// Returns the empty state at revision 0 and state version 1.
     fn default() -> Self {
         Self {
             objects: OrdMap::new(),
             events: OrdMap::new(),
             topics: OrdSet::new(),
-            index: Index::new(),
-            claims: OrdMap::new(),
-            population: OrdMap::new(),
+            index: SecondaryIndex::new(),
+            allocations: OrdMap::new(),
+            namespace_object_counts: OrdMap::new(),
             namespace_bytes: OrdMap::new(),
-            taken: Taken::new(),
-            bounding: Bounding::new(),
+            quota_usage: QuotaUsageTotals::new(),
+            quotas: QuotasByNamespace::new(),
             outcomes: OrdMap::new(),
-            numbers: Numbers::default(),
+            proposal_index: LazyProposalIndex::default(),
             proposals_next: 0,
             revision: 0,
             compacted: 0,
             version: 1,
-            applied: EntryId::default(),
+            applied: RaftEntryId::default(),
             hash: 0,
             bytes: 0,
             history_bytes: 0,
@@ -98,75 +105,78 @@ impl Default for State {
 }
 
 impl State {
+    /// Returns the store's current revision.
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// History at or below this revision is gone.
+    /// Returns the revision up to which the change history has been compacted.
     pub fn compacted(&self) -> Revision {
         self.compacted
     }
 
-    /// The log entry applied last.
-    pub fn applied(&self) -> EntryId {
+    /// Returns the ID of the last applied Raft log entry.
+    pub fn applied(&self) -> RaftEntryId {
         self.applied
     }
 
-    /// Notes an entry that holds no command (a membership change, a new leader's blank).
-    pub fn skip(&mut self, entry: EntryId) {
+    /// Marks a Raft entry without a command as applied, such as a membership change or a new leader's no-op entry.
+    pub fn skip(&mut self, entry: RaftEntryId) {
         self.applied = entry;
     }
 
-    /// Bytes that all present objects may take together, as [`Self::bytes`] counts them; 0: no bound.
+    /// Returns the store's byte quota, which limits [`Self::bytes`]. 0 means unlimited.
     pub fn quota(&self) -> u64 {
         self.quota
     }
 
-    /// The version whose rules `apply` follows; see [`crate::VERSION`].
+    /// Returns the state version, which selects the rules that `apply` follows; see [`crate::VERSION`].
     pub fn version(&self) -> u32 {
         self.version
     }
 
-    /// Equal on all members at equal revisions.
+    /// Returns the hash of all current objects, which is equal on all members at the same revision.
     pub fn hash(&self) -> u128 {
         self.hash
     }
 
-    /// Bytes of all objects as they are now.
+    /// Returns the total size of all current objects, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Bytes of what only history holds: older versions, and what a compaction would free.
+    /// Returns the size of the change history in bytes, which is what a full compaction would free.
     pub fn history_bytes(&self) -> u64 {
         self.history_bytes
     }
 
-    /// How many objects there are.
+    /// Returns the number of objects in the store.
     pub fn len(&self) -> usize {
         self.objects.len()
     }
 
+    /// Returns whether the store has no objects.
     pub fn is_empty(&self) -> bool {
         self.objects.is_empty()
     }
 
+    /// Returns the current record of the object with this key.
     pub fn get(&self, key: &Key) -> Option<&Arc<Record>> {
-        self.held(key).map(|(_, record)| record)
+        self.get_entry(key).map(|(_, record)| record)
     }
 
-    /// The object, with its key as the maps share it.
-    pub(crate) fn held(&self, key: &Key) -> Option<(&Shared, &Arc<Record>)> {
-        visits::one();
-        self.objects.get_key_value(&Sought::new(key))
+    /// Returns an object's record together with the shared key under which the maps hold it.
+    pub(crate) fn get_entry(&self, key: &Key) -> Option<(&SharedKey, &Arc<Record>)> {
+        visits::increment();
+        self.objects.get_key_value(&LookupKey::new(key))
     }
 
-    /// All objects in key order.
+    /// Iterates over all objects in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&Key, &Arc<Record>)> {
-        self.objects.iter().inspect(|_| visits::one()).map(|(key, record)| (&**key, record))
+        self.objects.iter().inspect(|_| visits::increment()).map(|(key, record)| (&**key, record))
     }
 
-    /// All objects of a resource in key order, of one namespace or (with `None`) of all.
+    /// Iterates over a resource's objects in key order, in one namespace or, with `None`, in all namespaces.
     pub fn list<'a>(
         &'a self,
         group: &str,
@@ -176,7 +186,7 @@ impl State {
         self.list_after(group, resource, namespace, None)
     }
 
-    /// [`list`](Self::list) from behind a key of it on.
+    /// Iterates like [`list`](Self::list), but starts after the key `after`. Used for pagination.
     pub fn list_after<'a>(
         &'a self,
         group: &str,
@@ -187,48 +197,50 @@ impl State {
         let want = Key::new(group, resource, namespace.unwrap_or(""), "");
         let one = namespace.is_some();
         let start = match after {
-            Some(after) => Bound::Excluded(Sought::new(after)),
-            None => Bound::Included(Sought::new(&want)),
+            Some(after) => Bound::Excluded(LookupKey::new(after)),
+            None => Bound::Included(LookupKey::new(&want)),
         };
-        let from = self.objects.range((start, Bound::Unbounded)).inspect(|_| visits::one());
+        let from = self.objects.range((start, Bound::Unbounded)).inspect(|_| visits::increment());
         from.map(|(key, record)| (&**key, record)).take_while(move |(key, _)| {
             key.group == want.group && key.resource == want.resource && (!one || key.namespace == want.namespace)
         })
     }
 
-    /// The object of this uid.
+    /// Returns the key of the object with this UID.
     pub fn by_uid(&self, uid: &str) -> Option<&Key> {
-        self.found(Entry::uid(uid)).find(|(_, record)| record.header.uid == uid).map(|(key, _)| key)
+        self.lookup_index(IndexKey::uid(uid)).find(|(_, record)| record.header.uid == uid).map(|(key, _)| key)
     }
 
-    /// The keys whose owners include this uid, in key order.
+    /// Iterates over the keys of the objects that have an owner with this UID, in key order.
     pub fn owned_by<'a>(&'a self, uid: &'a str) -> impl Iterator<Item = &'a Key> {
-        self.owned(uid).map(|(key, _)| key)
+        self.dependents(uid).map(|(key, _)| key)
     }
 
-    /// The same with their records.
-    pub fn owned<'a>(&'a self, uid: &'a str) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
-        self.found(Entry::owner(uid))
+    /// Iterates over the keys and records of the objects that have an owner with this UID, in key order.
+    pub fn dependents<'a>(&'a self, uid: &'a str) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
+        self.lookup_index(IndexKey::owner(uid))
             .filter(move |(_, record)| record.header.owners.iter().any(|owner| owner.uid == uid))
     }
 
-    /// The keys bound to this node, in key order.
+    /// Iterates over the keys of the pods bound to this node, in key order.
     pub fn on_node<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a Key> {
-        self.found(Entry::node(node)).filter(move |(_, record)| record.header.node == node).map(|(key, _)| key)
+        self.lookup_index(IndexKey::node(node))
+            .filter(move |(_, record)| record.header.node == node)
+            .map(|(key, _)| key)
     }
 
-    /// The objects of a resource and namespace ("" for a cluster-scoped one) that carry all of these labels, in key
-    /// order. Costs as many steps as the rarest of the labels has objects there; without labels it finds nothing.
-    pub fn labelled<'a>(
+    /// Returns a resource's objects in a namespace (`""` if cluster-scoped) that have all the given labels, in key
+    /// order. The cost depends on the rarest label. An empty label list matches nothing.
+    pub fn list_by_labels<'a>(
         &'a self,
         group: &'a str,
         resource: &'a str,
         namespace: &'a str,
         labels: &[(&str, &str)],
     ) -> Vec<(&'a Key, &'a Arc<Record>)> {
-        let of_label = |label: &(&str, &str)| keys(&self.index, Entry::label(group, resource, namespace, *label));
+        let of_label = |label: &(&str, &str)| keys(&self.index, IndexKey::label(group, resource, namespace, *label));
         let mut sets: Vec<_> = labels.iter().map(|label| (of_label(label), Vec::new())).collect();
-        // Side by side, so that the shortest ends it.
+        // Advance all index scans in lockstep and stop when the shortest one ends.
         let rarest = 'shortest: {
             while !sets.is_empty() {
                 for (keys, seen) in &mut sets {
@@ -249,12 +261,18 @@ impl State {
             .collect()
     }
 
-    /// The objects of a resource and namespace that may select one with these labels, in key order: those whose header
-    /// field `selector` names one of the labels, and those where it is empty. Whether they do stands in their bodies.
-    pub fn selecting(&self, group: &str, resource: &str, namespace: &str, labels: &Pairs) -> Vec<(&Key, &Arc<Record>)> {
+    /// Returns a resource's objects in a namespace whose selector may match these labels, in key order. Their
+    /// `selector` header field is one of the labels or empty. The caller must check the full selector in the body.
+    pub fn selector_candidates(
+        &self,
+        group: &str,
+        resource: &str,
+        namespace: &str,
+        labels: &CompactStringMap,
+    ) -> Vec<(&Key, &Arc<Record>)> {
         let pairs = labels.iter().map(|(name, value)| format!("{name}={value}")).chain([String::new()]);
         let mut found: Vec<_> = pairs
-            .flat_map(|pair| self.found(Entry::selector(group, resource, namespace, &pair)))
+            .flat_map(|pair| self.lookup_index(IndexKey::selector(group, resource, namespace, &pair)))
             .filter(|(key, _)| key.group == group && key.resource == resource && key.namespace == namespace)
             .collect();
         found.sort_unstable_by_key(|(key, _)| *key);
@@ -262,22 +280,22 @@ impl State {
         found
     }
 
-    fn found(&self, entry: Entry) -> impl Iterator<Item = (&Key, &Arc<Record>)> {
+    fn lookup_index(&self, entry: IndexKey) -> impl Iterator<Item = (&Key, &Arc<Record>)> {
         keys(&self.index, entry).filter_map(|key| Some((key, self.get(key)?)))
     }
 
-    /// Who holds a claim.
-    pub fn claimed(&self, claim: &str) -> Option<&Key> {
-        self.claims.get(claim).map(|key| &**key)
+    /// Returns the key of the object that holds an allocation, such as `clusterip/10.96.0.7`.
+    pub fn allocation_holder(&self, claim: &str) -> Option<&Key> {
+        self.allocations.get(claim).map(|key| &**key)
     }
 
-    /// The part of [`Self::bytes`] that the objects of a namespace take.
+    /// Returns the total size of a namespace's objects in bytes, as [`Self::bytes`] counts it.
     pub fn namespace_bytes(&self, namespace: &str) -> u64 {
         self.namespace_bytes.get(namespace).copied().unwrap_or(0)
     }
 
-    /// How many objects a namespace holds, whatever their resource.
-    pub fn population(&self, namespace: &str) -> u64 {
-        self.population.get(namespace).copied().unwrap_or(0)
+    /// Returns the number of objects of all resources in a namespace.
+    pub fn namespace_object_count(&self, namespace: &str) -> u64 {
+        self.namespace_object_counts.get(namespace).copied().unwrap_or(0)
     }
 }

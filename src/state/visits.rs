@@ -1,7 +1,7 @@
-//! Counts the records and index entries that a thread has looked at, so that tests can say what a plan costs without
-//! measuring time. Compiled with the feature `visits` only; without it nothing is counted.
+//! Counts the records and index entries that a thread reads, so that tests can check the cost of a reconcile without
+//! measuring time. Nothing is counted unless the `visits` feature is enabled.
 
-/// How many this thread has looked at so far.
+/// Returns the number of records and index entries that this thread has read so far.
 #[cfg(feature = "visits")]
 pub fn count() -> u64 {
     VISITS.with(std::cell::Cell::get)
@@ -12,9 +12,9 @@ thread_local! {
     static VISITS: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
 }
 
-/// One more.
+/// Counts one read of a record or index entry.
 #[inline]
-pub(crate) fn one() {
+pub(crate) fn increment() {
     #[cfg(feature = "visits")]
     VISITS.with(|visits| visits.set(visits.get() + 1));
 }

@@ -1,5 +1,5 @@
-//! A controller on the kube crate: for each labelled ConfigMap a Secret that it owns, a finalizer that sees it go, and a Lease that
-//! lets one of several instances work.
+//! A test controller built on the kube crate. It creates an owned Secret for each labelled ConfigMap, uses a finalizer
+//! to observe deletion, and elects a leader with a Lease.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,19 +17,19 @@ use kube_runtime::finalizer::{Event, finalizer};
 use kube_runtime::watcher;
 use serde_json::json;
 
-use crate::support::{Local, eventually_async};
+use crate::support::{LocalTestCluster, eventually_async};
 
 const FINALIZER: &str = "hactl.test/seen";
 const LABEL: &str = "kept=secret";
 const LEASE_SECONDS: i32 = 2;
 const NAMESPACE: &str = "controller";
 
-struct Instance {
+struct TestControllerInstance {
     name: String,
     client: Client,
 }
 
-impl Instance {
+impl TestControllerInstance {
     fn api<K>(&self) -> Api<K>
     where
         K: Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>,
@@ -37,10 +37,10 @@ impl Instance {
         Api::namespaced(self.client.clone(), NAMESPACE)
     }
 
-    /// Waits for the Lease, then works for as long as it can be renewed.
+    /// Waits for the Lease, then runs the controller for as long as the Lease can be renewed.
     async fn run(self) {
         let instance = Arc::new(self);
-        while !instance.holds().await {
+        while !instance.try_acquire_lease().await {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
         let work = Controller::new(instance.api::<ConfigMap>(), watcher::Config::default().labels(LABEL))
@@ -50,7 +50,7 @@ impl Instance {
         let renewing = async {
             let mut renewed = Timestamp::now();
             while renewed.duration_until(Timestamp::now()).as_secs() < i64::from(LEASE_SECONDS) {
-                if instance.holds().await {
+                if instance.try_acquire_lease().await {
                     renewed = Timestamp::now();
                 }
                 tokio::time::sleep(Duration::from_millis(500)).await;
@@ -59,8 +59,9 @@ impl Instance {
         tokio::select! { () = work => (), () = renewing => () }
     }
 
-    /// Takes the Lease, or renews it, if nobody else holds it. Of two who try at once, the store lets one.
-    async fn holds(&self) -> bool {
+    /// Acquires or renews the Lease unless another instance holds it. Optimistic concurrency lets only one of two
+    /// competing writes succeed.
+    async fn try_acquire_lease(&self) -> bool {
         let leases = self.api::<Lease>();
         let Ok(found) = leases.get_opt("controller").await else { return false };
         let now = Timestamp::now();
@@ -86,12 +87,12 @@ impl Instance {
 
 async fn reconcile(
     map: Arc<ConfigMap>,
-    instance: Arc<Instance>,
+    instance: Arc<TestControllerInstance>,
 ) -> Result<Action, kube_runtime::finalizer::Error<kube::Error>> {
     let (maps, instance) = (&instance.api::<ConfigMap>(), &instance);
     finalizer(maps, FINALIZER, map, |event| async move {
         match event {
-            Event::Apply(map) => keep(instance, &map).await,
+            Event::Apply(map) => apply_secret(instance, &map).await,
             Event::Cleanup(map) => {
                 let name = Some(format!("{}-gone", map.name_any()));
                 let seen = ConfigMap { metadata: ObjectMeta { name, ..ObjectMeta::default() }, ..ConfigMap::default() };
@@ -102,7 +103,7 @@ async fn reconcile(
     .await
 }
 
-async fn keep(instance: &Instance, map: &ConfigMap) -> kube::Result<Action> {
+async fn apply_secret(instance: &TestControllerInstance, map: &ConfigMap) -> kube::Result<Action> {
     let name = map.name_any();
     let data = map.data.clone().unwrap_or_default();
     let secret = json!({
@@ -115,32 +116,32 @@ async fn keep(instance: &Instance, map: &ConfigMap) -> kube::Result<Action> {
     Ok(Action::await_change())
 }
 
-/// One instance works; when it dies together with the leader of the masters, the other goes on.
-pub async fn lives(local: &Local) {
+/// Checks that a second controller instance takes over when the first dies together with the leading master.
+pub async fn survives_failover(local: &LocalTestCluster) {
     let client = local.client("local").await;
     let namespaces: Api<k8s_openapi::api::core::v1::Namespace> = Api::all(client.clone());
     let namespace = serde_json::from_value(json!({"metadata": {"name": NAMESPACE}})).expect("a namespace");
     namespaces.create(&PostParams::default(), &namespace).await.expect("made");
-    let start = |name: &str| tokio::spawn(Instance { name: name.into(), client: client.clone() }.run());
-    let here = Instance { name: String::new(), client: client.clone() };
+    let start = |name: &str| tokio::spawn(TestControllerInstance { name: name.into(), client: client.clone() }.run());
+    let here = TestControllerInstance { name: String::new(), client: client.clone() };
     let (maps, secrets) = (here.api::<ConfigMap>(), here.api::<Secret>());
     let first = start("first");
     let map = json!({"metadata": {"name": "a", "labels": {"kept": "secret"}}, "data": {"k": "1"}});
     maps.create(&PostParams::default(), &serde_json::from_value(map).expect("a map")).await.expect("made");
-    kept(&secrets, "1", "first").await;
+    wait_for_secret(&secrets, "1", "first").await;
     let second = start("second");
 
     let leader = local.leader();
     local.ok(&["local", "kill", &leader]);
     first.abort();
     let change = Patch::Merge(json!({"data": {"k": "2"}}));
-    eventually_async("a change is taken", async || maps.patch("a", &PatchParams::default(), &change).await).await;
-    kept(&secrets, "2", "second").await;
+    eventually_async("the patch is accepted", async || maps.patch("a", &PatchParams::default(), &change).await).await;
+    wait_for_secret(&secrets, "2", "second").await;
     local.ok(&["local", "start", &leader]);
 
     maps.delete("a", &DeleteParams::default()).await.expect("deleted");
-    eventually_async("it is seen to go", async || maps.get("a-gone").await).await;
-    eventually_async("what it owned goes after it", async || match secrets.get_opt("a").await {
+    eventually_async("the finalizer runs", async || maps.get("a-gone").await).await;
+    eventually_async("the owned Secret is garbage collected", async || match secrets.get_opt("a").await {
         Ok(None) => Ok(()),
         other => Err(format!("{other:?}")),
     })
@@ -150,7 +151,7 @@ pub async fn lives(local: &Local) {
     namespaces.delete(NAMESPACE, &DeleteParams::default()).await.expect("deleted");
 }
 
-async fn kept(secrets: &Api<Secret>, value: &str, by: &str) {
+async fn wait_for_secret(secrets: &Api<Secret>, value: &str, by: &str) {
     eventually_async(&format!("{by} has written {value}"), async || {
         let data = secrets.get("a").await.map_err(|error| error.to_string())?.data.unwrap_or_default();
         let is = |key: &str, value: &str| data.get(key).is_some_and(|found| found.0 == value.as_bytes());

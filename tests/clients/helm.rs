@@ -1,16 +1,16 @@
-//! helm, and with it the machinery of Kubernetes' own clients: discovery, protobuf bodies, server-side apply, informers that begin
-//! with a watch.
+//! Tests with Helm, which also exercise client-go: discovery, protobuf bodies, server-side apply, and informers that
+//! start with a watch.
 
 use std::process::{Command, Output};
 
 use serde_json::Value;
 
-use crate::support::{Local, eventually, text};
-use crate::tools::Tools;
+use crate::support::{LocalTestCluster, eventually, text};
+use crate::tools::InstalledClients;
 
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/chart");
 
-pub fn releases_are_installed_and_rolled_back(local: &Local, tools: &Tools) {
+pub fn releases_are_installed_and_rolled_back(local: &LocalTestCluster, tools: &InstalledClients) {
     let run = |arguments: &[&str]| -> Output {
         let mut command = Command::new(tools.program("helm"));
         command.args(arguments).env("KUBECONFIG", local.kubeconfig()).env("HOME", local.dir());
@@ -43,8 +43,8 @@ pub fn releases_are_installed_and_rolled_back(local: &Local, tools: &Tools) {
     });
 }
 
-/// What helm keeps of each revision: Secrets that it finds by their labels.
-fn statuses(local: &Local) -> Vec<String> {
+/// Returns the version and status of each release revision, from the labelled Secrets in which Helm stores them.
+fn statuses(local: &LocalTestCluster) -> Vec<String> {
     let path = "jsonpath={range .items[*]}{.type} {.metadata.labels.version} {.metadata.labels.status}{\"\\n\"}{end}";
     let labels = "owner=helm,name=web";
     let found = local.kubectl(&["get", "secrets", "-l", labels, "-o", path]);

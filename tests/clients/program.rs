@@ -1,4 +1,4 @@
-//! Programs that run beside the test and tell it something, line by line.
+//! Client programs that run in the background of a test and report to it line by line.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex};
 
 use crate::support::eventually;
 
-/// What one of them has told.
+/// The lines that a background client has printed so far. Clones share them.
 #[derive(Clone, Default)]
-pub struct Told(Arc<Mutex<Vec<String>>>);
+pub struct CapturedLines(Arc<Mutex<Vec<String>>>);
 
-impl Told {
+impl CapturedLines {
     pub fn add(&self, line: String) {
         self.0.lock().expect("no panic").push(line);
     }
@@ -19,10 +19,10 @@ impl Told {
         self.0.lock().expect("no panic").clone()
     }
 
-    /// Waits for a line with these words.
-    pub fn tells(&self, words: &str) {
+    /// Waits until a line contains `words`.
+    pub fn wait_for_line(&self, words: &str) {
         tokio::task::block_in_place(|| {
-            eventually(&format!("{words:?} is told"), || {
+            eventually(&format!("{words:?} is printed"), || {
                 let lines = self.lines();
                 if lines.iter().any(|line| line.contains(words)) { Ok(()) } else { Err(format!("{lines:#?}")) }
             });
@@ -30,19 +30,19 @@ impl Told {
     }
 }
 
-/// One of them; it ends with this.
-pub struct Program(Child);
+/// A client process that runs in the background and is killed on drop.
+pub struct BackgroundClient(Child);
 
-impl Program {
-    pub fn start(command: &mut Command, told: &Told) -> Self {
+impl BackgroundClient {
+    pub fn start(command: &mut Command, output: &CapturedLines) -> Self {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run it");
-        let (lines, told) = (BufReader::new(child.stdout.take().expect("stdout")).lines(), told.clone());
-        std::thread::spawn(move || lines.map_while(Result::ok).for_each(|line| told.add(line)));
+        let (lines, output) = (BufReader::new(child.stdout.take().expect("stdout")).lines(), output.clone());
+        std::thread::spawn(move || lines.map_while(Result::ok).for_each(|line| output.add(line)));
         Self(child)
     }
 }
 
-impl Drop for Program {
+impl Drop for BackgroundClient {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();

@@ -1,4 +1,5 @@
-//! The life of a cluster on each cloud, as its user has it. The clouds are those of `server/`, whose machines really run.
+//! Tests the life cycle of a cluster on each cloud provider, through the user's commands. The clouds are the emulators
+//! in `server/`, whose machines run real processes.
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -7,21 +8,21 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 
-use control::json::{items, text};
+use control::object::json::{items, text};
 use serde_json::{Value, json};
 use support::{HACTL, eventually};
 
 const ENDPOINT: &str = "http://10.0.0.1:8000";
 const APPLICATION: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clouds/application.yaml");
 
-struct Cloud {
+struct EmulatedCloud {
     server: Child,
     dir: tempfile::TempDir,
-    /// Of what its machines download.
+    /// SHA-256 of the hactl binary that the cloud's machines download.
     sha256: String,
 }
 
-impl Cloud {
+impl EmulatedCloud {
     fn start(provider: &str) -> Self {
         let (dir, program) = (tempfile::tempdir().unwrap(), format!("#!/bin/sh\nexec {HACTL} \"$@\"\n"));
         std::fs::write(dir.path().join("hactl"), &program).unwrap();
@@ -42,7 +43,7 @@ impl Cloud {
         Self { server, dir, sha256: rpc::pki::fingerprint(program.as_bytes()) }
     }
 
-    /// A shell line in the cloud's network.
+    /// Runs a shell command in the emulated cloud's network namespace.
     fn sh(&self, line: &str) -> Result<String, String> {
         let (pid, home, mut command) = (self.server.id(), self.dir.path(), Command::new("nsenter"));
         command
@@ -73,18 +74,18 @@ impl Cloud {
         self.sh(&format!("{HACTL} {arguments}")).inspect(|printed| println!("$ hactl {arguments}\n{printed}"))
     }
 
-    /// A leader may have just died.
+    /// Runs kubectl with retries, because the leader may have just died.
     fn kubectl(&self, arguments: &str) -> String {
         eventually(arguments, || {
             self.sh(&format!("{} --request-timeout=10s {arguments}", support::kubectl_default().display()))
         })
     }
 
-    fn behind(&self, path: &str) -> Value {
+    fn emulator_api(&self, path: &str) -> Value {
         serde_json::from_str(&self.sh(&format!("curl -fsS '{ENDPOINT}/_/{path}'")).unwrap()).unwrap()
     }
 
-    fn until(&self, what: &str, objects: &str, holds: impl Fn(&[Value]) -> bool) -> Vec<Value> {
+    fn wait_for_objects(&self, what: &str, objects: &str, holds: impl Fn(&[Value]) -> bool) -> Vec<Value> {
         let since = std::time::Instant::now();
         let all = eventually(what, || {
             let all = items(&serde_json::from_str(&self.kubectl(&format!("get {objects} -o json"))).unwrap(), "items")
@@ -95,46 +96,52 @@ impl Cloud {
         all
     }
 
-    /// The first pod, once so many are ready on other nodes than this.
-    fn ready(&self, app: &str, count: usize, not_on: &str) -> Value {
-        let is_ready =
-            |pod: &Value| control::json::condition_status(pod, "Ready") == "True" && pod["spec"]["nodeName"] != not_on;
+    /// Waits until exactly `count` pods of `app` are ready on nodes other than `not_on`, and returns the first.
+    fn wait_for_ready_pods(&self, app: &str, count: usize, not_on: &str) -> Value {
+        let is_ready = |pod: &Value| {
+            control::object::json::condition_status(pod, "Ready") == "True" && pod["spec"]["nodeName"] != not_on
+        };
         let pods = format!("pods -l app={app} --field-selector status.phase=Running");
-        self.until(&format!("{count} of {app} are ready"), &pods, |all| all.len() == count && all.iter().all(is_ready))
-            .remove(0)
+        self.wait_for_objects(&format!("{count} of {app} are ready"), &pods, |all| {
+            all.len() == count && all.iter().all(is_ready)
+        })
+        .remove(0)
     }
 
     fn machines(&self) -> Vec<String> {
-        self.behind("show")["machines"].as_object().unwrap().keys().cloned().collect()
+        self.emulator_api("show")["machines"].as_object().unwrap().keys().cloned().collect()
     }
 
-    fn has_machines(&self, count: usize) {
-        eventually("machines come and go", || Some(self.machines()).filter(|all| all.len() == count).ok_or(count));
+    fn wait_for_machines(&self, count: usize) {
+        eventually("the number of machines is as expected", || {
+            Some(self.machines()).filter(|all| all.len() == count).ok_or(count)
+        });
     }
 
-    /// Waits until this command of hactl's does not say that.
-    fn lacks(&self, arguments: &str, words: &str) {
+    /// Waits until the output of a hactl command no longer contains `words`.
+    fn wait_until_absent(&self, arguments: &str, words: &str) {
         let printed = eventually(arguments, || {
             self.sh(&format!("{HACTL} {arguments}"))
-                .and_then(|said| if said.contains(words) { Err(said) } else { Ok(said) })
+                .and_then(|output| if output.contains(words) { Err(output) } else { Ok(output) })
         });
         println!("$ hactl {arguments}\n{printed}");
     }
 
-    fn answers(&self) {
+    fn wait_for_load_balancer(&self) {
         let address = |service: &Value| {
             ["ip", "hostname"].map(|field| text(&service["status"]["loadBalancer"]["ingress"][0], field)).concat()
         };
         let service = self
-            .until("the Service has an address", "services -l app=web", |all| !address(&all[0]).is_empty())
+            .wait_for_objects("the Service has an address", "services -l app=web", |all| !address(&all[0]).is_empty())
             .remove(0);
         assert!(
-            eventually("it answers there", || self.sh(&format!("curl -fsS -m 2 http://{}/", address(&service))))
-                .contains("web-")
+            eventually("the load balancer responds", || self
+                .sh(&format!("curl -fsS -m 2 http://{}/", address(&service))))
+            .contains("web-")
         );
     }
 
-    /// Runs a line in the volume of this pod, on its machine.
+    /// Runs a shell command in the directory of the pod's volume, on the pod's machine.
     fn in_volume(&self, pod: &Value, line: &str) -> String {
         let machine = format!("{}/{}", self.dir.path().display(), text(pod, "spec.nodeName"));
         let its = format!("for pid in $(pgrep -x dockerd); do [ /proc/$pid/cwd -ef {machine} ] && break; done");
@@ -142,21 +149,21 @@ impl Cloud {
     }
 }
 
-impl Drop for Cloud {
+impl Drop for EmulatedCloud {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let told = self.sh(&format!("tail -n 12 $HOME/*/console; timeout 10 {HACTL} events -A | tail -n 30"));
-            println!("{}", told.unwrap_or_default());
+            let logs = self.sh(&format!("tail -n 12 $HOME/*/console; timeout 10 {HACTL} events -A | tail -n 30"));
+            println!("{}", logs.unwrap_or_default());
         }
         drop(self.server.stdin.take());
         let _ = self.server.wait();
     }
 }
 
-fn life(provider: &str, region: &str, id_prefix: &str) {
+fn run_cluster_lifecycle(provider: &str, region: &str, id_prefix: &str) {
     static ALONE: Mutex<()> = Mutex::new(());
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-    let cloud = Cloud::start(provider);
+    let cloud = EmulatedCloud::start(provider);
     let flags = format!(
         "--provider {provider} --project p --endpoint {ENDPOINT} --nodes 1 --max-nodes 2 --download http://169.254.169.254/hactl --sha256 {}",
         cloud.sha256
@@ -165,72 +172,78 @@ fn life(provider: &str, region: &str, id_prefix: &str) {
         cloud.hactl(&format!("cloud up {flags} --region moon-1")).unwrap_err().contains("for machine types in moon-1")
     );
     assert!(cloud.hactl(&format!("cloud plan {flags} --region {region}")).unwrap().contains("3 masters"));
-    assert_eq!(cloud.behind("show")["things"], json!([]));
+    assert_eq!(cloud.emulator_api("show")["things"], json!([]));
     assert!(cloud.hactl(&format!("cloud up {flags} --region {region}")).unwrap().contains("masters: 3 of 3"));
-    let proven = cloud.behind("show")["proven"].take();
+    let proven = cloud.emulator_api("show")["proven"].take();
     assert_eq!(proven.as_array().unwrap().len(), 3, "all machines but the first master prove their identity: {proven}");
-    let node = cloud.until("there is a node", "nodes", |all| all.len() == 1).remove(0);
+    let node = cloud.wait_for_objects("there is a node", "nodes", |all| all.len() == 1).remove(0);
     assert!(
         text(&node, "spec.providerID").starts_with(id_prefix)
             && node["metadata"]["labels"]["topology.kubernetes.io/region"] == region
     );
     cloud.kubectl(&format!("apply -f {APPLICATION}"));
-    cloud.answers();
-    let first = cloud.ready("db", 1, "");
+    cloud.wait_for_load_balancer();
+    let first = cloud.wait_for_ready_pods("db", 1, "");
     cloud.in_volume(&first, "echo kept >file && sync file");
 
-    // Its machine dies, and so does the first master, which leads.
+    // Kill the pod's machine, and then the first master, which is the leader.
     let (dead, master) =
         (text(&first, "spec.nodeName"), cloud.machines().into_iter().find(|name| name.ends_with("-first")).unwrap());
-    cloud.behind(&format!("kill?name={dead}"));
-    cloud.until("the dead node is gone", "nodes", |all| all.iter().all(|node| node["metadata"]["name"] != dead));
-    cloud.behind(&format!("kill?name={master}"));
-    assert_eq!(cloud.in_volume(&cloud.ready("db", 1, dead), "cat file").trim(), "kept");
-    cloud.answers();
-    cloud.lacks("cluster status", &master);
+    cloud.emulator_api(&format!("kill?name={dead}"));
+    cloud.wait_for_objects("the dead node is gone", "nodes", |all| {
+        all.iter().all(|node| node["metadata"]["name"] != dead)
+    });
+    cloud.emulator_api(&format!("kill?name={master}"));
+    assert_eq!(cloud.in_volume(&cloud.wait_for_ready_pods("db", 1, dead), "cat file").trim(), "kept");
+    cloud.wait_for_load_balancer();
+    cloud.wait_until_absent("cluster status", &master);
     let has_three = |all: &[Value]| all.iter().any(|map| text(map, "data.machines").contains("masters: 3 of 3"));
-    cloud.until("there are three masters again", "-n kube-system configmaps", has_three);
+    cloud.wait_for_objects("there are three masters again", "-n kube-system configmaps", has_three);
 
     cloud.kubectl("scale deployment web --replicas 2");
-    cloud.ready("web", 2, dead);
-    cloud.has_machines(5);
+    cloud.wait_for_ready_pods("web", 2, dead);
+    cloud.wait_for_machines(5);
     cloud.kubectl("scale deployment web --replicas 1");
     let spec = cloud
         .kubectl(r"-n kube-system get configmap hactl-cloud -o jsonpath='{.data.cloud\.yaml}'")
         .replace("idleSeconds: 600", "idleSeconds: 1");
     std::fs::write(cloud.dir.path().join("patch"), json!({"data": {"cloud.yaml": spec}}).to_string()).unwrap();
     cloud.kubectl("-n kube-system patch configmap hactl-cloud --patch-file $HOME/patch");
-    let last = cloud.until("the idle node is gone", "nodes", |all| all.len() == 1).remove(0);
-    cloud.lacks("cloud status", "problem");
+    let last = cloud.wait_for_objects("the idle node is gone", "nodes", |all| all.len() == 1).remove(0);
+    cloud.wait_until_absent("cloud status", "problem");
     cloud.hactl("cloud up").unwrap();
-    cloud.has_machines(4);
+    cloud.wait_for_machines(4);
 
-    cloud.ready("web", 1, dead);
-    cloud.ready("db", 1, dead);
-    cloud.until("the disk is said to be mounted", "nodes", |all| items(&all[0], "status.volumesInUse").len() == 1);
-    cloud.behind(&format!("notice?name={}", text(&last, "metadata.name")));
+    cloud.wait_for_ready_pods("web", 1, dead);
+    cloud.wait_for_ready_pods("db", 1, dead);
+    cloud.wait_for_objects("the node reports the disk as in use", "nodes", |all| {
+        items(&all[0], "status.volumesInUse").len() == 1
+    });
+    cloud.emulator_api(&format!("notice?name={}", text(&last, "metadata.name")));
     let there = format!("pods --field-selector status.phase=Running,spec.nodeName={}", text(&last, "metadata.name"));
-    cloud.until("a notice has ended the pods", &there, <[Value]>::is_empty);
+    cloud.wait_for_objects("the termination notice has drained the node", &there, <[Value]>::is_empty);
 
-    cloud.until("the disk is let go", "pv", |all| all[0]["metadata"]["annotations"]["hactl.io/attached"].is_null());
+    cloud.wait_for_objects("the disk is detached", "pv", |all| {
+        all[0]["metadata"]["annotations"]["hactl.io/attached"].is_null()
+    });
 
     assert!(cloud.hactl("cloud down --yes").unwrap_err().contains("--delete-disks"));
     cloud.hactl("cloud down --yes --delete-disks").unwrap();
-    let after = cloud.behind("show");
+    let after = cloud.emulator_api("show");
     assert_eq!((&after["things"], &after["malformed"]), (&json!([]), &json!([])));
 }
 
 #[test]
-fn a_cluster_lives_on_aws() {
-    life("aws", "eu-central-1", "aws:///eu-central-1a/i-");
+fn cluster_lifecycle_on_aws() {
+    run_cluster_lifecycle("aws", "eu-central-1", "aws:///eu-central-1a/i-");
 }
 
 #[test]
-fn a_cluster_lives_on_azure() {
-    life("azure", "westeurope", "azure:///subscriptions/p/resourceGroups/hactl-");
+fn cluster_lifecycle_on_azure() {
+    run_cluster_lifecycle("azure", "westeurope", "azure:///subscriptions/p/resourceGroups/hactl-");
 }
 
 #[test]
-fn a_cluster_lives_on_google_cloud() {
-    life("gcp", "europe-west1", "gce://p/europe-west1-b/hactl-");
+fn cluster_lifecycle_on_google_cloud() {
+    run_cluster_lifecycle("gcp", "europe-west1", "gce://p/europe-west1-b/hactl-");
 }

@@ -1,23 +1,10 @@
-//! Three real masters, as processes of the built program, with TLS and RocksDB on loopback. No Docker; kubectl only where hactl must agree with it.
+//! Integration tests with real masters: processes of the built binary, with TLS and RocksDB on loopback. They need no
+//! Docker, and use kubectl only where hactl must agree with it.
 
-mod automatic;
-mod certificates;
-mod disks;
-mod durability;
-mod environment;
-mod identity;
-mod interrupted;
-mod members;
-mod newcomer;
-mod ports;
-mod preflight;
-mod recovery;
-mod secrets;
-mod snapshots;
+mod cluster;
+mod commands;
+mod security;
 mod source;
-mod start;
-mod states;
+mod storage;
 #[path = "../support/mod.rs"]
 mod support;
-mod three_masters;
-mod workload;

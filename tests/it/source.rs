@@ -1,4 +1,5 @@
-//! Rules about the source itself: imports run downwards, every module says what it is for, and forbidden things stay out.
+//! Checks rules about the source code: the order of crate dependencies, module documentation, file length and forbidden
+//! markers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -26,7 +27,7 @@ fn all_sources() -> Vec<PathBuf> {
     found
 }
 
-/// What each crate of the workspace may import of the others.
+/// The workspace crates on which each crate may depend.
 const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("objects", &[]),
     ("state", &[]),
@@ -41,7 +42,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("proxy", &["objects", "rpc"]),
 ];
 
-/// Heavy dependencies and the only crates that may name them.
+/// Heavy dependencies, each with the only crates that may depend on it.
 const ONLY_IN: &[(&str, &[&str])] = &[
     ("openraft", &["consensus"]),
     ("rocksdb", &["consensus"]),
@@ -53,7 +54,7 @@ const ONLY_IN: &[(&str, &[&str])] = &[
     ("kube", &["hactl", "chaos"]),
 ];
 
-/// The names under `[dependencies]` of a manifest.
+/// Returns the names of a manifest's dependencies and build dependencies.
 fn dependencies(manifest: &Path) -> BTreeSet<String> {
     let text = std::fs::read_to_string(manifest).expect("a manifest");
     let mut inside = false;
@@ -69,7 +70,7 @@ fn dependencies(manifest: &Path) -> BTreeSet<String> {
 }
 
 #[test]
-fn imports_run_downwards() {
+fn crate_dependencies_follow_the_layering() {
     let mut manifests: BTreeMap<&str, PathBuf> =
         MAY_IMPORT.iter().map(|(name, _)| (*name, root().join("src").join(name).join("Cargo.toml"))).collect();
     manifests.insert("hactl", root().join("Cargo.toml"));
@@ -92,7 +93,7 @@ fn imports_run_downwards() {
 }
 
 #[test]
-fn pure_crates_know_no_clock_and_no_runtime() {
+fn pure_crates_depend_on_no_runtime_or_randomness() {
     for name in ["objects", "state", "control"] {
         let dependencies = dependencies(&root().join("src").join(name).join("Cargo.toml"));
         for banned in ["tokio", "rand", "tonic", "reqwest"] {
@@ -103,8 +104,8 @@ fn pure_crates_know_no_clock_and_no_runtime() {
 }
 
 #[test]
-fn every_module_says_what_it_is_for() {
-    // A `tests.rs` says it by its name.
+fn every_module_has_a_doc_comment() {
+    // A `tests.rs` needs no module comment.
     for path in all_sources().into_iter().filter(|path| !path.ends_with("tests.rs")) {
         let text = std::fs::read_to_string(&path).expect("a source");
         assert!(text.starts_with("//!"), "{} does not open with its purpose (`//!`)", path.display());
@@ -112,7 +113,7 @@ fn every_module_says_what_it_is_for() {
 }
 
 #[test]
-fn files_stay_readable() {
+fn no_source_file_exceeds_the_line_limit() {
     for path in all_sources() {
         let text = std::fs::read_to_string(&path).expect("a source");
         let lines = text.lines().count();
@@ -121,8 +122,8 @@ fn files_stay_readable() {
 }
 
 #[test]
-fn nothing_unfinished_is_in_the_source() {
-    // Put together here, so that this file does not hold them itself.
+fn the_source_has_no_markers_of_unfinished_work() {
+    // Assemble the markers from parts, so that this file does not contain them.
     let marks =
         [["TO", "DO"], ["FIX", "ME"], ["XX", "X"], ["unimplemented", "!("], ["todo", "!("]].map(|mark| mark.concat());
     for path in all_sources() {

@@ -1,13 +1,13 @@
-//! What each kubectl that is promised to work asks for and prints, beside what `tests/golden/kubectl` holds.
+//! Compares the requests and output of each supported kubectl version with the transcripts in `tests/golden/kubectl`.
 //!
-//! To record anew what is different now: `HACTL_RECORD=1 cargo test --test kubectl`. Whatever changes is to be judged by what
-//! Kubernetes prints, not by what hactl does. `HACTL_TRANSCRIPT=pods` runs that file alone.
+//! `HACTL_RECORD=1 cargo test --test kubectl` records the transcripts again; check every change against what Kubernetes
+//! prints. `HACTL_TRANSCRIPT=pods` runs only that file.
 //!
-//! Each release runs the transcripts one after the other, beside the other releases, each transcript in a namespace of its
-//! own. Commands find in their environment: `NS`, that namespace, to begin the names of what has none with; `NODE`, a node that
-//! no other release touches; and `eventually COMMAND`, which repeats a command until it succeeds.
+//! The kubectl versions run in parallel. Each runs the transcripts in turn, each in its own namespace. Commands can use
+//! `NS`, that namespace, also as a prefix for cluster-scoped names; `NODE`, a node that no other version uses; and
+//! `eventually COMMAND`, which repeats a command until it succeeds.
 
-mod normal;
+mod normalize;
 #[path = "../support/mod.rs"]
 mod support;
 mod transcript;
@@ -17,48 +17,48 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::support::tools::Tools;
-use crate::support::{Local, kubectls, run, text};
-use crate::transcript::{Case, Seen};
+use crate::support::tools::ToolsImage;
+use crate::support::{LocalTestCluster, kubectls, run, text};
+use crate::transcript::{CommandRecording, TranscriptCase};
 
 const RELEASES: &[&str] = &["1.29", "1.31", "1.33"];
-const COMMAND_LIMIT: &str = "300s";
+const COMMAND_TIMEOUT: &str = "300s";
 const EVENTUALLY: &str = "#!/bin/sh
 end=$(($(date +%s) + 120))
 until \"$@\" >$HOME/last 2>&1 || [ $(date +%s) -gt $end ]; do sleep 0.1; done
 cat $HOME/last
 ";
 
-/// One kubectl with a home of its own.
-struct Release<'a> {
+/// One kubectl version, with its own home directory and node.
+struct KubectlRelease<'a> {
     name: &'a str,
     home: PathBuf,
     node: String,
     kubeconfig: PathBuf,
 }
 
-impl<'a> Release<'a> {
-    fn new(local: &Local, name: &'a str, program: &Path, node: String) -> Self {
+impl<'a> KubectlRelease<'a> {
+    fn new(local: &LocalTestCluster, name: &'a str, program: &Path, node: String) -> Self {
         let home = local.dir().join(format!("kubectl-{name}"));
         let bin = home.join("bin");
         std::fs::create_dir_all(&bin).expect("a directory");
-        // Its log tells which requests it makes.
+        // At this verbosity kubectl logs its requests.
         let logging = format!("#!/bin/sh\nexec {} -v=6 \"$@\"\n", program.display());
         for (file, script) in [("kubectl", logging.as_str()), ("eventually", EVENTUALLY)] {
             std::fs::write(bin.join(file), script).expect("written");
             std::fs::set_permissions(bin.join(file), PermissionsExt::from_mode(0o755)).expect("executable");
         }
         let release = Self { name, home, node, kubeconfig: local.kubeconfig() };
-        // What is served is asked for once, and then remembered.
+        // Fill the discovery cache, so that discovery requests do not appear in the transcripts.
         release.shell("kubectl api-resources");
         release
     }
 
-    /// What a command printed, and its exit code.
+    /// Runs a shell command, and returns its output and exit code.
     fn shell(&self, command: &str) -> (String, i32) {
         let path = std::env::var("PATH").unwrap_or_default();
         let output = Command::new("timeout")
-            .args([COMMAND_LIMIT, "sh", "-c", &format!("exec 2>&1\n{command}")])
+            .args([COMMAND_TIMEOUT, "sh", "-c", &format!("exec 2>&1\n{command}")])
             .current_dir(&self.home)
             .env("PATH", format!("{}:{path}", self.home.join("bin").display()))
             .env("HOME", &self.home)
@@ -70,23 +70,29 @@ impl<'a> Release<'a> {
         (text(&output.stdout), output.status.code().unwrap_or(-1))
     }
 
-    fn run(&mut self, transcript: &str, cases: &[Case]) -> Vec<Seen> {
+    fn run(&mut self, transcript: &str, cases: &[TranscriptCase]) -> Vec<CommandRecording> {
         let namespace = format!("{transcript}-{}", self.name.replace('.', ""));
         let kubeconfig = self.home.join(transcript);
         std::fs::copy(&self.kubeconfig, &kubeconfig).expect("copied");
         let shared = std::mem::replace(&mut self.kubeconfig, kubeconfig);
-        let (said, code) = self.shell(&format!(
+        let (printed_text, code) = self.shell(&format!(
             "kubectl create namespace {namespace} && kubectl config set-context --current --namespace {namespace} &&
              eventually kubectl get serviceaccount default"
         ));
-        assert_eq!(code, 0, "{said}");
-        let given = [(namespace.clone(), "NS"), (self.home.display().to_string(), "HOME")];
-        let seen = cases.iter().filter_map(Case::command).map(|command| {
+        assert_eq!(code, 0, "{printed_text}");
+        let replacements = [(namespace.clone(), "NS"), (self.home.display().to_string(), "HOME")];
+        let seen = cases.iter().filter_map(TranscriptCase::command).map(|command| {
             let (printed, code) = self.shell(&format!("NS={namespace}\n{command}"));
-            let (printed, requests) = normal::requests(&printed);
-            let mut output = normal::lines(&printed, &given);
+            let (printed, requests) = normalize::requests(&printed);
+            let mut output = normalize::lines(&printed, &replacements);
             output.extend((code != 0).then(|| format!("exit {code}")));
-            Seen { requests: requests.iter().map(|request| normal::words(request, &given)).collect(), output }
+            CommandRecording {
+                requests: requests
+                    .iter()
+                    .map(|request| normalize::replace_variable_parts(request, &replacements))
+                    .collect(),
+                output,
+            }
         });
         let seen = seen.collect();
         self.shell(&format!("kubectl delete namespace {namespace} --wait=false"));
@@ -95,7 +101,7 @@ impl<'a> Release<'a> {
     }
 }
 
-/// The transcripts, by name.
+/// Returns the paths of the transcripts to run, by name.
 fn transcripts() -> BTreeMap<String, PathBuf> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/kubectl");
     let only = std::env::var("HACTL_TRANSCRIPT").ok();
@@ -107,11 +113,11 @@ fn transcripts() -> BTreeMap<String, PathBuf> {
     named.filter(|(name, _)| only.as_ref().is_none_or(|only| only == name)).collect()
 }
 
-/// The kubectls by release, of those releases that are recorded.
+/// Returns the installed kubectl binaries that have recorded transcripts, by version.
 fn programs() -> BTreeMap<&'static str, PathBuf> {
     let release = |program: &Path| {
-        let said = run(&program.display().to_string(), &["version", "--client"]);
-        RELEASES.iter().find(|release| said.contains(&format!("v{release}."))).copied()
+        let printed_text = run(&program.display().to_string(), &["version", "--client"]);
+        RELEASES.iter().find(|release| printed_text.contains(&format!("v{release}."))).copied()
     };
     let mut found: BTreeMap<_, _> =
         kubectls().into_iter().filter_map(|program| Some((release(&program)?, program))).collect();
@@ -128,7 +134,7 @@ fn programs() -> BTreeMap<&'static str, PathBuf> {
     found
 }
 
-/// The lines that differ, as `diff -u` shows them.
+/// Returns the difference between the recorded and the current transcript, as `diff -u` prints it.
 fn difference(dir: &Path, recorded: &Path, now: &str) -> String {
     let file = dir.join("now.txt");
     std::fs::write(&file, now).expect("written");
@@ -138,20 +144,20 @@ fn difference(dir: &Path, recorded: &Path, now: &str) -> String {
 }
 
 #[test]
-fn every_command_asks_and_prints_what_is_recorded() {
-    let _tools = Tools::load();
+fn requests_and_output_match_the_recorded_transcripts() {
+    let _tools = ToolsImage::load();
     let programs = programs();
-    let local = Local::calm(1, programs.len());
+    let local = LocalTestCluster::up_with_long_grace(1, programs.len());
     let files = transcripts();
-    let mut parsed: BTreeMap<&str, Vec<Case>> = BTreeMap::new();
+    let mut parsed: BTreeMap<&str, Vec<TranscriptCase>> = BTreeMap::new();
     for (name, file) in &files {
         parsed.insert(name, transcript::parse(&std::fs::read_to_string(file).expect("a transcript"), RELEASES));
     }
-    let seen: Vec<(&str, Vec<Vec<Seen>>)> = std::thread::scope(|scope| {
+    let seen: Vec<(&str, Vec<Vec<CommandRecording>>)> = std::thread::scope(|scope| {
         let (local, parsed) = (&local, &parsed);
         let start = |(at, (name, program)): (usize, (&'static str, PathBuf))| {
             scope.spawn(move || {
-                let mut release = Release::new(local, name, &program, format!("node-{}", at + 1));
+                let mut release = KubectlRelease::new(local, name, &program, format!("node-{}", at + 1));
                 (name, parsed.iter().map(|(name, cases)| release.run(name, cases)).collect())
             })
         };
@@ -162,7 +168,7 @@ fn every_command_asks_and_prints_what_is_recorded() {
     for (at, (name, mut cases)) in parsed.into_iter().enumerate() {
         for (release, seen) in &seen {
             for (case, seen) in cases.iter_mut().filter(|case| case.command().is_some()).zip(&seen[at]) {
-                case.seen.insert((*release).to_owned(), seen.clone());
+                case.recordings.insert((*release).to_owned(), seen.clone());
             }
         }
         let now = transcript::render(&cases);

@@ -1,4 +1,5 @@
-//! The files below `tests/golden/kubectl`: commands, the requests they made, what they printed, how they ended.
+//! Parses and renders the transcripts in `tests/golden/kubectl`: commands, their requests, their output and their exit
+//! codes.
 //!
 //! ```text
 //! # A remark.
@@ -8,50 +9,52 @@
 //!   settings   2      AGE
 //! ```
 //!
-//! `| ` continues a command, `exit 1` is how it ended if not well. Where releases of kubectl differ, `[1.29]` or
-//! `[1.31 1.33]` stands before what only those asked or printed, and `[*]` where all agree again.
+//! `| ` continues a command, and `exit 1` records a failure. Where kubectl versions differ, `[1.29]` or `[1.31 1.33]`
+//! precedes the lines of only those versions, and `[*]` marks where all agree again.
 //!
-//! **Invariant:** what is parsed and rendered again is the same text, so that a file is compared, and recorded, as a whole.
+//! **Invariant:** parsing and rendering gives the same text, so a file is compared and recorded as a whole.
 
 use std::collections::BTreeMap;
 
-/// What one command did.
+/// The API requests and the output of one command in a transcript.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct CommandRecording {
     pub requests: Vec<String>,
-    /// The printed lines, and `exit 1`.
+    /// The printed lines, followed by `exit N` if the command failed.
     pub output: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Case {
-    /// Remarks and empty lines above the command.
+pub struct TranscriptCase {
+    /// The comments and empty lines above the command.
     above: Vec<String>,
-    /// The lines of the command; none after the last command, where only remarks stand.
+    /// The lines of the command; empty for comments after the last command.
     lines: Vec<String>,
-    /// By release of kubectl.
-    pub seen: BTreeMap<String, Seen>,
+    /// The command's requests and output, by kubectl version.
+    pub recordings: BTreeMap<String, CommandRecording>,
 }
 
-impl Case {
-    /// For a shell.
+impl TranscriptCase {
+    /// Returns the command as a shell script, if this case has one.
     pub fn command(&self) -> Option<String> {
         (!self.lines.is_empty()).then(|| self.lines.join("\n"))
     }
 
     fn add(&mut self, releases: &[&str], requests: bool, lines: impl Iterator<Item = String> + Clone) {
         for release in releases {
-            let seen = self.seen.entry((*release).to_owned()).or_default();
+            let seen = self.recordings.entry((*release).to_owned()).or_default();
             if requests { &mut seen.requests } else { &mut seen.output }.extend(lines.clone());
         }
     }
 }
 
+/// Parses a transcript for these kubectl versions.
+///
 /// # Panics
-/// If a line is none of these.
-pub fn parse(text: &str, releases: &[&str]) -> Vec<Case> {
-    let mut cases = vec![Case::default()];
-    // Whom the lines are about, and whether they are requests.
+/// If a line has none of the known forms.
+pub fn parse(text: &str, releases: &[&str]) -> Vec<TranscriptCase> {
+    let mut cases = vec![TranscriptCase::default()];
+    // The versions to which the next lines apply, and whether the previous line was a request.
     let (mut about, mut asking) = (releases.to_vec(), false);
     // Empty lines belong to what follows them, unless that is another command.
     let mut empty = 0;
@@ -83,7 +86,7 @@ pub fn parse(text: &str, releases: &[&str]) -> Vec<Case> {
             let command = line.strip_prefix("$ ");
             assert!(command.is_some() || line.starts_with('#'), "neither a remark nor a command: {line}");
             if !case.lines.is_empty() {
-                cases.push(Case::default());
+                cases.push(TranscriptCase::default());
             } else if !case.above.is_empty() {
                 case.above.extend(gap);
             }
@@ -98,7 +101,7 @@ pub fn parse(text: &str, releases: &[&str]) -> Vec<Case> {
     cases
 }
 
-pub fn render(cases: &[Case]) -> String {
+pub fn render(cases: &[TranscriptCase]) -> String {
     let mut lines: Vec<String> = Vec::new();
     for case in cases {
         if !lines.is_empty() {
@@ -108,8 +111,8 @@ pub fn render(cases: &[Case]) -> String {
         lines.extend(
             case.lines.iter().enumerate().map(|(at, line)| format!("{} {line}", if at == 0 { '$' } else { '|' })),
         );
-        let all = |of: fn(&Seen) -> &Vec<String>| -> Vec<(&str, &[String])> {
-            case.seen.iter().map(|(release, seen)| (release.as_str(), of(seen).as_slice())).collect()
+        let all = |of: fn(&CommandRecording) -> &Vec<String>| -> Vec<(&str, &[String])> {
+            case.recordings.iter().map(|(release, seen)| (release.as_str(), of(seen).as_slice())).collect()
         };
         merge(&mut lines, all(|seen| &seen.requests), |line| format!("> {line}"));
         merge(&mut lines, all(|seen| &seen.output), |line| match line {
@@ -120,14 +123,15 @@ pub fn render(cases: &[Case]) -> String {
     lines.join("\n") + "\n"
 }
 
-/// Writes the lines of all releases as one text: once what all have, and what differs behind the releases it is of.
+/// Merges the lines of all versions into one text. Common lines appear once, and differing lines follow a marker with
+/// their versions.
 fn merge(out: &mut Vec<String>, mut all: Vec<(&str, &[String])>, write: fn(&str) -> String) {
     let mut apart = false;
     while all.iter().any(|(_, lines)| !lines.is_empty()) {
-        let meet = meeting(&all);
+        let meet = lines_before_common(&all);
         for (at, (release, lines)) in all.iter().enumerate() {
             let own = |other: usize| &all[other].1[..meet[other]];
-            // Those that have the same stand together, at the first of them.
+            // Versions with equal lines share one marker, at the first of them.
             if own(at).is_empty() || (0..at).any(|before| own(before) == own(at)) {
                 continue;
             }
@@ -150,8 +154,9 @@ fn merge(out: &mut Vec<String>, mut all: Vec<(&str, &[String])>, write: fn(&str)
     }
 }
 
-/// How many lines each has before the nearest line that all have; all of them, if there is none.
-fn meeting(all: &[(&str, &[String])]) -> Vec<usize> {
+/// Returns, for each version, the number of lines before the nearest line that all have, or all its lines if there is
+/// none.
+fn lines_before_common(all: &[(&str, &[String])]) -> Vec<usize> {
     let places = all[0].1.iter().filter_map(|line| {
         let places = all.iter().map(|(_, lines)| lines.iter().position(|other| other == line));
         places.collect::<Option<Vec<usize>>>()
@@ -162,13 +167,13 @@ fn meeting(all: &[(&str, &[String])]) -> Vec<usize> {
 }
 
 #[test]
-fn what_is_parsed_is_rendered_the_same() {
+fn parsing_and_rendering_round_trips() {
     let text = "# What this shows.\n\n# A remark.\n$ kubectl get pods\n| more\n[1.29]\n> GET /a 200\n> GET /b 200\n[1.31 1.33]\n\
         > GET /c 200\n  NAME\n\n    a\n\n$ kubectl version\n  zero\n\n[1.29]\n  one\n[1.31 1.33]\n\n  two\n[*]\n  three\nexit 1\n";
     let cases = parse(text, &["1.29", "1.31", "1.33"]);
     assert_eq!(render(&cases), text);
-    let commands: Vec<String> = cases.iter().filter_map(Case::command).collect();
+    let commands: Vec<String> = cases.iter().filter_map(TranscriptCase::command).collect();
     assert_eq!(commands, ["kubectl get pods\nmore", "kubectl version"]);
-    assert_eq!(cases[0].seen["1.31"].output, ["NAME", "", "  a"]);
-    assert_eq!(cases[1].seen["1.29"].output, ["zero", "", "one", "three", "exit 1"]);
+    assert_eq!(cases[0].recordings["1.31"].output, ["NAME", "", "  a"]);
+    assert_eq!(cases[1].recordings["1.29"].output, ["zero", "", "one", "three", "exit 1"]);
 }

@@ -4,46 +4,48 @@ use std::io::{Read, Write};
 use std::process::Stdio;
 
 use crate::support::{eventually, text};
-use crate::{IMAGE, Kubectl, Running};
+use crate::{ContextKubectl, IMAGE, KillOnDropChild};
 
-/// What `debug` is given besides, so that the image on the engine is used.
-const OWN: &[&str] = &["--image", IMAGE, "--image-pull-policy", "IfNotPresent"];
+/// Extra arguments for `kubectl debug`, so that it uses the local tools image.
+const IMAGE_ARGS: &[&str] = &["--image", IMAGE, "--image-pull-policy", "IfNotPresent"];
 
-/// Every round with the same pod.
-pub fn works(kubectl: &Kubectl<'_>, round: usize) {
+/// Runs all `kubectl debug` scenarios. Every round uses the same pod, so `round` makes the container names unique.
+pub fn check_all(kubectl: &ContextKubectl<'_>, round: usize) {
     into_a_pod(kubectl, &format!("debugger-{round}"));
     attached_to_later(kubectl, &format!("later-{round}"));
     on_a_copy(kubectl);
     on_a_node(kubectl);
 }
 
-/// Runs kubectl until the script has ended; what that said. It begins with a line that kubectl sends once it is attached: what
-/// a program says before that, it does not show.
-fn debug(kubectl: &Kubectl<'_>, arguments: &[&str], script: &str) -> String {
+/// Runs `script` with `kubectl debug` and returns its output. The script first waits for a line of input, because
+/// kubectl does not show output from before it attached.
+fn debug(kubectl: &ContextKubectl<'_>, arguments: &[&str], script: &str) -> String {
     let script = format!("read line; {script}");
-    spoken_to(kubectl, &[&["debug"], arguments, OWN, &["-i", "--", "sh", "-c", &script]].concat(), b"\n")
+    send_line(kubectl, &[&["debug"], arguments, IMAGE_ARGS, &["-i", "--", "sh", "-c", &script]].concat(), b"\n")
 }
 
-/// What is said in answer to a line. The input stays open: its end is also the end of what an attached program says.
-fn spoken_to(kubectl: &Kubectl<'_>, arguments: &[&str], line: &[u8]) -> String {
+/// Sends kubectl one line of input and returns its output. The input stays open, because closing it also ends the
+/// attached output.
+fn send_line(kubectl: &ContextKubectl<'_>, arguments: &[&str], line: &[u8]) -> String {
     let mut command = kubectl.command(arguments);
-    let mut client = Running(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run kubectl"));
+    let mut client =
+        KillOnDropChild(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run kubectl"));
     let mut stdin = client.0.stdin.take().expect("stdin");
     stdin.write_all(line).expect("taken");
-    let mut said = String::new();
-    client.0.stdout.take().expect("stdout").read_to_string(&mut said).expect("text");
-    assert!(client.0.wait().expect("it ends").success(), "{arguments:?}: {said}");
-    said
+    let mut output = String::new();
+    client.0.stdout.take().expect("stdout").read_to_string(&mut output).expect("text");
+    assert!(client.0.wait().expect("it ends").success(), "{arguments:?}: {output}");
+    output
 }
 
-fn into_a_pod(kubectl: &Kubectl<'_>, name: &str) {
-    // The first process is the target's, and the network is the pod's.
+fn into_a_pod(kubectl: &ContextKubectl<'_>, name: &str) {
+    // The debug container shares the target's processes and the pod's network.
     let script = "cat /proc/1/cmdline; exec cat /proc/net/tcp";
-    let said = debug(kubectl, &["two", "--target=tools", "-c", name], script);
-    assert!(said.contains("sleep 1000") && said.contains(":1F90"), "port 8080 is listened on: {said}");
+    let output = debug(kubectl, &["two", "--target=tools", "-c", name], script);
+    assert!(output.contains("sleep 1000") && output.contains(":1F90"), "port 8080 is listened on: {output}");
     let end = format!("{{.status.ephemeralContainerStatuses[?(@.name==\"{name}\")].state.terminated.exitCode}}");
     let path = format!("jsonpath={end} {{.status.phase}}");
-    eventually("its end is told, and changes nothing of the pod", || {
+    eventually("its exit is reported and the pod keeps running", || {
         let status = kubectl.ok(&["get", "pod", "two", "-o", &path]);
         if status == "0 Running" { Ok(()) } else { Err(status) }
     });
@@ -51,36 +53,36 @@ fn into_a_pod(kubectl: &Kubectl<'_>, name: &str) {
     assert!(kubectl.ok(&["describe", "pod", "two"]).contains("Ephemeral Containers:"));
 }
 
-fn attached_to_later(kubectl: &Kubectl<'_>, name: &str) {
+fn attached_to_later(kubectl: &ContextKubectl<'_>, name: &str) {
     let command = ["debug", "two", "-c", name, "--stdin", "--attach=false"];
     let program = ["--", "sh", "-c", "read line; echo said $line"];
-    let added = kubectl.output(&[&command, OWN, &program].concat());
+    let added = kubectl.output(&[&command, IMAGE_ARGS, &program].concat());
     assert!(added.status.success(), "{}", text(&added.stderr));
     let running = format!("jsonpath={{.status.ephemeralContainerStatuses[?(@.name==\"{name}\")].state.running}}");
     eventually("it runs", || {
         let status = kubectl.ok(&["get", "pod", "two", "-o", &running]);
         if status.is_empty() { Err("it does not") } else { Ok(()) }
     });
-    let said = spoken_to(kubectl, &["attach", "-i", "two", "-c", name], b"this\n");
-    assert!(said.contains("said this"), "{said}");
+    let output = send_line(kubectl, &["attach", "-i", "two", "-c", name], b"this\n");
+    assert!(output.contains("said this"), "{output}");
 }
 
-fn on_a_copy(kubectl: &Kubectl<'_>) {
+fn on_a_copy(kubectl: &ContextKubectl<'_>) {
     // All containers of a copy see each other's processes.
     let script =
         "while ! cat /proc/[0-9]*/cmdline | tr '\\0' ' ' | grep -q 'while :; do sleep'; do sleep 0.1; done; echo seen";
-    let said = debug(kubectl, &["two", "--copy-to=copy", "-c", "debugger"], script);
-    assert!(said.contains("seen"), "{said}");
+    let output = debug(kubectl, &["two", "--copy-to=copy", "-c", "debugger"], script);
+    assert!(output.contains("seen"), "{output}");
     kubectl.ok(&["delete", "pod", "copy", "--grace-period=1"]);
 }
 
-fn on_a_node(kubectl: &Kubectl<'_>) {
-    // The files, the processes and the network are the machine's.
-    let said = debug(kubectl, &["node/node-1"], "cat /host/etc/os-release /proc/1/comm; exec cat /proc/net/dev");
+fn on_a_node(kubectl: &ContextKubectl<'_>) {
+    // The debug pod sees the node's files, processes and network.
+    let output = debug(kubectl, &["node/node-1"], "cat /host/etc/os-release /proc/1/comm; exec cat /proc/net/dev");
     for path in ["/etc/os-release", "/proc/1/comm"] {
-        assert!(said.contains(&std::fs::read_to_string(path).expect("a file")), "{path}: {said}");
+        assert!(output.contains(&std::fs::read_to_string(path).expect("a file")), "{path}: {output}");
     }
-    assert!(said.contains("docker0"), "{said}");
+    assert!(output.contains("docker0"), "{output}");
     let pods = kubectl.ok(&["get", "pods", "-o", "name"]);
     let debugger = pods.lines().find(|name| name.starts_with("pod/node-debugger-node-1-")).expect("it stays");
     kubectl.ok(&["delete", debugger]);

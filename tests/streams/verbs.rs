@@ -1,15 +1,15 @@
-//! What hactl does itself where there is no kubectl: exec, attach and port-forward.
+//! Tests hactl's own `exec` and `port-forward` commands, which work without kubectl.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Command, Stdio};
 
-use crate::Running;
-use crate::support::{HACTL, Local, text};
+use crate::KillOnDropChild;
+use crate::support::{HACTL, LocalTestCluster, text};
 
-pub fn work(local: &Local) {
-    let said = local.hactl(&["exec", "two", "-c", "tools", "--", "sh", "-c", "echo out; echo err >&2; exit 3"]);
-    assert_eq!((text(&said.stdout).as_str(), said.status.code()), ("out\n", Some(3)), "{}", text(&said.stderr));
-    assert!(text(&said.stderr).contains("err\n"), "{}", text(&said.stderr));
+pub fn check_all(local: &LocalTestCluster) {
+    let output = local.hactl(&["exec", "two", "-c", "tools", "--", "sh", "-c", "echo out; echo err >&2; exit 3"]);
+    assert_eq!((text(&output.stdout).as_str(), output.status.code()), ("out\n", Some(3)), "{}", text(&output.stderr));
+    assert!(text(&output.stderr).contains("err\n"), "{}", text(&output.stderr));
     let missing = local.fails(&["exec", "two", "-c", "none", "--", "sh"]);
     assert!(missing.contains("container none is not valid for pod two"), "{missing}");
 
@@ -27,9 +27,9 @@ pub fn work(local: &Local) {
     assert!(cat.0.wait().expect("it ends").success());
 
     let mut forward = start(local, &["port-forward", "svc/two", ":80"]);
-    let mut said = BufReader::new(forward.0.stdout.take().expect("stdout"));
+    let mut output = BufReader::new(forward.0.stdout.take().expect("stdout"));
     let mut line = String::new();
-    said.read_line(&mut line).expect("a line");
+    output.read_line(&mut line).expect("a line");
     let address = line.strip_prefix("Forwarding from ").and_then(|line| line.split(' ').next());
     let address = address.unwrap_or_else(|| panic!("{line:?}"));
     for _ in 0..2 {
@@ -41,8 +41,8 @@ pub fn work(local: &Local) {
     }
 }
 
-fn start(local: &Local, arguments: &[&str]) -> Running {
+fn start(local: &LocalTestCluster, arguments: &[&str]) -> KillOnDropChild {
     let mut command = Command::new(HACTL);
     command.args(arguments).env("KUBECONFIG", local.kubeconfig()).stdin(Stdio::piped()).stdout(Stdio::piped());
-    Running(command.spawn().expect("run hactl"))
+    KillOnDropChild(command.spawn().expect("run hactl"))
 }

@@ -9,10 +9,10 @@ use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
-/// CPU time for one item in a debug build. Ordinary items take milliseconds.
-const CPU_TIME_MAX: Duration = Duration::from_secs(20);
-/// Memory that one item may hold at its peak.
-const PEAK_BYTES_MAX: isize = 256 << 20;
+/// Maximum CPU time for one item in a debug build. Ordinary items take milliseconds.
+const MAX_CPU_TIME: Duration = Duration::from_secs(20);
+/// Maximum memory that one item may hold at its peak, in bytes.
+const MAX_PEAK_BYTES: isize = 256 << 20;
 /// Beyond this an allocation fails, which aborts the test before it exhausts the machine.
 const ABORT_BYTES: isize = 2 << 30;
 
@@ -38,8 +38,8 @@ pub fn within_budget<T>(item: impl Display, work: impl FnOnce() -> T) -> T {
         eprintln!("the panic above occurred in {item}");
         resume_unwind(panic)
     });
-    assert!(time <= CPU_TIME_MAX, "{time:?} of CPU time exceed the budget in {item}");
-    assert!(peak <= PEAK_BYTES_MAX, "{peak} bytes of memory exceed the budget in {item}");
+    assert!(time <= MAX_CPU_TIME, "{time:?} of CPU time exceed the budget in {item}");
+    assert!(peak <= MAX_PEAK_BYTES, "{peak} bytes of memory exceed the budget in {item}");
     result
 }
 
@@ -64,10 +64,10 @@ fn count(bytes: isize) -> bool {
     in_use <= ABORT_BYTES
 }
 
-struct CountingAllocator;
+struct BudgetAllocator;
 
 // SAFETY: every call either goes to the system's allocator unchanged or reports failure with a null pointer.
-unsafe impl GlobalAlloc for CountingAllocator {
+unsafe impl GlobalAlloc for BudgetAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller's guarantees are those that `System` needs.
         if count(layout.size() as isize) { unsafe { System.alloc(layout) } } else { std::ptr::null_mut() }
@@ -89,4 +89,4 @@ unsafe impl GlobalAlloc for CountingAllocator {
 }
 
 #[global_allocator]
-static ALLOCATOR: CountingAllocator = CountingAllocator;
+static ALLOCATOR: BudgetAllocator = BudgetAllocator;

@@ -1,6 +1,7 @@
-//! A local cluster of the built program for tests: made in a temporary directory, removed when the test ends, however it ends.
+//! Test support: a local cluster of the built hactl binary in a temporary directory, which is removed when the test
+//! ends, also after a failure.
 
-#![allow(dead_code)] // Each test binary uses its part.
+#![allow(dead_code)] // Each test binary uses only some of these items.
 
 pub mod tools;
 
@@ -11,10 +12,10 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 pub const HACTL: &str = env!("CARGO_BIN_EXE_hactl");
-/// The longest any condition may take on a loaded machine; conditions are polled, so a quick machine does not wait.
-pub const PATIENCE: Duration = Duration::from_secs(180);
+/// Timeout for any condition on a loaded machine. Conditions are polled, so a fast machine does not wait.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Runs a program that must succeed; its stdout.
+/// Runs a program, expects success and returns its trimmed standard output.
 pub fn run(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
     let output = output.unwrap_or_else(|error| panic!("run {program}: {error}; `make setup` installs it"));
@@ -22,21 +23,21 @@ pub fn run(program: &str, arguments: &[&str]) -> String {
     text(&output.stdout).trim().to_owned()
 }
 
-pub struct Local {
+pub struct LocalTestCluster {
     dir: tempfile::TempDir,
-    /// Of every process.
+    /// Environment variables for every hactl process of the cluster.
     environment: Vec<(String, String)>,
 }
 
-impl Local {
-    /// `hactl local up`, ready when it returns.
+impl LocalTestCluster {
+    /// Starts a cluster with `hactl local up`, and returns when it is ready.
     pub fn up(masters: usize, nodes: usize) -> Self {
         Self::up_with(masters, nodes, &[])
     }
 
-    /// With nodes that may be silent for longer than by default before their pods go elsewhere: on a machine that many
-    /// builds and clusters share, a kubelet that gets no turn for some seconds is not what these tests are about.
-    pub fn calm(masters: usize, nodes: usize) -> Self {
+    /// Starts a cluster with a longer node grace period, so that a kubelet that is starved for some seconds on a loaded
+    /// machine does not lose its pods.
+    pub fn up_with_long_grace(masters: usize, nodes: usize) -> Self {
         Self::up_with(masters, nodes, &["--node-silence", "30s"])
     }
 
@@ -44,12 +45,12 @@ impl Local {
         Self::up_in(Self::fresh(), masters, nodes, further)
     }
 
-    /// A directory for [`Self::up_in`].
+    /// Creates an empty temporary directory for [`Self::up_in`].
     pub fn fresh() -> tempfile::TempDir {
         tempfile::Builder::new().prefix("hactl-test-").tempdir().expect("temporary directory")
     }
 
-    /// In a directory where something was prepared.
+    /// Starts a cluster in a directory that the test has prepared.
     pub fn up_in(dir: tempfile::TempDir, masters: usize, nodes: usize, further: &[&str]) -> Self {
         Self::up_with_environment(dir, masters, nodes, further, Vec::new())
     }
@@ -77,7 +78,7 @@ impl Local {
         self.dir().join("admin.kubeconfig")
     }
 
-    /// Runs hactl on this cluster; verbs that kill get its directory, others its kubeconfig.
+    /// Runs hactl with this cluster's kubeconfig. Commands that manage its processes also get its directory.
     pub fn hactl(&self, arguments: &[&str]) -> Output {
         let mut command = Command::new(HACTL);
         command.args(arguments).env("KUBECONFIG", self.kubeconfig()).stdin(Stdio::null());
@@ -88,14 +89,14 @@ impl Local {
         command.output().expect("run hactl")
     }
 
-    /// Runs hactl, which must succeed; its stdout.
+    /// Runs hactl, expects success and returns its standard output.
     pub fn ok(&self, arguments: &[&str]) -> String {
         let output = self.hactl(arguments);
         assert!(output.status.success(), "hactl {}: {}", arguments.join(" "), text(&output.stderr));
         text(&output.stdout)
     }
 
-    /// Runs hactl, which must fail; its stderr.
+    /// Runs hactl, expects failure and returns its standard error.
     pub fn fails(&self, arguments: &[&str]) -> String {
         let output = self.hactl(arguments);
         assert!(!output.status.success(), "hactl {} succeeded: {}", arguments.join(" "), text(&output.stdout));
@@ -113,15 +114,15 @@ impl Local {
     }
 
     pub fn leader(&self) -> String {
-        eventually("somebody leads", || -> Result<String, &str> {
+        eventually("a leader is elected", || -> Result<String, &str> {
             let status = self.status();
             let masters = status["masters"].as_array().expect("masters");
-            let leader = masters.iter().find(|master| master["leader"] == true).ok_or("nobody leads")?;
+            let leader = masters.iter().find(|master| master["leader"] == true).ok_or("there is no leader")?;
             Ok(leader["name"].as_str().expect("a name").to_owned())
         })
     }
 
-    /// `host:port` of a master's API.
+    /// Returns the `host:port` of a master's API server.
     pub fn address(&self, master: &str) -> String {
         let status = self.status();
         let masters = status["masters"].as_array().expect("masters");
@@ -129,13 +130,13 @@ impl Local {
         found["api"].as_str().expect("an address").trim_start_matches("https://").to_owned()
     }
 
-    /// What the ports file says of a master.
+    /// Returns the cluster's `local.json`, which lists each master's ports.
     pub fn plan(&self) -> Value {
         let text = std::fs::read(self.dir().join("local.json")).expect("local.json");
         serde_json::from_slice(&text).expect("JSON")
     }
 
-    /// The arguments that restore a snapshot as one of this cluster's masters.
+    /// Returns the hactl arguments that restore a snapshot as one of this cluster's masters.
     pub fn restore_command(&self, file: &str, key: &str, master: &str) -> Vec<String> {
         let plan = self.plan();
         let masters = plan["masters"].as_array().expect("masters");
@@ -151,7 +152,7 @@ impl Local {
         std::fs::read(self.dir().join(name).join("hactl.log")).map(|bytes| text(&bytes)).unwrap_or_default()
     }
 
-    /// A client of one context of the kubeconfig: `local` or a master's name.
+    /// Returns a kube client for one context of the kubeconfig: `local` or a master's name.
     pub async fn client(&self, context: &str) -> kube::Client {
         let kubeconfig = kube::config::Kubeconfig::read_from(self.kubeconfig()).expect("kubeconfig");
         let options = kube::config::KubeConfigOptions {
@@ -163,7 +164,7 @@ impl Local {
         kube::Client::try_from(config).expect("client")
     }
 
-    /// Waits until this master answers `/readyz`.
+    /// Waits until this master's `/readyz` succeeds.
     pub async fn serves(&self, master: &str) {
         let client = self.client(master).await;
         eventually_async(&format!("{master} serves"), async || {
@@ -190,7 +191,7 @@ impl Local {
     }
 }
 
-impl Drop for Local {
+impl Drop for LocalTestCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             for what in ["pods", "nodes", "events"] {
@@ -216,13 +217,13 @@ pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Polls until `check` says yes; the last reason is the panic's message.
+/// Polls `check` until it succeeds, and returns its value. Panics with the last error after the timeout.
 pub fn eventually<T, E: std::fmt::Display>(what: &str, mut check: impl FnMut() -> Result<T, E>) -> T {
     let since = Instant::now();
     loop {
         match check() {
             Ok(value) => return value,
-            Err(reason) if since.elapsed() > PATIENCE => panic!("not within {PATIENCE:?}: {what}: {reason}"),
+            Err(reason) if since.elapsed() > WAIT_TIMEOUT => panic!("not within {WAIT_TIMEOUT:?}: {what}: {reason}"),
             Err(_) => std::thread::sleep(Duration::from_millis(50)),
         }
     }
@@ -233,19 +234,19 @@ pub async fn eventually_async<T, E: std::fmt::Display>(what: &str, mut check: im
     loop {
         match check().await {
             Ok(value) => return value,
-            Err(reason) if since.elapsed() > PATIENCE => panic!("not within {PATIENCE:?}: {what}: {reason}"),
+            Err(reason) if since.elapsed() > WAIT_TIMEOUT => panic!("not within {WAIT_TIMEOUT:?}: {what}: {reason}"),
             Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     }
 }
 
-/// The kubectl to use where any will do.
+/// Returns the kubectl to use when the version does not matter.
 pub fn kubectl_default() -> PathBuf {
     PathBuf::from(std::env::var_os("HACTL_KUBECTL").unwrap_or_else(|| "kubectl".into()))
 }
 
-/// The kubectls of the releases promised to work, where they are found: in HACTL_KUBECTL_DIR, else beside the kubectl in the
-/// PATH, named `kubectl.1.29` and so on; at least that one.
+/// Returns the binaries of the supported kubectl versions, named `kubectl.1.29` and so on, from `HACTL_KUBECTL_DIR` or
+/// else the directory of the kubectl in `PATH`. Falls back to the default kubectl.
 pub fn kubectls() -> Vec<PathBuf> {
     let resolved = std::env::var_os("PATH")
         .and_then(|path| std::env::split_paths(&path).map(|dir| dir.join("kubectl")).find(|file| file.exists()))

@@ -1,21 +1,21 @@
-//! An image with a shell, for pods in which tests run programs.
+//! A container image with a shell, for pods in which tests run commands.
 
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 
 use super::run;
 
-/// A shell and what `kubectl cp` needs, out of this machine's own programs.
+/// Name of the test image. It holds a shell and the tools that `kubectl cp` needs, copied from the host.
 pub const IMAGE: &str = "hactl.test/tools:1";
 const PROGRAMS: &[&str] = &["sh", "cat", "grep", "perl", "sleep", "tar", "test", "tr"];
 
-/// Tests run side by side: the first loads the image, the last removes it.
+/// Number of running tests that use the image. The first loads it, and the last removes it.
 static USERS: Mutex<usize> = Mutex::new(0);
 
-/// The image, on the engine while this lives.
-pub struct Tools;
+/// A guard that keeps the test image loaded in Docker until it is dropped.
+pub struct ToolsImage;
 
-impl Tools {
+impl ToolsImage {
     pub fn load() -> Self {
         let mut users = USERS.lock().unwrap_or_else(PoisonError::into_inner);
         *users += 1;
@@ -35,7 +35,7 @@ impl Tools {
     }
 }
 
-impl Drop for Tools {
+impl Drop for ToolsImage {
     fn drop(&mut self) {
         let mut users = USERS.lock().unwrap_or_else(PoisonError::into_inner);
         *users -= 1;

@@ -1,181 +1,193 @@
-//! The table of nemeses: what is done to a cluster. One file and one row each.
+//! The registry of nemeses, Jepsen's term for fault injectors. Each has one file and one entry in `ALL`.
 //!
-//! A nemesis strikes and, later, undoes what it did; both go by what the owner of the machines could type. It draws from the
-//! seed alone. **Invariant:** after `heal` nothing of it is left, and the machines it took are free again.
+//! A nemesis injects a fault and later heals it, using only commands that an administrator could run and randomness
+//! from the seed.
+//!
+//! **Invariant:** after `heal` nothing of the fault remains, and its machines are released.
 
-mod blackout;
-mod certificates;
-mod clock;
-mod cut_node;
-mod damage;
-mod delay;
-mod disk_full;
-mod docker;
-mod kill;
-mod kubelet;
-pub mod loss;
-mod members;
-mod node_kill;
-pub mod partition;
-mod pause;
-mod remove;
-mod restart;
-mod restore;
-mod slow_disk;
-mod snapshot;
-mod transfer;
-mod upgrade;
+pub(crate) mod admin;
+pub(crate) mod disk;
+pub mod network;
+pub(crate) mod node;
+pub(crate) mod process;
 
 use anyhow::{Result, bail};
 use async_trait::async_trait;
 
-use super::stage::Stage;
-use super::targets::Ability;
+use super::context::NemesisContext;
+use super::targets::TargetCapability;
 
-pub use certificates::LIFE as CERTIFICATE_LIFE;
-pub use damage::{is_quarantined, replace};
+pub use disk::corruption::{is_quarantined, replace};
+pub use process::certificates::LIFE as CERTIFICATE_LIFE;
 
-/// What was done, in words.
-pub struct Strike {
-    pub what: String,
-    /// Whether it hit the leader, so that a gap in writes is to be expected.
+/// The description of a fault that a nemesis has injected.
+pub struct InjectedFault {
+    pub description: String,
+    /// Whether the fault affects the leader, so that a write gap is expected.
     pub leader: bool,
-    /// Whether anything was done at all: what found nothing to do proves nothing.
-    pub came_off: bool,
+    /// Whether the fault was actually injected. An attempt without effect proves nothing.
+    pub effective: bool,
 }
 
-impl Strike {
-    pub fn at(what: String, leader: bool) -> Self {
-        Self { what, leader, came_off: true }
+impl InjectedFault {
+    /// Describes a fault that was injected. `leader` says whether it affects the leader.
+    pub fn new(what: String, leader: bool) -> Self {
+        Self { description: what, leader, effective: true }
     }
 
-    pub fn missed(what: String) -> Self {
-        Self { what, leader: false, came_off: false }
+    /// Describes an attempt that had no effect.
+    pub fn ineffective(what: String) -> Self {
+        Self { description: what, leader: false, effective: false }
     }
 }
 
+/// A fault injector for a real cluster, as in Jepsen: it injects one fault and later heals it.
 #[async_trait]
 pub trait Nemesis: Send {
-    /// None: there is nothing to strike at now.
-    async fn strike(&mut self, stage: &mut Stage) -> Result<Option<Strike>>;
+    /// Injects the fault. Returns `None` if no suitable victim is available at the moment.
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>>;
 
-    /// Undoes it.
-    async fn heal(&mut self, stage: &mut Stage) -> Result<()>;
+    /// Heals the fault. It is retried after an error.
+    async fn heal(&mut self, context: &mut NemesisContext) -> Result<()>;
 }
 
-pub struct Row {
+/// A registry entry that describes a nemesis and creates instances of it.
+pub struct NemesisSpec {
     pub name: &'static str,
     pub about: &'static str,
-    pub needs: &'static [Ability],
-    /// Strikes only while no other does, and lets none strike meanwhile: it needs the others' masters, or is slow.
-    pub alone: bool,
-    /// How long it lasts, in milliseconds, from and to.
-    pub lasts: (u64, u64),
-    pub make: fn() -> Box<dyn Nemesis>,
+    pub needs: &'static [TargetCapability],
+    /// Whether no other fault may be active at the same time, because this one needs the other masters or is slow.
+    pub exclusive: bool,
+    /// Range of the fault's duration, in milliseconds.
+    pub duration_ms: (u64, u64),
+    pub create: fn() -> Box<dyn Nemesis>,
 }
 
-const fn row(
+const fn nemesis(
     name: &'static str,
     about: &'static str,
-    needs: &'static [Ability],
-    lasts: (u64, u64),
+    needs: &'static [TargetCapability],
+    duration: (u64, u64),
     make: fn() -> Box<dyn Nemesis>,
-) -> Row {
-    Row { name, about, needs, alone: false, lasts, make }
+) -> NemesisSpec {
+    NemesisSpec { name, about, needs, exclusive: false, duration_ms: duration, create: make }
 }
 
-const fn alone(row: Row) -> Row {
-    Row { alone: true, ..row }
+const fn exclusive(spec: NemesisSpec) -> NemesisSpec {
+    NemesisSpec { exclusive: true, ..spec }
 }
 
-use Ability::{Files, Join, Nodes, OwnEngines, Partitions, Program, Relay, Settings, Shim, SmallDisks};
+use TargetCapability::{Files, Join, Nodes, Partitions, PrivateDocker, Program, Relay, Settings, Shim, SmallDisks};
 
-pub const ALL: &[Row] = &[
-    row("kill", "kill -9 of a master", &[], (100, 4_000), || Box::new(kill::Kill::default())),
-    row("pause", "SIGSTOP of a master, later SIGCONT", &[], (500, 6_000), || Box::new(pause::Pause::default())),
-    row("restart", "a planned stop of a master, and its start", &[], (0, 1_500), || {
-        Box::new(restart::Restart::default())
+/// All nemeses that scenarios can use.
+pub const ALL: &[NemesisSpec] = &[
+    nemesis("kill", "kill -9 of a master", &[], (100, 4_000), || Box::new(process::kill::MasterKillNemesis::default())),
+    nemesis("pause", "SIGSTOP of a master, later SIGCONT", &[], (500, 6_000), || {
+        Box::new(process::pause::MasterPauseNemesis::default())
     }),
-    row("transfer", "leadership is handed to another master", &[], (0, 500), || Box::new(transfer::Transfer)),
-    alone(row("blackout", "kill -9 of all masters", &[], (0, 2_000), || Box::new(blackout::Blackout::default()))),
-    row("halves", "a partition into two parts", &[Partitions], (1_000, 8_000), || {
-        partition::make(partition::Shape::Halves)
+    nemesis("restart", "a planned stop of a master, and its start", &[], (0, 1_500), || {
+        Box::new(process::restart::GracefulRestartNemesis::default())
     }),
-    row("one-way", "one master's words do not arrive, those of others do", &[Partitions], (1_000, 8_000), || {
-        partition::make(partition::Shape::OneWay)
+    nemesis("transfer", "leadership is handed to another master", &[], (0, 500), || {
+        Box::new(admin::transfer::LeaderTransferNemesis)
     }),
-    row("deaf", "one master hears no other, those hear it", &[Partitions], (1_000, 8_000), || {
-        partition::make(partition::Shape::Deaf)
-    }),
-    row("bridge", "two parts that only one master hears both of", &[Partitions], (1_000, 8_000), || {
-        partition::make(partition::Shape::Bridge)
-    }),
-    row("cut-off", "the leader is cut off from the others", &[Partitions], (1_000, 8_000), || {
-        partition::make(partition::Shape::CutOff)
-    }),
-    row("flapping", "a partition that comes and goes", &[Partitions], (3_000, 12_000), || {
-        partition::make(partition::Shape::Flapping)
-    }),
-    row("loss", "a part of all packets between masters is lost", &[Partitions], (2_000, 10_000), || {
-        Box::new(loss::Loss::default())
-    }),
-    alone(row("delay", "what masters tell each other takes longer", &[Relay], (3_000, 10_000), || {
-        Box::new(delay::Delay::default())
+    exclusive(nemesis("blackout", "kill -9 of all masters", &[], (0, 2_000), || {
+        Box::new(process::blackout::BlackoutNemesis::default())
     })),
-    row("disk-full", "no space is left where a master writes", &[SmallDisks], (2_000, 8_000), || {
-        Box::new(disk_full::DiskFull::default())
+    nemesis("halves", "a partition into two parts", &[Partitions], (1_000, 8_000), || {
+        network::partition::create(network::partition::PartitionShape::Halves)
     }),
-    row("slow-disk", "a master's syncs take long", &[Shim], (2_000, 10_000), || {
-        Box::new(slow_disk::SlowDisk::default())
+    nemesis("one-way", "one master's outgoing packets are dropped", &[Partitions], (1_000, 8_000), || {
+        network::partition::create(network::partition::PartitionShape::OneWay)
     }),
-    row("clock", "a master's wall clock jumps", &[Shim], (2_000, 10_000), || Box::new(clock::Clock::default())),
-    alone(row(
+    nemesis("deaf", "one master's incoming packets are dropped", &[Partitions], (1_000, 8_000), || {
+        network::partition::create(network::partition::PartitionShape::InboundBlocked)
+    }),
+    nemesis("bridge", "a partition in which one master reaches both sides", &[Partitions], (1_000, 8_000), || {
+        network::partition::create(network::partition::PartitionShape::Bridge)
+    }),
+    nemesis("cut-off", "the leader is cut off from the others", &[Partitions], (1_000, 8_000), || {
+        network::partition::create(network::partition::PartitionShape::IsolatedLeader)
+    }),
+    nemesis("flapping", "a partition that comes and goes", &[Partitions], (3_000, 12_000), || {
+        network::partition::create(network::partition::PartitionShape::Flapping)
+    }),
+    nemesis("loss", "a part of all packets between masters is lost", &[Partitions], (2_000, 10_000), || {
+        Box::new(network::loss::PacketLossNemesis::default())
+    }),
+    exclusive(nemesis("delay", "added latency between masters", &[Relay], (3_000, 10_000), || {
+        Box::new(network::delay::NetworkDelayNemesis::default())
+    })),
+    nemesis("disk-full", "no space is left where a master writes", &[SmallDisks], (2_000, 8_000), || {
+        Box::new(disk::disk_full::DiskFullNemesis::default())
+    }),
+    nemesis("slow-disk", "a master's syncs take long", &[Shim], (2_000, 10_000), || {
+        Box::new(disk::slow_disk::SlowDiskNemesis::default())
+    }),
+    nemesis("clock", "a master's wall clock jumps", &[Shim], (2_000, 10_000), || {
+        Box::new(process::clock::ClockSkewNemesis::default())
+    }),
+    exclusive(nemesis(
         "damage",
-        "files of a stopped master are cut or changed; it is replaced as the product says",
+        "files of a stopped master are truncated or corrupted; it is replaced if quarantined",
         &[Files],
         (0, 1_000),
-        || Box::new(damage::Damage::default()),
+        || Box::new(disk::corruption::FileCorruptionNemesis::default()),
     )),
-    alone(row("members", "a master is lost for good, and a new member takes its place", &[Files], (0, 3_000), || {
-        Box::new(members::Members::default())
+    exclusive(nemesis(
+        "members",
+        "a master is lost for good, and a new member takes its place",
+        &[Files],
+        (0, 3_000),
+        || Box::new(admin::replacement::MemberReplacementNemesis::default()),
+    )),
+    exclusive(nemesis("remove", "a master is taken out of the cluster, and joins anew", &[Join], (0, 3_000), || {
+        Box::new(admin::remove::MemberRemovalNemesis::default())
     })),
-    alone(row("remove", "a master is taken out of the cluster, and joins anew", &[Join], (0, 3_000), || {
-        Box::new(remove::Remove::default())
-    })),
-    alone(row(
+    exclusive(nemesis(
         "restore",
-        "all masters are lost, and the cluster begins anew from a snapshot",
+        "all masters are lost, and the cluster is restored from a snapshot",
         &[Join],
         (0, 1_000),
-        || Box::new(restore::Restore::default()),
+        || Box::new(admin::restore::SnapshotRestoreNemesis::default()),
     )),
-    row("snapshot", "the whole cluster is saved to a file, which is verified", &[], (0, 100), || {
-        Box::new(snapshot::Snapshot)
+    nemesis("snapshot", "the whole cluster is saved to a file, which is verified", &[], (0, 100), || {
+        Box::new(admin::snapshot::SnapshotSaveNemesis)
     }),
-    row("upgrade", "a master is restarted with the program of --upgrade-to", &[Program], (0, 500), || {
-        Box::new(upgrade::Upgrade)
+    nemesis("upgrade", "a master is restarted with the program of --upgrade-to", &[Program], (0, 500), || {
+        Box::new(process::upgrade::UpgradeNemesis)
     }),
-    row("certificates", "a master is away until its certificate has ended", &[Settings], (16_000, 20_000), || {
-        Box::new(certificates::Certificates::default())
+    nemesis(
+        "certificates",
+        "a master is down until its certificate has expired",
+        &[Settings],
+        (16_000, 20_000),
+        || Box::new(process::certificates::CertificateExpiryNemesis::default()),
+    ),
+    nemesis("node-kill", "a node dies with its pods", &[Nodes], (2_000, 20_000), || {
+        Box::new(node::node_kill::NodeKillNemesis::default())
     }),
-    row("node-kill", "a node dies with its pods", &[Nodes], (2_000, 20_000), || {
-        Box::new(node_kill::NodeKill::default())
+    nemesis(
+        "kubelet",
+        "a node's process is killed or stopped, its containers run on",
+        &[Nodes],
+        (1_000, 15_000),
+        || Box::new(node::kubelet::KubeletOutageNemesis::default()),
+    ),
+    nemesis("cut-node", "a node is cut off from all masters", &[Nodes, Partitions], (2_000, 20_000), || {
+        Box::new(network::node_partition::NodePartitionNemesis::default())
     }),
-    row("kubelet", "a node's process is killed or stopped, its containers run on", &[Nodes], (1_000, 15_000), || {
-        Box::new(kubelet::Kubelet::default())
-    }),
-    row("cut-node", "a node is cut off from all masters", &[Nodes, Partitions], (2_000, 20_000), || {
-        Box::new(cut_node::CutNode::default())
-    }),
-    row("docker", "the Docker engine of a node is killed", &[Nodes, OwnEngines], (500, 8_000), || {
-        Box::new(docker::Docker::default())
+    nemesis("docker", "the Docker engine of a node is killed", &[Nodes, PrivateDocker], (500, 8_000), || {
+        Box::new(node::docker::DockerKillNemesis::default())
     }),
 ];
 
+/// Returns the nemesis with the given name.
+///
 /// # Errors
-/// Names the one that is not there.
-pub fn find(name: &str) -> Result<&'static Row> {
-    match ALL.iter().find(|row| row.name == name) {
+/// Fails if there is no such nemesis.
+pub fn find(name: &str) -> Result<&'static NemesisSpec> {
+    match ALL.iter().find(|spec| spec.name == name) {
         Some(found) => Ok(found),
         None => bail!("there is no nemesis `{name}`; `chaos list` shows them"),
     }
@@ -186,12 +198,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_distinct_and_times_in_order() {
-        let mut names: Vec<&str> = ALL.iter().map(|row| row.name).collect();
+    fn names_are_unique_and_duration_ranges_are_valid() {
+        let mut names: Vec<&str> = ALL.iter().map(|spec| spec.name).collect();
         names.sort_unstable();
         names.dedup();
         assert_eq!(names.len(), ALL.len());
-        assert!(ALL.iter().all(|row| row.lasts.0 <= row.lasts.1));
+        assert!(ALL.iter().all(|spec| spec.duration_ms.0 <= spec.duration_ms.1));
         assert!(find("kill").is_ok() && find("nothing").is_err());
     }
 }

@@ -1,17 +1,19 @@
-//! Pictures as inline SVG: lanes of time and curves over it, all with one time axis.
+//! Charts as inline SVG: timeline lanes and curves that share one time axis.
 
 use std::fmt::Write as _;
 
 use crate::run::history::Micros;
 
+/// Width of a chart, in SVG units.
 pub const WIDTH: f64 = 1100.0;
-/// Where names of lanes stand.
+/// Width of the left margin, which holds the labels, in SVG units.
 const LEFT: f64 = 110.0;
 const RIGHT: f64 = 20.0;
 const LANE: f64 = 22.0;
 const AXIS: f64 = 22.0;
 
-pub fn escaped(text: &str) -> String {
+/// Escapes text for use in HTML or SVG.
+pub fn escape_html(text: &str) -> String {
     let mut safe = String::new();
     for letter in text.chars() {
         match letter {
@@ -26,18 +28,19 @@ pub fn escaped(text: &str) -> String {
     safe
 }
 
-/// Time to the right.
+/// The horizontal time axis of a chart, from the start of the run to `end`.
 #[derive(Clone, Copy)]
-pub struct Scale {
+pub struct TimeAxis {
     pub end: Micros,
 }
 
-impl Scale {
+impl TimeAxis {
+    /// Returns the x coordinate of a time.
     pub fn x(self, at: Micros) -> f64 {
         LEFT + (WIDTH - LEFT - RIGHT) * at.min(self.end) as f64 / self.end.max(1) as f64
     }
 
-    /// Between two marks of the axis, in seconds: some ten of them.
+    /// Returns the interval between axis ticks, in seconds, chosen to give about ten ticks.
     fn step(self) -> u64 {
         let seconds = (self.end / 1_000_000).max(1);
         let steps = [1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1_200, 1_800, 3_600, 7_200];
@@ -60,16 +63,17 @@ impl Scale {
     }
 }
 
-/// A time in a lane.
-pub struct Bar {
+/// A time interval drawn as a bar in one lane of the timeline chart.
+pub struct TimelineBar {
     pub from: Micros,
     pub to: Micros,
     pub class: &'static str,
-    /// Shown when pointed at.
-    pub words: String,
+    /// Text shown when the pointer is over the bar.
+    pub tooltip: String,
 }
 
-pub fn lanes(scale: Scale, lanes: &[(String, Vec<Bar>)]) -> String {
+/// Renders a timeline with one labeled lane of bars per entry.
+pub fn lanes(scale: TimeAxis, lanes: &[(String, Vec<TimelineBar>)]) -> String {
     let height = lanes.len() as f64 * LANE;
     let mut svg = format!("<svg viewBox=\"0 0 {WIDTH} {:.0}\" role=img>{}", height + AXIS, scale.axis(height));
     for (row, (name, bars)) in lanes.iter().enumerate() {
@@ -79,7 +83,7 @@ pub fn lanes(scale: Scale, lanes: &[(String, Vec<Bar>)]) -> String {
             "<text class=lane x={:.0} y={:.1} text-anchor=end>{}</text>",
             LEFT - 8.0,
             y + 15.0,
-            escaped(name)
+            escape_html(name)
         );
         for bar in bars {
             let (from, to) = (scale.x(bar.from), scale.x(bar.to));
@@ -90,36 +94,36 @@ pub fn lanes(scale: Scale, lanes: &[(String, Vec<Bar>)]) -> String {
                 y + 3.0,
                 (to - from).max(2.5),
                 LANE - 6.0,
-                escaped(&bar.words)
+                escape_html(&bar.tooltip)
             );
         }
     }
     svg + "</svg>"
 }
 
-/// Values of equal steps of time.
-pub struct Curve<'a> {
+/// A named series of values at equal time steps, drawn as a line in a chart.
+pub struct ChartSeries<'a> {
     pub name: &'a str,
     pub class: &'static str,
     pub values: Vec<f64>,
 }
 
-/// How high a value stands, of 1.
-type Measure = fn(f64, f64) -> f64;
+/// Maps a value and the axis maximum to a height between 0 and 1.
+type AxisScaleFn = fn(f64, f64) -> f64;
 
-/// Curves over each other; `marks` are values with their words, the last of them at the top.
+/// Renders several series in one chart. `marks` are the labeled values of the y axis; the last one is its maximum.
 pub fn curves(
-    scale: Scale,
+    scale: TimeAxis,
     step: Micros,
     height: f64,
     marks: &[(f64, String)],
-    measure: Measure,
-    curves: &[Curve],
+    measure: AxisScaleFn,
+    curves: &[ChartSeries],
 ) -> String {
     let top = marks.last().map_or(1.0, |(value, _)| *value);
     let y = |value: f64| 6.0 + (height - 6.0) * (1.0 - measure(value, top).clamp(0.0, 1.0));
     let mut svg = format!("<svg viewBox=\"0 0 {WIDTH} {:.0}\" role=img>{}", height + AXIS, scale.axis(height));
-    for (value, words) in marks {
+    for (value, label) in marks {
         let y = y(*value);
         let _ = write!(
             svg,
@@ -127,15 +131,15 @@ pub fn curves(
             WIDTH - RIGHT,
             LEFT - 8.0,
             y + 4.0,
-            escaped(words)
+            escape_html(label)
         );
     }
     for curve in curves {
-        // A curve has holes where there is no value.
+        // A series is interrupted where its value is NaN.
         for run in curve.values.iter().enumerate().collect::<Vec<_>>().split(|(_, value)| value.is_nan()) {
             let mut points = String::new();
             for (at, value) in run {
-                // A value stands in the middle of its step.
+                // Each value is drawn in the middle of its time step.
                 let x = scale.x(*at as Micros * step + step / 2);
                 let _ = write!(points, "{x:.1},{:.1} ", y(**value));
             }
@@ -149,16 +153,17 @@ pub fn curves(
     svg + "</svg>"
 }
 
+/// Scales a value linearly to a height between 0 and 1.
 pub fn linear(value: f64, top: f64) -> f64 {
     value / top
 }
 
-/// From 1 on.
+/// Scales a value logarithmically to a height between 0 and 1. The axis starts at 1.
 pub fn logarithmic(value: f64, top: f64) -> f64 {
     value.max(1.0).ln() / top.max(2.0).ln()
 }
 
-/// Marks for a linear axis: a round number that nothing is above, its half, and nothing.
+/// Returns the ticks of a linear axis: zero, a round maximum of at least `most`, and half of that.
 pub fn round_marks(most: f64) -> Vec<(f64, String)> {
     let size = 10_f64.powf(most.max(1.0).log10().floor());
     let top = [1.0, 2.0, 5.0, 10.0].into_iter().map(|part| part * size).find(|top| *top >= most).unwrap_or(most);
@@ -173,10 +178,10 @@ mod tests {
     fn marks_and_scales() {
         assert_eq!(round_marks(37.0).last().map(|mark| mark.0), Some(50.0));
         assert_eq!(round_marks(0.0).last().map(|mark| mark.0), Some(1.0));
-        let scale = Scale { end: 60_000_000 };
+        let scale = TimeAxis { end: 60_000_000 };
         assert!((scale.x(60_000_000) - (WIDTH - RIGHT)).abs() < 0.01 && (scale.x(0) - LEFT).abs() < 0.01);
-        assert_eq!((scale.step(), Scale { end: 3_600_000_000 }.step()), (5, 300));
+        assert_eq!((scale.step(), TimeAxis { end: 3_600_000_000 }.step()), (5, 300));
         assert!((logarithmic(1_000.0, 1_000_000.0) - 0.5).abs() < 0.01);
-        assert_eq!(escaped("<a href='x'>&\""), "&lt;a href=&#39;x&#39;&gt;&amp;&quot;");
+        assert_eq!(escape_html("<a href='x'>&\""), "&lt;a href=&#39;x&#39;&gt;&amp;&quot;");
     }
 }

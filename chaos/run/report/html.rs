@@ -1,11 +1,11 @@
-//! The page: one file, nothing fetched from anywhere. The answer comes first, then the story, then the details.
+//! Renders the report as one self-contained HTML page: the verdict first, then the timeline, then the details.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use super::chart::{self, Bar, Curve, Scale, escaped};
-use super::{Moment, Report, STEP, quantile, time};
-use crate::run::history::{Micros, Seat};
+use super::chart::{self, ChartSeries, TimeAxis, TimelineBar, escape_html};
+use super::{BUCKET_US, PerSecondStats, RunReport, format_micros, quantile};
+use crate::run::history::{LeadershipSample, Micros};
 
 const STYLE: &str = "
 :root { color-scheme: light dark; --text: #1d2733; --soft: #5b6876; --line: #d9dfe6; --back: #fff; --card: #f5f7f9; --good: #1a7f4b;
@@ -29,31 +29,32 @@ svg { width: 100%; height: auto; display: block; } svg text { fill: var(--text);
 .key { display: inline-block; width: 12px; height: 12px; border-radius: 3px; margin: 0 5px -1px 14px; }
 summary { cursor: pointer; color: var(--soft); }";
 
-pub fn page(report: &Report) -> String {
+/// Renders the HTML page for a report.
+pub fn page(report: &RunReport) -> String {
     let title = &report.title;
     let mut page = format!(
         "<!doctype html><html lang=en><head><meta charset=utf-8><meta name=viewport content=\"width=device-width\">\
          <title>{} · {}</title><style>{STYLE}</style></head><body>",
-        escaped(&title.scenario),
-        if report.is_broken() {
-            "laws are broken"
-        } else if report.holds() {
-            "every law holds"
+        escape_html(&title.scenario),
+        if report.has_violations() {
+            "checks failed"
+        } else if report.passed() {
+            "all checks passed"
         } else {
-            "not all is known"
+            "inconclusive"
         }
     );
     head(&mut page, report);
-    laws(&mut page, report);
-    story(&mut page, report);
+    write_verdicts(&mut page, report);
+    write_timeline(&mut page, report);
     gaps(&mut page, report);
     details(&mut page, report);
     page + "</body></html>\n"
 }
 
-fn head(page: &mut String, report: &Report) {
+fn head(page: &mut String, report: &RunReport) {
     let (title, figures) = (&report.title, &report.figures);
-    let broken = report.verdicts.iter().filter(|verdict| verdict.is_broken()).count();
+    let broken = report.verdicts.iter().filter(|verdict| verdict.has_violations()).count();
     let nodes = match title.nodes {
         0 => String::new(),
         1 => " and one node".to_owned(),
@@ -62,116 +63,124 @@ fn head(page: &mut String, report: &Report) {
     let _ = write!(
         page,
         "<h1>Chaos: {}</h1><p>{}.</p><p class=soft>{} masters{nodes}, target <b>{}</b>, seed {}. Faults went on for {}.</p>",
-        escaped(&title.scenario),
-        escaped(&title.about),
+        escape_html(&title.scenario),
+        escape_html(&title.about),
         title.masters.len(),
-        escaped(&title.target),
+        escape_html(&title.target),
         title.seed,
-        time(report.healed.saturating_sub(report.faults_from)),
+        format_micros(report.healed.saturating_sub(report.faults_from)),
     );
     let _ = match broken {
-        0 if !report.holds() => write!(
-            page,
-            "<p class=\"verdict open\">? No law is seen to be broken, but not all could be judged to the end.</p>"
-        ),
+        0 if !report.passed() => {
+            write!(page, "<p class=\"verdict open\">? No violation was found, but some checks were inconclusive.</p>")
+        }
         0 => write!(
             page,
-            "<p class=\"verdict good\">✓ Every law holds: nothing acknowledged was lost, and the cluster healed.</p>"
+            "<p class=\"verdict good\">✓ All checks passed: nothing acknowledged was lost, and the cluster healed.</p>"
         ),
-        1 => write!(page, "<p class=\"verdict bad\">✗ One law is broken.</p>"),
-        many => write!(page, "<p class=\"verdict bad\">✗ {many} laws are broken.</p>"),
+        1 => write!(page, "<p class=\"verdict bad\">✗ One check failed.</p>"),
+        many => write!(page, "<p class=\"verdict bad\">✗ {many} checks failed.</p>"),
     };
-    if let Some(lines) = report.application_figures() {
-        page.extend(lines.iter().map(|line| format!("<p>{}</p>", escaped(line))));
+    if let Some(lines) = report.application_summary() {
+        page.extend(lines.iter().map(|line| format!("<p>{}</p>", escape_html(line))));
         return;
     }
     let gaps: Vec<Micros> = sorted_gaps(report);
     let tiles = [
         (report.faults.len().to_string(), "faults"),
         (figures.acknowledged_writes.to_string(), "writes acknowledged"),
-        (figures.answered_reads.to_string(), "reads answered"),
+        (figures.answered_reads.to_string(), "successful reads"),
         (format!("{} / {}", figures.failed, figures.unknown), "calls failed / outcome unknown"),
-        (format!("{} / {}", time(figures.p50), time(figures.p99)), "time of a call, p50 / p99"),
-        (format!("{:.2} %", figures.available), "available while faults went on"),
-        (time(figures.longest_gap), "longest without an accepted write"),
+        (format!("{} / {}", format_micros(figures.p50), format_micros(figures.p99)), "request latency, p50 / p99"),
+        (format!("{:.2} %", figures.available), "available during faults"),
+        (format_micros(figures.longest_gap), "longest without an accepted write"),
         (
-            if gaps.is_empty() { "–".to_owned() } else { time(quantile(&gaps, 0.5)) },
+            if gaps.is_empty() { "–".to_owned() } else { format_micros(quantile(&gaps, 0.5)) },
             "gap when the leader is hit, median",
         ),
         (figures.leader_changes.to_string(), "changes of leader"),
     ];
     page.push_str("<div class=tiles>");
-    for (value, words) in tiles {
-        let _ = write!(page, "<div class=tile><b>{value}</b><span>{words}</span></div>");
+    for (value, label) in tiles {
+        let _ = write!(page, "<div class=tile><b>{value}</b><span>{label}</span></div>");
     }
     page.push_str("</div>");
 }
 
-fn sorted_gaps(report: &Report) -> Vec<Micros> {
+fn sorted_gaps(report: &RunReport) -> Vec<Micros> {
     let mut gaps: Vec<Micros> = report.gaps.iter().filter_map(|gap| gap.gap).collect();
     gaps.sort_unstable();
     gaps
 }
 
-fn laws(page: &mut String, report: &Report) {
-    page.push_str("<h2>What must hold</h2><table><tr><th></th><th>Law</th><th>Judged by</th></tr>");
+fn write_verdicts(page: &mut String, report: &RunReport) {
+    page.push_str("<h2>Checks</h2><table><tr><th></th><th>Property</th><th>Checked</th></tr>");
     for verdict in &report.verdicts {
         let (class, sign) = match verdict.checked {
-            _ if verdict.is_broken() => ("bad", "✗ broken"),
-            _ if !verdict.holds() => ("open", "? unknown"),
-            0 => ("soft", "– nothing to judge"),
+            _ if verdict.has_violations() => ("bad", "✗ broken"),
+            _ if !verdict.passed() => ("open", "? unknown"),
+            0 => ("soft", "– nothing to check"),
             _ => ("good", "✓ holds"),
         };
-        let _ =
-            write!(page, "<tr><td class={class} style=\"white-space:nowrap\">{sign}</td><td>{}", escaped(verdict.law));
+        let _ = write!(
+            page,
+            "<tr><td class={class} style=\"white-space:nowrap\">{sign}</td><td>{}",
+            escape_html(verdict.checker)
+        );
         for broken in &verdict.broken {
-            let _ = write!(page, "<br><span class=bad>{}</span>", escaped(broken));
+            let _ = write!(page, "<br><span class=bad>{}</span>", escape_html(broken));
         }
         for unknown in &verdict.unknown {
-            let _ = write!(page, "<br><span class=open>{}</span>", escaped(unknown));
+            let _ = write!(page, "<br><span class=open>{}</span>", escape_html(unknown));
         }
         let _ = write!(page, "</td><td class=soft>{} {}</td></tr>", verdict.checked, verdict.unit);
     }
     page.push_str("</table>");
 }
 
-/// What masters said of themselves, as times in lanes.
-fn seats(report: &Report) -> Vec<(String, Vec<Bar>)> {
-    let mut lanes: BTreeMap<&str, Vec<&Seat>> =
+/// Returns one timeline lane per master with its leadership status.
+fn leadership_lanes(report: &RunReport) -> Vec<(String, Vec<TimelineBar>)> {
+    let mut lanes: BTreeMap<&str, Vec<&LeadershipSample>> =
         report.title.masters.iter().map(|name| (name.as_str(), Vec::new())).collect();
-    for seat in &report.seats {
-        lanes.entry(&seat.master).or_default().push(seat);
+    for sample in &report.leadership {
+        lanes.entry(&sample.master).or_default().push(sample);
     }
-    let bar = |seat: &Seat, to: Micros| {
-        let (class, words) = match (seat.answers, seat.leads) {
+    let bar = |sample: &LeadershipSample, to: Micros| {
+        let (class, label) = match (sample.reachable, sample.leads) {
             (false, _) => ("away", "does not answer".to_owned()),
-            (true, true) => ("leads", format!("leads in term {}", seat.term)),
-            (true, false) => ("serves", format!("follows in term {}", seat.term)),
+            (true, true) => ("leads", format!("leads in term {}", sample.term)),
+            (true, false) => ("serves", format!("follows in term {}", sample.term)),
         };
-        let words = format!("{}: {words}, {} to {}", seat.master, time(seat.at), time(to));
-        Bar { from: seat.at, to, class, words }
+        let label = format!("{}: {label}, {} to {}", sample.master, format_micros(sample.at), format_micros(to));
+        TimelineBar { from: sample.at, to, class, tooltip: label }
     };
     lanes
         .into_iter()
-        .map(|(name, seats)| {
-            let ends = seats.iter().skip(1).map(|seat| seat.at).chain(std::iter::once(report.ended));
-            (name.to_owned(), seats.iter().zip(ends).map(|(seat, to)| bar(seat, to)).collect())
+        .map(|(name, samples)| {
+            let ends = samples.iter().skip(1).map(|sample| sample.at).chain(std::iter::once(report.ended));
+            (name.to_owned(), samples.iter().zip(ends).map(|(sample, to)| bar(sample, to)).collect())
         })
         .collect()
 }
 
-fn faults(report: &Report) -> Vec<(String, Vec<Bar>)> {
-    let mut lanes: BTreeMap<&str, Vec<Bar>> = BTreeMap::new();
+fn faults(report: &RunReport) -> Vec<(String, Vec<TimelineBar>)> {
+    let mut lanes: BTreeMap<&str, Vec<TimelineBar>> = BTreeMap::new();
     for fault in &report.faults {
         let to = fault.ended.unwrap_or(report.ended);
-        let words = format!("{}: {}, {} to {}", fault.nemesis, fault.what, time(fault.begun), time(to));
-        lanes.entry(fault.nemesis).or_default().push(Bar { from: fault.begun, to, class: "fault", words });
+        let label =
+            format!("{}: {}, {} to {}", fault.nemesis, fault.what, format_micros(fault.begun), format_micros(to));
+        lanes.entry(fault.nemesis).or_default().push(TimelineBar {
+            from: fault.begun,
+            to,
+            class: "fault",
+            tooltip: label,
+        });
     }
     lanes.into_iter().map(|(name, bars)| (name.to_owned(), bars)).collect()
 }
 
-fn story(page: &mut String, report: &Report) {
-    let scale = Scale { end: report.ended };
+fn write_timeline(page: &mut String, report: &RunReport) {
+    let scale = TimeAxis { end: report.ended };
     page.push_str(
         "<h2>What happened</h2><p class=soft>Minutes and seconds from the beginning; point at a bar to read more. \
          <span class=key style=\"background:var(--fault)\"></span>fault \
@@ -181,11 +190,11 @@ fn story(page: &mut String, report: &Report) {
          <span class=key style=\"background:var(--bad)\"></span>no write accepted</p>",
     );
     let mut lanes = faults(report);
-    lanes.extend(seats(report));
-    let gap = |gap: &super::Gap| {
+    lanes.extend(leadership_lanes(report));
+    let gap = |gap: &super::WriteGap| {
         let length = gap.gap.unwrap_or(report.ended.saturating_sub(gap.at));
-        let words = format!("no write was accepted for {} after: {}", time(length), gap.what);
-        Bar { from: gap.at, to: gap.at + length, class: "gap", words }
+        let label = format!("no write was accepted for {} after: {}", format_micros(length), gap.what);
+        TimelineBar { from: gap.at, to: gap.at + length, class: "gap", tooltip: label }
     };
     lanes.push(("no writes".to_owned(), report.gaps.iter().map(gap).collect()));
     page.push_str(&chart::lanes(scale, &lanes));
@@ -195,32 +204,34 @@ fn story(page: &mut String, report: &Report) {
          <span class=key style=\"background:var(--bad)\"></span>failed <span class=key style=\"background:var(--second)\"></span>outcome \
          unknown</p>",
     );
-    let of = |value: fn(&Moment) -> usize| -> Vec<f64> { report.moments.iter().map(|one| value(one) as f64).collect() };
-    let curve = |name, class, values| Curve { name, class, values };
+    let of = |value: fn(&PerSecondStats) -> usize| -> Vec<f64> {
+        report.moments.iter().map(|one| value(one) as f64).collect()
+    };
+    let curve = |name, class, values| ChartSeries { name, class, values };
     let rates = [
         curve("answered", "answered", of(|one| one.answered + one.refused)),
         curve("failed", "failed", of(|one| one.failed)),
         curve("unknown", "unknown", of(|one| one.unknown)),
     ];
     let most = rates.iter().flat_map(|curve| curve.values.iter().copied()).fold(1.0, f64::max);
-    page.push_str(&chart::curves(scale, STEP, 150.0, &chart::round_marks(most), chart::linear, &rates));
+    page.push_str(&chart::curves(scale, BUCKET_US, 150.0, &chart::round_marks(most), chart::linear, &rates));
 
     page.push_str(
-        "<h2>Time of a call</h2><p class=soft><span class=key style=\"background:var(--leads)\"></span>half of the answers came \
+        "<h2>Request latency</h2><p class=soft><span class=key style=\"background:var(--leads)\"></span>half of the answers came \
          within this <span class=key style=\"background:var(--bad)\"></span>99 of 100 did</p>",
     );
-    let ms = |value: fn(&Moment) -> Micros| -> Vec<f64> {
+    let ms = |value: fn(&PerSecondStats) -> Micros| -> Vec<f64> {
         // In tenths of a millisecond, so that the scale begins at 0.1 ms.
         let tenths = |one| if value(one) == 0 { f64::NAN } else { value(one) as f64 / 100.0 };
         report.moments.iter().map(tenths).collect()
     };
     let times = [curve("p50", "p50", ms(|one| one.p50)), curve("p99", "p99", ms(|one| one.p99))];
     let marks = [(10.0, "1 ms"), (100.0, "10 ms"), (1_000.0, "100 ms"), (10_000.0, "1 s"), (100_000.0, "10 s")];
-    let marks = marks.map(|(value, words)| (value, words.to_owned()));
-    page.push_str(&chart::curves(scale, STEP, 150.0, &marks, chart::logarithmic, &times));
+    let marks = marks.map(|(value, label)| (value, label.to_owned()));
+    page.push_str(&chart::curves(scale, BUCKET_US, 150.0, &marks, chart::logarithmic, &times));
 }
 
-fn gaps(page: &mut String, report: &Report) {
+fn gaps(page: &mut String, report: &RunReport) {
     if report.gaps.is_empty() {
         return;
     }
@@ -231,24 +242,24 @@ fn gaps(page: &mut String, report: &Report) {
          p99 {}, longest {}. Other faults may have been at work at the same time.</p>\
          <details><summary>each of them</summary><table><tr><th>At</th><th>Nemesis</th><th>What</th><th>Gap</th></tr>",
         report.gaps.len(),
-        time(quantile(&gaps, 0.5)),
-        time(quantile(&gaps, 0.99)),
-        time(gaps.last().copied().unwrap_or_default()),
+        format_micros(quantile(&gaps, 0.5)),
+        format_micros(quantile(&gaps, 0.99)),
+        format_micros(gaps.last().copied().unwrap_or_default()),
     );
     for gap in &report.gaps {
-        let length = gap.gap.map_or("no write came after it".to_owned(), time);
+        let length = gap.gap.map_or("no write came after it".to_owned(), format_micros);
         let _ = write!(
             page,
             "<tr><td class=number>{}</td><td>{}</td><td>{}</td><td class=number>{length}</td></tr>",
-            time(gap.at),
+            format_micros(gap.at),
             gap.nemesis,
-            escaped(&gap.what)
+            escape_html(&gap.what)
         );
     }
     page.push_str("</table></details>");
 }
 
-fn details(page: &mut String, report: &Report) {
+fn details(page: &mut String, report: &RunReport) {
     let title = &report.title;
     let table = |page: &mut String, name: &str, rows: &[(String, String)]| {
         let _ = write!(page, "<h2>{name}</h2><table>");
@@ -256,8 +267,8 @@ fn details(page: &mut String, report: &Report) {
             let _ = write!(
                 page,
                 "<tr><td style=\"white-space:nowrap\"><b>{}</b></td><td>{}</td></tr>",
-                escaped(name),
-                escaped(about)
+                escape_html(name),
+                escape_html(about)
             );
         }
         page.push_str("</table>");
@@ -267,22 +278,22 @@ fn details(page: &mut String, report: &Report) {
         table(page, "What was done to the cluster", &title.nemeses);
         page.push_str("<details><summary>every fault</summary><table><tr><th>From</th><th>For</th><th>Nemesis</th><th>What</th></tr>");
         for fault in &report.faults {
-            let lasted = fault.ended.map_or("to the end".to_owned(), |ended| time(ended - fault.begun));
+            let lasted = fault.ended.map_or("to the end".to_owned(), |ended| format_micros(ended - fault.begun));
             let _ = write!(
                 page,
                 "<tr><td class=number>{}</td><td class=number>{lasted}</td><td>{}</td><td>{}</td></tr>",
-                time(fault.begun),
+                format_micros(fault.begun),
                 fault.nemesis,
-                escaped(&fault.what)
+                escape_html(&fault.what)
             );
         }
         page.push_str("</table></details>");
     }
     let _ = write!(
         page,
-        "<h2>Again</h2><p><code>{}</code></p><p class=soft>A seed decides which faults strike whom and when; what the cluster \
+        "<h2>Reproduce</h2><p><code>{}</code></p><p class=soft>A seed decides the faults, their victims and their times; what the cluster \
          makes of it depends on the moment too. Every call of every client is in <code>history.jsonl</code>, these figures in \
          <code>report.json</code>.</p>",
-        escaped(&title.repeat)
+        escape_html(&title.repeat)
     );
 }

@@ -1,5 +1,4 @@
-//! What a run was, in figures: for a reader who was not there (HTML), for programs (JSON), and every operation (a line of JSON
-//! each).
+//! The report of a chaos run: an HTML page for people, JSON for programs, and one JSON line per operation.
 
 mod chart;
 mod html;
@@ -11,54 +10,55 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde::Serialize;
 
-use super::history::{Fault, Micros, Operation, Outcome, Record, Seat};
-use super::laws::{self, Verdict};
+use super::checkers::{self, CheckerVerdict};
+use super::history::{LeadershipSample, Micros, OperationOutcome, RecordedFault, RecordedOperation, RunRecord};
 
-/// A longer time without an accepted write counts as an outage.
-const OUTAGE: Micros = 500_000;
-/// The parts of time that the curves are made of.
-const STEP: Micros = 1_000_000;
+/// Time without an accepted write above which the cluster counts as unavailable, in microseconds.
+const OUTAGE_THRESHOLD_US: Micros = 500_000;
+/// Width of the time buckets in the charts, in microseconds.
+const BUCKET_US: Micros = 1_000_000;
 
-/// What the run was.
+/// The scenario, target and seed of a run, shown at the top of its report.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Title {
+pub struct RunDescription {
     pub scenario: String,
     pub about: String,
     pub target: String,
     pub seed: u64,
     pub masters: Vec<String>,
     pub nodes: usize,
-    /// With what they do.
+    /// Name and description of each nemesis.
     pub nemeses: Vec<(String, String)>,
     pub workloads: Vec<(String, String)>,
-    /// The command that does it again.
+    /// The command line that repeats the run.
     pub repeat: String,
 }
 
-/// One second.
+/// Request counts and latencies during one second of a run.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Moment {
+pub struct PerSecondStats {
     pub answered: usize,
     pub refused: usize,
     pub failed: usize,
     pub unknown: usize,
-    /// Of answered calls, in microseconds; 0: there were none.
+    /// Median latency of the successful requests, in microseconds, or 0 if there were none.
     pub p50: Micros,
     pub p99: Micros,
 }
 
-/// How long no write was accepted around a fault that hit the leader.
+/// The time without accepted writes around a fault that affected the leader.
 #[derive(Clone, Debug, Serialize)]
-pub struct Gap {
+pub struct WriteGap {
     pub nemesis: &'static str,
     pub what: String,
     pub at: Micros,
-    /// Between two accepted writes; none: there was no other one.
+    /// Time between two consecutive accepted writes, or `None` if no later write was accepted.
     pub gap: Option<Micros>,
 }
 
+/// Request counts, latency and availability over a whole run.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Figures {
+pub struct RunStatistics {
     pub operations: usize,
     pub acknowledged_writes: usize,
     pub answered_reads: usize,
@@ -68,70 +68,72 @@ pub struct Figures {
     pub writes_per_second: f64,
     pub p50: Micros,
     pub p99: Micros,
-    /// The longest time without an accepted write while faults were possible.
+    /// The longest time without an accepted write during the fault phase.
     pub longest_gap: Micros,
-    /// How much of the time with faults was no part of an outage, in percent.
+    /// Percentage of the fault phase that was not part of an outage.
     pub available: f64,
     pub leader_changes: usize,
     pub moves_of_followers: usize,
 }
 
+/// The results of a chaos run: checker verdicts, statistics, faults and leadership.
 #[derive(Debug, Serialize)]
-pub struct Report {
-    pub title: Title,
-    pub verdicts: Vec<Verdict>,
-    pub figures: Figures,
-    pub gaps: Vec<Gap>,
-    pub faults: Vec<Fault>,
-    pub seats: Vec<Seat>,
-    pub moments: Vec<Moment>,
+pub struct RunReport {
+    pub title: RunDescription,
+    pub verdicts: Vec<CheckerVerdict>,
+    pub figures: RunStatistics,
+    pub gaps: Vec<WriteGap>,
+    pub faults: Vec<RecordedFault>,
+    #[serde(rename = "seats")]
+    pub leadership: Vec<LeadershipSample>,
+    pub moments: Vec<PerSecondStats>,
     pub faults_from: Micros,
     pub healed: Micros,
     pub ended: Micros,
     #[serde(skip)]
-    operations: Vec<Operation>,
-    /// All else that was seen: followers, pods, what masters and engines showed at rest.
+    operations: Vec<RecordedOperation>,
+    /// The rest of the recorded data: watch events, pod observations and the final state.
     #[serde(skip)]
-    record: Record,
+    record: RunRecord,
 }
 
-/// The smallest value that at least this part of all is not above.
+/// Returns the quantile `part` (0 to 1) of sorted values by the nearest-rank method, or 0 if there are none.
 pub fn quantile(sorted: &[Micros], part: f64) -> Micros {
     let rank = (part * sorted.len() as f64).ceil() as usize;
     sorted.get(rank.saturating_sub(1)).copied().unwrap_or_default()
 }
 
-/// Ends of acknowledged writes, in order.
-fn accepted(operations: &[Operation]) -> Vec<Micros> {
+/// Returns the end times of the acknowledged writes, sorted.
+fn write_ack_times(operations: &[RecordedOperation]) -> Vec<Micros> {
     let mut ends: Vec<Micros> =
         operations.iter().filter(|one| one.is_acknowledged_write()).filter_map(|one| one.ended).collect();
     ends.sort_unstable();
     ends
 }
 
-/// A gap that a fault made begins within this.
-const BEGINS_WITHIN: Micros = 2_000_000;
+/// A write gap is attributed to a fault if it begins within this many microseconds of it.
+const GAP_ATTRIBUTION_WINDOW_US: Micros = 2_000_000;
 
-/// The longest time between two accepted writes that follow each other, of those that a fault at this time may have made. None:
-/// no write was accepted any more.
-pub fn gap_at(operations: &[Operation], at: Micros) -> Option<Micros> {
-    let ends = accepted(operations);
-    let near = ends.windows(2).filter(|pair| pair[1] > at && pair[0] < at + BEGINS_WITHIN);
+/// Returns the longest gap between consecutive accepted writes that a fault at time `at` may have caused, or `None` if
+/// no later write was accepted.
+pub fn gap_at(operations: &[RecordedOperation], at: Micros) -> Option<Micros> {
+    let ends = write_ack_times(operations);
+    let near = ends.windows(2).filter(|pair| pair[1] > at && pair[0] < at + GAP_ATTRIBUTION_WINDOW_US);
     near.map(|pair| pair[1] - pair[0]).max()
 }
 
-fn moments(record: &Record) -> Vec<Moment> {
-    let count = usize::try_from(record.ended / STEP + 1).unwrap_or(1);
-    let mut moments = vec![Moment::default(); count];
+fn per_second_stats(record: &RunRecord) -> Vec<PerSecondStats> {
+    let count = usize::try_from(record.ended / BUCKET_US + 1).unwrap_or(1);
+    let mut moments = vec![PerSecondStats::default(); count];
     let mut times: Vec<Vec<Micros>> = vec![Vec::new(); count];
     for one in &record.operations {
         let Some(ended) = one.ended else { continue };
-        let at = usize::try_from(ended / STEP).unwrap_or(usize::MAX);
+        let at = usize::try_from(ended / BUCKET_US).unwrap_or(usize::MAX);
         let Some(moment) = moments.get_mut(at) else { continue };
         match &one.outcome {
-            Outcome::Refused(_) => moment.refused += 1,
-            Outcome::Failed(_) => moment.failed += 1,
-            Outcome::Unknown(_) => moment.unknown += 1,
+            OperationOutcome::Rejected(_) => moment.refused += 1,
+            OperationOutcome::Failed(_) => moment.failed += 1,
+            OperationOutcome::Unknown(_) => moment.unknown += 1,
             _ => {
                 moment.answered += 1;
                 times[at].push(ended - one.begun);
@@ -145,25 +147,25 @@ fn moments(record: &Record) -> Vec<Moment> {
     moments
 }
 
-/// When another master led than before.
-pub fn leader_changes(seats: &[Seat]) -> Vec<Micros> {
+/// Returns the times at which a different master became leader.
+pub fn leader_changes(samples: &[LeadershipSample]) -> Vec<Micros> {
     let mut last: Option<(&str, u64)> = None;
     let mut changes = Vec::new();
-    for seat in seats.iter().filter(|seat| seat.leads) {
-        if last.is_some_and(|(master, term)| term < seat.term && master != seat.master) {
-            changes.push(seat.at);
+    for sample in samples.iter().filter(|sample| sample.leads) {
+        if last.is_some_and(|(master, term)| term < sample.term && master != sample.master) {
+            changes.push(sample.at);
         }
-        if last.is_none_or(|(_, term)| term < seat.term) {
-            last = Some((&seat.master, seat.term));
+        if last.is_none_or(|(_, term)| term < sample.term) {
+            last = Some((&sample.master, sample.term));
         }
     }
     changes
 }
 
-fn figures(record: &Record) -> Figures {
+fn compute_statistics(record: &RunRecord) -> RunStatistics {
     let operations = &record.operations;
-    let ends = accepted(operations);
-    let count = |check: &dyn Fn(&Operation) -> bool| operations.iter().filter(|one| check(one)).count();
+    let ends = write_ack_times(operations);
+    let count = |check: &dyn Fn(&RecordedOperation) -> bool| operations.iter().filter(|one| check(one)).count();
     let mut times: Vec<Micros> =
         operations.iter().filter(|one| one.outcome.is_ok()).filter_map(|one| Some(one.ended? - one.begun)).collect();
     times.sort_unstable();
@@ -171,27 +173,27 @@ fn figures(record: &Record) -> Figures {
     let inside = ends.iter().copied().filter(|end| (from..to).contains(end));
     let edges: Vec<Micros> = std::iter::once(from).chain(inside).chain(std::iter::once(to)).collect();
     let gaps: Vec<Micros> = edges.windows(2).map(|pair| pair[1] - pair[0]).collect();
-    let out: Micros = gaps.iter().filter(|gap| **gap > OUTAGE).sum();
+    let out: Micros = gaps.iter().filter(|gap| **gap > OUTAGE_THRESHOLD_US).sum();
     let time = (to - from).max(1) as f64;
-    Figures {
+    RunStatistics {
         operations: operations.len(),
         acknowledged_writes: ends.len(),
         answered_reads: count(&|one| !one.call.is_write() && one.outcome.is_ok()),
-        refused: count(&|one| matches!(one.outcome, Outcome::Refused(_))),
-        failed: count(&|one| matches!(one.outcome, Outcome::Failed(_))),
-        unknown: count(&Operation::is_unknown),
+        refused: count(&|one| matches!(one.outcome, OperationOutcome::Rejected(_))),
+        failed: count(&|one| matches!(one.outcome, OperationOutcome::Failed(_))),
+        unknown: count(&RecordedOperation::is_unknown),
         writes_per_second: ends.len() as f64 / (record.ended.max(1) as f64 / 1e6),
         p50: quantile(&times, 0.5),
         p99: quantile(&times, 0.99),
         longest_gap: gaps.into_iter().max().unwrap_or_default(),
         available: 100.0 * (1.0 - out as f64 / time),
-        leader_changes: leader_changes(&record.seats).len(),
+        leader_changes: leader_changes(&record.leadership).len(),
         moves_of_followers: record.followers.values().map(|one| one.moves).sum(),
     }
 }
 
-/// For people: `730 ms`, `1.2 s`.
-pub fn time(micros: Micros) -> String {
+/// Formats a duration for people, such as `730 ms` or `1.2 s`.
+pub fn format_micros(micros: Micros) -> String {
     match micros {
         0..1_000 => format!("{micros} µs"),
         1_000..10_000 => format!("{:.1} ms", micros as f64 / 1e3),
@@ -200,12 +202,13 @@ pub fn time(micros: Micros) -> String {
     }
 }
 
-impl Report {
-    pub fn of(title: Title, mut record: Record) -> Self {
-        let verdicts = laws::judge(&record);
+impl RunReport {
+    /// Runs all checkers on the record and computes the statistics.
+    pub fn new(title: RunDescription, mut record: RunRecord) -> Self {
+        let verdicts = checkers::check_all(&record);
         let hits = record.faults.iter().filter(|fault| fault.leader);
         let gaps = hits
-            .map(|fault| Gap {
+            .map(|fault| WriteGap {
                 nemesis: fault.nemesis,
                 what: fault.what.clone(),
                 at: fault.begun,
@@ -215,11 +218,11 @@ impl Report {
         Self {
             title,
             verdicts,
-            figures: figures(&record),
+            figures: compute_statistics(&record),
             gaps,
-            moments: moments(&record),
+            moments: per_second_stats(&record),
             faults: record.faults.clone(),
-            seats: record.seats.clone(),
+            leadership: record.leadership.clone(),
             faults_from: record.faults_from,
             healed: record.healed,
             ended: record.ended,
@@ -228,16 +231,20 @@ impl Report {
         }
     }
 
-    pub fn holds(&self) -> bool {
-        self.verdicts.iter().all(Verdict::holds)
+    /// Returns whether every checker passed.
+    pub fn passed(&self) -> bool {
+        self.verdicts.iter().all(CheckerVerdict::passed)
     }
 
-    pub fn is_broken(&self) -> bool {
-        self.verdicts.iter().any(Verdict::is_broken)
+    /// Returns whether any checker found a violation.
+    pub fn has_violations(&self) -> bool {
+        self.verdicts.iter().any(CheckerVerdict::has_violations)
     }
 
+    /// Writes `report.json`, `report.html`, `record.json` and `history.jsonl` into `directory`.
+    ///
     /// # Errors
-    /// When a file cannot be written.
+    /// Fails if a file cannot be written.
     pub fn write(&self, directory: &Path) -> Result<()> {
         let write = |name: &str, text: &[u8]| {
             let path = directory.join(name);
@@ -255,52 +262,53 @@ impl Report {
         history.flush().with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// The results of a stability scenario. It has no clients of the API, so these lines replace the other figures.
-    fn application_figures(&self) -> Option<Vec<String>> {
+    /// Returns the summary lines of a stability scenario. It has no API clients, so they replace the request
+    /// statistics.
+    fn application_summary(&self) -> Option<Vec<String>> {
         let mut lines = self.record.applications.as_ref()?.summary();
         lines.extend(self.record.failover.iter().flat_map(|failover| failover.summary()));
         Some(lines)
     }
 
-    /// For a terminal.
+    /// Returns a plain-text summary for the terminal.
     pub fn summary(&self) -> String {
         let figures = &self.figures;
         let mut text = String::new();
         for verdict in &self.verdicts {
-            let word = if verdict.is_broken() {
+            let word = if verdict.has_violations() {
                 "BROKEN"
-            } else if !verdict.holds() {
+            } else if !verdict.passed() {
                 "UNKNOWN"
             } else if verdict.checked == 0 {
                 "-"
             } else {
                 "holds"
             };
-            let _ = writeln!(text, "{word:<7} {} ({} {})", verdict.law, verdict.checked, verdict.unit);
+            let _ = writeln!(text, "{word:<7} {} ({} {})", verdict.checker, verdict.checked, verdict.unit);
             for what in verdict.broken.iter().chain(&verdict.unknown) {
                 let _ = writeln!(text, "        {what}");
             }
         }
-        if let Some(lines) = self.application_figures() {
+        if let Some(lines) = self.application_summary() {
             return text + &lines.join("\n") + "\n";
         }
         let _ = writeln!(
             text,
-            "{} faults; {} calls, {} writes acknowledged, {} refused, {} failed, {} unknown; p50 {}, p99 {}",
+            "{} faults; {} calls, {} writes acknowledged, {} rejected, {} failed, {} unknown; p50 {}, p99 {}",
             self.faults.len(),
             figures.operations,
             figures.acknowledged_writes,
             figures.refused,
             figures.failed,
             figures.unknown,
-            time(figures.p50),
-            time(figures.p99)
+            format_micros(figures.p50),
+            format_micros(figures.p99)
         );
         let _ = writeln!(
             text,
             "available {:.2} % of the time with faults; longest without an accepted write {}; {} changes of leader",
             figures.available,
-            time(figures.longest_gap),
+            format_micros(figures.longest_gap),
             figures.leader_changes
         );
         text
@@ -310,32 +318,32 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::history::Call;
+    use crate::run::history::OperationRequest;
 
-    fn write(begun: Micros, ended: Micros, outcome: Outcome) -> Operation {
-        Operation {
+    fn write(begun: Micros, ended: Micros, outcome: OperationOutcome) -> RecordedOperation {
+        RecordedOperation {
             workload: "set",
             client: "c".into(),
             on: "m".into(),
             object: "o".into(),
-            call: Call::Create("x".into()),
+            call: OperationRequest::Create("x".into()),
             begun,
             ended: Some(ended),
             outcome,
         }
     }
 
-    fn record() -> Record {
-        let done = || Outcome::Done(1);
+    fn record() -> RunRecord {
+        let done = || OperationOutcome::Done(1);
         let operations = vec![
             write(0, 1_000, done()),
-            // Under way when the fault struck: its answer came after.
+            // In flight when the fault was injected; the response came later.
             write(900_000, 1_100_000, done()),
-            write(1_050_000, 1_200_000, Outcome::Failed("no".into())),
+            write(1_050_000, 1_200_000, OperationOutcome::Failed("no".into())),
             write(1_300_000, 2_100_000, done()),
-            write(2_200_000, 2_300_000, Outcome::Unknown("lost".into())),
+            write(2_200_000, 2_300_000, OperationOutcome::Unknown("lost".into())),
         ];
-        Record { operations, faults_from: 500_000, healed: 2_500_000, ended: 3_000_000, ..Record::default() }
+        RunRecord { operations, faults_from: 500_000, healed: 2_500_000, ended: 3_000_000, ..RunRecord::default() }
     }
 
     #[test]
@@ -343,46 +351,56 @@ mod tests {
         let mut operations = record().operations;
         assert_eq!(gap_at(&operations, 1_100_000), Some(1_000_000));
         assert_eq!(gap_at(&operations, 2_150_000), None);
-        // One that was accepted just before the fault took effect hides nothing, and a later gap is another fault's.
-        operations.push(write(1_105_000, 1_110_000, Outcome::Done(1)));
+        // A write accepted just before the fault took effect does not hide the gap, and a later gap belongs to another
+        // fault.
+        operations.push(write(1_105_000, 1_110_000, OperationOutcome::Done(1)));
         for ended in [2_600_000, 3_200_000, 9_100_000] {
-            operations.push(write(ended - 10_000, ended, Outcome::Done(1)));
+            operations.push(write(ended - 10_000, ended, OperationOutcome::Done(1)));
         }
         assert_eq!(gap_at(&operations, 1_100_000), Some(990_000));
     }
 
     #[test]
-    fn figures_and_moments() {
+    fn statistics_and_per_second_counts_are_computed() {
         let record = record();
-        let figures = figures(&record);
+        let figures = compute_statistics(&record);
         assert_eq!((figures.acknowledged_writes, figures.failed, figures.unknown), (3, 1, 1));
         assert_eq!(figures.longest_gap, 1_000_000);
         // 0.5 to 1.1 s and 1.1 to 2.1 s were outages, 0.4 s was not.
         assert!((figures.available - 20.0).abs() < 0.01, "{}", figures.available);
-        let moments = moments(&record);
+        let moments = per_second_stats(&record);
         assert_eq!(moments.iter().map(|moment| moment.answered).collect::<Vec<_>>(), [1, 1, 1, 0]);
         assert_eq!((moments[1].failed, moments[2].unknown, moments[2].p50), (1, 1, 800_000));
     }
 
     #[test]
     fn changes_of_leader_are_counted_by_term() {
-        let seat = |master: &str, term| Seat { at: 0, master: master.into(), answers: true, leads: true, term };
+        let sample =
+            |master: &str, term| LeadershipSample { at: 0, master: master.into(), reachable: true, leads: true, term };
         assert_eq!(
-            leader_changes(&[seat("a", 1), seat("a", 1), seat("b", 2), seat("a", 1), seat("b", 3), seat("a", 4)]).len(),
+            leader_changes(&[
+                sample("a", 1),
+                sample("a", 1),
+                sample("b", 2),
+                sample("a", 1),
+                sample("b", 3),
+                sample("a", 4)
+            ])
+            .len(),
             2
         );
     }
 
     #[test]
-    fn what_could_not_be_judged_is_neither_good_nor_bad() {
-        let crowd = (0..200).map(|number| Operation {
+    fn an_inconclusive_check_neither_passes_nor_is_a_violation() {
+        let crowd = (0..200).map(|number| RecordedOperation {
             workload: "registers",
             object: "r".into(),
-            call: Call::Write(number.to_string()),
-            ..write(0, 1_000, Outcome::Done(number))
+            call: OperationRequest::Write(number.to_string()),
+            ..write(0, 1_000, OperationOutcome::Done(number))
         });
-        let report = Report::of(Title::default(), Record { operations: crowd.collect(), ..record() });
-        assert!(!report.holds() && !report.is_broken());
+        let report = RunReport::new(RunDescription::default(), RunRecord { operations: crowd.collect(), ..record() });
+        assert!(!report.passed() && !report.has_violations());
         assert!(report.summary().contains("UNKNOWN registers are linearizable"), "{}", report.summary());
         let page = html::page(&report);
         assert!(page.contains("? unknown") && page.contains("given up") && !page.contains("✗"), "{page}");
@@ -391,9 +409,9 @@ mod tests {
     }
 
     #[test]
-    fn a_report_is_written_whole() {
+    fn all_report_files_are_written() {
         let dir = tempfile::tempdir().expect("dir");
-        let report = Report::of(Title { scenario: "s<1>".into(), ..Title::default() }, record());
+        let report = RunReport::new(RunDescription { scenario: "s<1>".into(), ..RunDescription::default() }, record());
         report.write(dir.path()).expect("written");
         let page = std::fs::read_to_string(dir.path().join("report.html")).expect("page");
         assert!(page.contains("s&lt;1&gt;") && !page.contains("s<1>"), "words are escaped");

@@ -8,47 +8,52 @@ use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use serde::de::DeserializeOwned;
 
-use crate::Random;
-use crate::run::clients::Doors;
-use crate::run::history::History;
-use crate::run::stage::Stage;
-use crate::run::targets::systemd::{MACHINES, SystemdLab};
-use crate::run::targets::{Target as _, quoted};
+use crate::SeededRng;
+use crate::run::clients::MasterApiClients;
+use crate::run::context::NemesisContext;
+use crate::run::history::HistoryRecorder;
+use crate::run::targets::systemd::{MACHINES, SystemdLabTarget};
+use crate::run::targets::{ChaosTarget as _, shell_quote};
 
-/// The limit of every wait for a condition. It detects what never happens; the invariants judge what is slow.
-const WAIT_LIMIT: Duration = Duration::from_secs(120);
+/// Timeout for every wait for a condition. It only detects what never happens; the checkers decide what is too slow.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Repeats `check` until it succeeds.
 ///
 /// # Errors
-/// The last error of `check`, after [`WAIT_LIMIT`].
+/// Returns the last error of `check` after the wait timeout.
 pub async fn eventually<T>(condition: &str, check: impl AsyncFn() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + WAIT_LIMIT;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         match check().await {
             Err(_) if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
-            result => return result.with_context(|| format!("waited {WAIT_LIMIT:?} until {condition}")),
+            result => return result.with_context(|| format!("waited {WAIT_TIMEOUT:?} until {condition}")),
         }
     }
 }
 
-/// An installed cluster. Queries go to the first machine and concern the namespace `default`.
-pub struct Cluster {
-    pub lab: Arc<SystemdLab>,
-    pub stage: Stage,
+/// The installed cluster of a stability run. Queries go to the first machine and use the namespace `default`.
+pub struct StabilityCluster {
+    pub lab: Arc<SystemdLabTarget>,
+    pub context: NemesisContext,
 }
 
-impl Cluster {
+impl StabilityCluster {
     /// Boots the machines, installs hactl and waits until the cluster is healthy.
     ///
     /// # Errors
     /// When a step of the installation fails, or the cluster does not become healthy.
-    pub async fn install(lab: Arc<SystemdLab>, seed: u64) -> Result<Self> {
+    pub async fn install(lab: Arc<SystemdLabTarget>, seed: u64) -> Result<Self> {
         lab.up().await?;
-        let doors = Doors::open(&lab.kubeconfig(), &lab.masters()).await?;
-        let stage = Stage::new(lab.clone(), Arc::new(History::default()), doors, Random::new(seed));
-        let cluster = Self { lab, stage };
+        let master_clients = MasterApiClients::open(&lab.kubeconfig(), &lab.masters()).await?;
+        let context = NemesisContext::new(
+            lab.clone(),
+            Arc::new(HistoryRecorder::default()),
+            master_clients,
+            SeededRng::new(seed),
+        );
+        let cluster = Self { lab, context };
         cluster.await_healthy().await?;
         Ok(cluster)
     }
@@ -58,7 +63,7 @@ impl Cluster {
     /// # Errors
     /// When that does not happen within the limit.
     pub async fn await_healthy(&self) -> Result<()> {
-        self.stage.whole(WAIT_LIMIT).await?;
+        self.context.wait_until_healthy(WAIT_TIMEOUT).await?;
         eventually("all nodes are Ready", async || {
             let nodes: Vec<Node> = self.list("/api/v1/nodes").await?;
             ensure!(nodes.len() == MACHINES.len(), "there are {} nodes", nodes.len());
@@ -77,15 +82,15 @@ impl Cluster {
         .await
     }
 
-    /// `kubectl apply`.
+    /// Applies a manifest with `kubectl apply`.
     ///
     /// # Errors
     /// When kubectl fails.
     pub async fn apply(&self, manifest: &str) -> Result<()> {
-        self.lab.workstation(&format!("printf %s {} | kubectl apply -f -", quoted(manifest))).await.map(drop)
+        self.lab.workstation(&format!("printf %s {} | kubectl apply -f -", shell_quote(manifest))).await.map(drop)
     }
 
-    /// All pods.
+    /// Returns all pods in the namespace `default`.
     ///
     /// # Errors
     /// When the API does not respond.
@@ -93,7 +98,7 @@ impl Cluster {
         self.list("/api/v1/namespaces/default/pods").await
     }
 
-    /// The nodes of the pods that are Ready and not being deleted, by pod name.
+    /// Returns the node of each pod that is Ready and not being deleted, by pod name.
     ///
     /// # Errors
     /// When the API does not respond.
@@ -107,7 +112,8 @@ impl Cluster {
     }
 
     async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>> {
-        let door = self.stage.doors.to(MACHINES[0]).context("the first master is unknown")?;
-        Ok(serde_json::from_value(door.get(path).await?["items"].take())?)
+        let master_client =
+            self.context.master_clients.for_master(MACHINES[0]).context("the first master is unknown")?;
+        Ok(serde_json::from_value(master_client.get(path).await?["items"].take())?)
     }
 }

@@ -10,23 +10,23 @@ use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::task::JoinSet;
 
-use super::cluster::{Cluster, eventually};
+use super::cluster::{StabilityCluster, eventually};
 use super::probes;
-use super::record::{Attempt, Inventory, ProbeKind, now};
+use super::record::{ClientProbeAttempt, ClientProbeKind, WorkloadInventory, now};
 use crate::run::history::Micros;
-use crate::run::targets::Target as _;
+use crate::run::targets::ChaosTarget as _;
 use crate::run::targets::systemd::{MACHINES, POSTGRES_ARCHIVE};
 
 /// The machine on which `database.yaml` places PostgreSQL.
 pub const DATABASE_MACHINE: &str = "m2";
-/// PostgreSQL, and a client and a web server on each machine.
+/// Number of pods of the workload: PostgreSQL, and a client and a web server on each machine.
 const POD_COUNT: usize = 1 + 2 * MACHINES.len();
 const ATTEMPT_LOG: &str = "/var/log/chaos/attempts.jsonl";
 
-/// The running workload. Its Ingress clients end when it is dropped.
+/// The running PostgreSQL workload of a stability run. Its Ingress clients stop when it is dropped.
 pub struct DatabaseWorkload<'a> {
-    cluster: &'a Cluster,
-    ingress_attempts: Arc<Mutex<Vec<Attempt>>>,
+    cluster: &'a StabilityCluster,
+    ingress_attempts: Arc<Mutex<Vec<ClientProbeAttempt>>>,
     _ingress_clients: JoinSet<()>,
 }
 
@@ -35,7 +35,7 @@ impl<'a> DatabaseWorkload<'a> {
     ///
     /// # Errors
     /// When a pod does not become ready, or a client keeps failing.
-    pub async fn start(cluster: &'a Cluster) -> Result<Self> {
+    pub async fn start(cluster: &'a StabilityCluster) -> Result<Self> {
         let import = format!("docker import {POSTGRES_ARCHIVE} hactl.local/postgres:17");
         try_join_all(MACHINES.map(|machine| cluster.lab.shell(machine, &import))).await?;
         cluster.apply(include_str!("database.yaml")).await?;
@@ -93,11 +93,11 @@ impl<'a> DatabaseWorkload<'a> {
             .await
     }
 
-    /// All attempts that have ended so far.
+    /// Returns all client attempts that have ended so far.
     ///
     /// # Errors
     /// When a machine's log cannot be read.
-    pub async fn attempts(&self) -> Result<Vec<Attempt>> {
+    pub async fn attempts(&self) -> Result<Vec<ClientProbeAttempt>> {
         let script = format!("cat {ATTEMPT_LOG}");
         let logs = try_join_all(MACHINES.map(|machine| self.cluster.lab.shell(machine, &script))).await?;
         let mut attempts = lock(&self.ingress_attempts).clone();
@@ -108,11 +108,11 @@ impl<'a> DatabaseWorkload<'a> {
         Ok(attempts)
     }
 
-    /// The pods according to the API, and their containers and sandboxes according to Docker.
+    /// Lists the pods according to the API, and their containers and sandboxes according to Docker.
     ///
     /// # Errors
-    /// When the API or an engine does not respond.
-    pub async fn inventory(&self) -> Result<Inventory> {
+    /// When the API or a Docker daemon does not respond.
+    pub async fn inventory(&self) -> Result<WorkloadInventory> {
         let pods = eventually("the API lists the pods", async || self.cluster.pods().await).await?;
         let script = "docker ps --all --quiet --filter label=hactl.io/pod-namespace=default | \
                       xargs -r docker inspect --format '{{.Name}} {{slice .Id 0 12}}, {{.State.Status}}, started {{.State.StartedAt}}'";
@@ -125,25 +125,25 @@ impl<'a> DatabaseWorkload<'a> {
                 containers.insert(format!("{machine}{name}"), state.to_owned());
             }
         }
-        Ok(Inventory { at: now(), pods: pods.into_iter().map(describe).collect(), containers })
+        Ok(WorkloadInventory { at: now(), pods: pods.into_iter().map(describe).collect(), containers })
     }
 }
 
-fn lock(attempts: &Mutex<Vec<Attempt>>) -> MutexGuard<'_, Vec<Attempt>> {
+fn lock(attempts: &Mutex<Vec<ClientProbeAttempt>>) -> MutexGuard<'_, Vec<ClientProbeAttempt>> {
     attempts.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The latest attempt of every client, each of which must have begun at `since` or later.
-fn latest_since(attempts: &[Attempt], since: Micros) -> Result<Vec<&Attempt>> {
-    let clients = MACHINES.into_iter().flat_map(|machine| ProbeKind::ALL.map(|kind| (machine, kind)));
-    let latest = |(machine, kind): (&str, ProbeKind)| {
+/// Returns the latest attempt of every client. Fails if one of them began before `since`.
+fn latest_since(attempts: &[ClientProbeAttempt], since: Micros) -> Result<Vec<&ClientProbeAttempt>> {
+    let clients = MACHINES.into_iter().flat_map(|machine| ClientProbeKind::ALL.map(|kind| (machine, kind)));
+    let latest = |(machine, kind): (&str, ClientProbeKind)| {
         let latest = attempts.iter().rfind(|one| one.machine == machine && one.kind == kind);
         latest.filter(|one| one.begun >= since).with_context(|| format!("{machine}: no new {}", kind.description()))
     };
     clients.map(latest).collect()
 }
 
-/// A pod's name, and everything about it that a restart or an eviction changes.
+/// Returns a pod's name, and a description that any restart or eviction changes.
 fn describe(pod: Pod) -> (String, String) {
     let statuses = pod.status.and_then(|status| status.container_statuses).unwrap_or_default();
     let restarts: i32 = statuses.iter().map(|status| status.restart_count).sum();

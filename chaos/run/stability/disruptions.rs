@@ -5,34 +5,35 @@ use std::time::Duration;
 use anyhow::Result;
 use futures::future::try_join_all;
 
-use super::cluster::{Cluster, eventually};
+use super::cluster::{StabilityCluster, eventually};
 use super::database::DatabaseWorkload;
-use super::record::{Exemption, ExemptionKind, now};
-use crate::run::targets::Target as _;
+use super::record::{ExemptionKind, FailureExemption, now};
+use crate::run::targets::ChaosTarget as _;
 use crate::run::targets::systemd::{MACHINES, RECOVERY_KEY};
 
-/// `kill -9`; returns when the process is gone.
+/// Script that kills hactl with SIGKILL and waits until the process is gone.
 const KILL: &str = r#"pid=$(systemctl show --property MainPID --value hactl) && [ "$pid" != 0 ] && kill -9 "$pid" &&
                       while [ -e "/proc/$pid" ]; do sleep 0.02; done"#;
 const NO_RESTART_FILE: &str = "/run/systemd/system/hactl.service.d/no-restart.conf";
 
-/// One step of a scenario.
+/// One disruption of hactl in a stability scenario, during which the machines stay up.
 #[derive(Clone, Copy, Debug)]
-pub enum Disruption {
-    /// `systemctl restart hactl`.
+pub enum StabilityDisruption {
+    /// Runs `systemctl restart hactl` on a machine.
     Restart(&'static str),
-    /// `kill -9`, after which systemd starts it again.
+    /// Kills hactl with SIGKILL, after which systemd restarts it.
     Kill(&'static str),
-    /// `kill -9`, after which it stays down. Unlike a stop, this is not announced to the masters.
+    /// Kills hactl with SIGKILL and keeps it down for the duration. Unlike a stop, this is not announced to the
+    /// masters.
     Crash(&'static str, Duration),
-    /// `systemctl stop hactl` on these machines, and a start after the duration.
+    /// Runs `systemctl stop hactl` on these machines, and starts it again after the duration.
     Stop(&'static [&'static str], Duration),
     /// A snapshot is saved and restored as docs/disasters.md says.
     Restore,
 }
 
-impl Disruption {
-    /// Its row in the report.
+impl StabilityDisruption {
+    /// Returns the name under which the disruption appears in the report.
     pub fn name(self) -> &'static str {
         match self {
             Self::Restart(_) => "restart",
@@ -55,27 +56,27 @@ impl Disruption {
     }
 }
 
-/// Carries disruptions out, and notes which failures each makes unavoidable.
-pub struct Disruptor<'a> {
-    pub cluster: &'a Cluster,
+/// Performs disruptions, and records which client failures each one makes unavoidable.
+pub struct DisruptionRunner<'a> {
+    pub cluster: &'a StabilityCluster,
     pub workload: &'a DatabaseWorkload<'a>,
-    pub exemptions: Vec<Exemption>,
+    pub exemptions: Vec<FailureExemption>,
 }
 
-impl Disruptor<'_> {
-    /// Carries the disruption out and waits until the cluster is healthy again.
+impl DisruptionRunner<'_> {
+    /// Performs the disruption and waits until the cluster is healthy again.
     ///
     /// # Errors
     /// When a command fails or the cluster does not recover.
-    pub async fn perform(&mut self, disruption: Disruption) -> Result<()> {
+    pub async fn perform(&mut self, disruption: StabilityDisruption) -> Result<()> {
         match disruption {
-            Disruption::Restart(machine) => self.end_process(machine, "systemctl restart hactl").await?,
-            Disruption::Kill(machine) => {
+            StabilityDisruption::Restart(machine) => self.end_process(machine, "systemctl restart hactl").await?,
+            StabilityDisruption::Kill(machine) => {
                 let killed = self.open(ExemptionKind::Killed(machine.to_owned()));
                 self.end_process(machine, KILL).await?;
                 self.exemptions[killed].to = now();
             }
-            Disruption::Crash(machine, outage) => {
+            StabilityDisruption::Crash(machine, outage) => {
                 let stop = format!(
                     "printf '[Service]\\nRestart=no\\n' | install -D -m 644 /dev/stdin {NO_RESTART_FILE} && \
                      systemctl daemon-reload && {KILL}"
@@ -83,17 +84,17 @@ impl Disruptor<'_> {
                 let start = format!("rm {NO_RESTART_FILE} && systemctl daemon-reload && systemctl start hactl");
                 self.outage(&[machine], outage, &stop, &start).await?;
             }
-            Disruption::Stop(machines, outage) => {
+            StabilityDisruption::Stop(machines, outage) => {
                 self.outage(machines, outage, "systemctl stop hactl", "systemctl start hactl").await?;
             }
-            Disruption::Restore => self.restore().await?,
+            StabilityDisruption::Restore => self.restore().await?,
         }
         self.cluster.await_healthy().await
     }
 
     /// Begins an exemption, which lasts until the caller sets its end. Returns its index.
     fn open(&mut self, kind: ExemptionKind) -> usize {
-        self.exemptions.push(Exemption { kind, from: now(), to: u64::MAX });
+        self.exemptions.push(FailureExemption { kind, from: now(), to: u64::MAX });
         self.exemptions.len() - 1
     }
 
@@ -125,7 +126,8 @@ impl Disruptor<'_> {
         Ok(())
     }
 
-    /// "On the machines that you have" in docs/disasters.md. Each of its commands stops and starts the machine's hactl.
+    /// Restores a snapshot as in "On the machines that you have" in docs/disasters.md. Each command restarts the
+    /// machine's hactl.
     async fn restore(&mut self) -> Result<()> {
         let lab = &self.cluster.lab;
         let [first, others @ ..] = MACHINES;

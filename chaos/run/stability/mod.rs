@@ -1,7 +1,7 @@
 //! Static stability: scenarios that disrupt hactl under a real database, on the target `systemd`.
 //!
-//! Unlike the other scenarios these are fixed sequences, one fault at a time, and their clients are applications and not
-//! clients of the API. Nothing is judged here: `laws/undisturbed.rs` and `laws/failover.rs` judge the [`record`].
+//! Unlike the other scenarios, these are fixed sequences with one fault at a time, and their clients are applications
+//! rather than API clients. The `undisturbed` and `failover` checkers evaluate the [`record`].
 
 mod cluster;
 mod database;
@@ -16,21 +16,21 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use tokio_util::sync::CancellationToken;
 
-use super::history::{Fault, History, Intended};
-use super::report::{Report, Title};
-use super::targets::systemd::{MACHINES, SystemdLab};
-use super::{CALM, REST_WITHIN, observe, take};
-use cluster::Cluster;
+use super::history::{HistoryRecorder, RecordedFault, RunIntent};
+use super::report::{RunDescription, RunReport};
+use super::targets::systemd::{MACHINES, SystemdLabTarget};
+use super::{CONVERGENCE_TIMEOUT, FAULT_FREE_PERIOD, observe, take_record};
+use cluster::StabilityCluster;
 use database::{DATABASE_MACHINE, DatabaseWorkload};
-use disruptions::{Disruption, Disruptor};
-use power_off::{PowerOff, VICTIM};
+use disruptions::{DisruptionRunner, StabilityDisruption};
+use power_off::{PowerOffTest, VICTIM};
 use record::{ApplicationRecord, now};
 
-pub use probes::ProbeCommand;
+pub use probes::DatabaseProbeArgs;
 
 /// The name of the workload that all stability scenarios run.
 pub const WORKLOAD: &str = "database";
-/// Its description.
+/// The description of the workload that all stability scenarios run.
 pub const WORKLOAD_ABOUT: &str =
     "PostgreSQL with open sessions and new connections from every node, and a Deployment behind the Ingress";
 /// The name of the fault that powers a machine off.
@@ -39,15 +39,15 @@ pub const POWER_OFF: &str = "power-off";
 /// Long enough for a silent node to be declared dead (5 s) and for its pods to be evicted (5 s more).
 const SHORT_OUTAGE: Duration = Duration::from_secs(20);
 
-/// The README's promise for the pods of a dead machine.
+/// Time within which the pods of a dead machine must run elsewhere, as the README promises.
 const FAILOVER_LIMIT: Duration = Duration::from_secs(15);
 
 /// A fixed sequence of faults under the workload `database`.
 pub struct StabilityScenario {
     pub name: &'static str,
     pub about: &'static str,
-    disruptions: fn() -> Vec<Disruption>,
-    power_off: Option<PowerOff>,
+    disruptions: fn() -> Vec<StabilityDisruption>,
+    power_off: Option<PowerOffTest>,
 }
 
 /// The stability scenarios.
@@ -56,59 +56,68 @@ pub const SCENARIOS: &[StabilityScenario] = &[
         name: "stability",
         about: "hactl is restarted, killed, stopped for minutes and restored under a database; then a machine loses power",
         disruptions: || every_disruption([240, 120, 60].map(Duration::from_secs)),
-        power_off: Some(PowerOff { limit: FAILOVER_LIMIT, wait: Duration::from_secs(30) }),
+        power_off: Some(PowerOffTest { limit: FAILOVER_LIMIT, wait: Duration::from_secs(30) }),
     },
     StabilityScenario {
         name: "stability-short",
         about: "the same with outages of 20 s, and a limit for failover that a busy machine can keep",
         disruptions: || every_disruption([SHORT_OUTAGE; 3]),
-        power_off: Some(PowerOff { limit: Duration::from_secs(60), wait: Duration::from_secs(3) }),
+        power_off: Some(PowerOffTest { limit: Duration::from_secs(60), wait: Duration::from_secs(3) }),
     },
     StabilityScenario {
         name: "silent-node",
         about: "hactl on the database's machine is killed and stays down for 30 s",
-        disruptions: || vec![Disruption::Crash(DATABASE_MACHINE, Duration::from_secs(30))],
+        disruptions: || vec![StabilityDisruption::Crash(DATABASE_MACHINE, Duration::from_secs(30))],
         power_off: None,
     },
     StabilityScenario {
         name: "power-off",
         about: "a machine loses power, and its pods must run elsewhere within 15 s",
         disruptions: Vec::new,
-        power_off: Some(PowerOff { limit: FAILOVER_LIMIT, wait: Duration::from_secs(3) }),
+        power_off: Some(PowerOffTest { limit: FAILOVER_LIMIT, wait: Duration::from_secs(3) }),
     },
 ];
 
-/// The durations are those of the outages of one node, of the quorum and of all masters.
-fn every_disruption([node, quorum, all]: [Duration; 3]) -> Vec<Disruption> {
+/// Returns every kind of disruption. The durations are those of the outages of one node, of the quorum and of all
+/// masters.
+fn every_disruption([node, quorum, all]: [Duration; 3]) -> Vec<StabilityDisruption> {
     let outages = [
-        Disruption::Crash(DATABASE_MACHINE, SHORT_OUTAGE),
-        Disruption::Stop(&[DATABASE_MACHINE], node),
-        Disruption::Stop(&["m1", "m3"], quorum),
-        Disruption::Stop(&MACHINES, all),
-        Disruption::Restore,
+        StabilityDisruption::Crash(DATABASE_MACHINE, SHORT_OUTAGE),
+        StabilityDisruption::Stop(&[DATABASE_MACHINE], node),
+        StabilityDisruption::Stop(&["m1", "m3"], quorum),
+        StabilityDisruption::Stop(&MACHINES, all),
+        StabilityDisruption::Restore,
     ];
-    [&MACHINES.map(Disruption::Restart)[..], &MACHINES.map(Disruption::Kill), &outages].concat()
+    [&MACHINES.map(StabilityDisruption::Restart)[..], &MACHINES.map(StabilityDisruption::Kill), &outages].concat()
 }
 
 impl StabilityScenario {
-    /// Installs the cluster, runs the scenario and judges it. The caller takes the lab down.
+    /// Installs the cluster, runs the scenario and checks the results. The caller shuts the lab down.
     ///
     /// # Errors
-    /// When the cluster or the workload does not start. Later errors are findings in the report.
-    pub(super) async fn perform(&self, lab: Arc<SystemdLab>, seed: u64, stop: CancellationToken) -> Result<Report> {
+    /// Fails if the cluster or the workload does not start. Later errors are findings in the report.
+    pub(super) async fn perform(
+        &self,
+        lab: Arc<SystemdLabTarget>,
+        seed: u64,
+        stop: CancellationToken,
+    ) -> Result<RunReport> {
         let run = stop.run_until_cancelled(self.run(lab, seed));
         run.await.unwrap_or_else(|| Err(anyhow!("interrupted")))
     }
 
-    async fn run(&self, lab: Arc<SystemdLab>, seed: u64) -> Result<Report> {
-        let cluster = Cluster::install(lab, seed).await?;
-        let history = &cluster.stage.history;
+    async fn run(&self, lab: Arc<SystemdLabTarget>, seed: u64) -> Result<RunReport> {
+        let cluster = StabilityCluster::install(lab, seed).await?;
+        let history = &cluster.context.history;
         log(history, "three masters and three nodes are installed");
         let workload = DatabaseWorkload::start(&cluster).await?;
-        let mut faults: Vec<&str> = (self.disruptions)().into_iter().map(Disruption::name).collect();
+        let mut faults: Vec<&str> = (self.disruptions)().into_iter().map(StabilityDisruption::name).collect();
         faults.extend(self.power_off.map(|_| POWER_OFF));
         faults.dedup();
-        history.intend(history.now(), Intended { workloads: vec![WORKLOAD], nemeses: faults.clone(), nodes: true });
+        history.record_intent(
+            history.now(),
+            RunIntent { workloads: vec![WORKLOAD], nemeses: faults.clone(), nodes: true },
+        );
 
         let mut result = self.disrupt(&cluster, workload).await;
         if let (Ok(()), Some(power_off)) = (&result, self.power_off) {
@@ -116,16 +125,18 @@ impl StabilityScenario {
         }
         history.record().healed = history.now();
         if let Err(error) = result {
-            history.found(format!("{error:#}"));
+            history.record_violation(format!("{error:#}"));
         } else {
-            let rest = observe::rest(&cluster.stage, "default", REST_WITHIN).await;
+            let rest = observe::wait_for_final_state(&cluster.context, "default", CONVERGENCE_TIMEOUT).await;
             match rest {
-                Ok(rest) => history.record().rest = rest,
-                Err(error) => history.found(format!("cannot inspect the cluster at rest: {error:#}")),
+                Ok(rest) => history.record().final_state = rest,
+                Err(error) => {
+                    history.record_violation(format!("failed to read the final state of the cluster: {error:#}"))
+                }
             }
         }
         history.record().ended = history.now();
-        let title = Title {
+        let title = RunDescription {
             scenario: self.name.to_owned(),
             about: self.about.to_owned(),
             target: "systemd".to_owned(),
@@ -136,16 +147,16 @@ impl StabilityScenario {
             workloads: vec![(WORKLOAD.to_owned(), WORKLOAD_ABOUT.to_owned())],
             repeat: format!("chaos run --scenario {} --target systemd", self.name),
         };
-        Ok(Report::of(title, take(history)))
+        Ok(RunReport::new(title, take_record(history)))
     }
 
-    /// Carries the disruptions out. What the workload experienced is recorded even if one of them fails.
-    async fn disrupt(&self, cluster: &Cluster, workload: DatabaseWorkload<'_>) -> Result<()> {
-        let history = &cluster.stage.history;
+    /// Performs the disruptions. The workload's results are recorded even if one of them fails.
+    async fn disrupt(&self, cluster: &StabilityCluster, workload: DatabaseWorkload<'_>) -> Result<()> {
+        let history = &cluster.context.history;
         let inventories = vec![workload.inventory().await?];
         let machines = MACHINES.map(str::to_owned).to_vec();
         let mut record = ApplicationRecord { machines, from: now(), inventories, ..Default::default() };
-        let mut disruptor = Disruptor { cluster, workload: &workload, exemptions: Vec::new() };
+        let mut disruptor = DisruptionRunner { cluster, workload: &workload, exemptions: Vec::new() };
         let all = async {
             for disruption in (self.disruptions)() {
                 record.faults.push((now(), disruption.description()));
@@ -153,7 +164,7 @@ impl StabilityScenario {
                 record.inventories.push(workload.inventory().await?);
             }
             // The last disruption may have late effects.
-            tokio::time::sleep(CALM).await;
+            tokio::time::sleep(FAULT_FREE_PERIOD).await;
             record.inventories.push(workload.inventory().await?);
             anyhow::Ok(())
         };
@@ -168,22 +179,28 @@ impl StabilityScenario {
     }
 }
 
-/// Runs `action` and enters it in the history as a fault.
+/// Runs `action` and records it in the history as a fault.
 async fn fault(
-    history: &History,
+    history: &HistoryRecorder,
     name: &'static str,
     what: String,
     action: impl Future<Output = Result<()>>,
 ) -> Result<()> {
     log(history, &what);
     let begun = history.now();
-    let index =
-        history.strike(Fault { nemesis: name, what: what.clone(), begun, ended: None, leader: false, came_off: true });
+    let index = history.record_fault(RecordedFault {
+        nemesis: name,
+        what: what.clone(),
+        begun,
+        ended: None,
+        leader: false,
+        effective: true,
+    });
     action.await.context(what)?;
-    history.undone(index);
+    history.record_healed(index);
     Ok(())
 }
 
-fn log(history: &History, what: &str) {
+fn log(history: &HistoryRecorder, what: &str) {
     eprintln!("{:>8.1} s  {what}", history.now() as f64 / 1e6);
 }

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use super::cluster::{Cluster, eventually};
-use super::record::{ContainerStart, FailoverRecord, PodRole, micros, now};
+use super::cluster::{StabilityCluster, eventually};
+use super::record::{ContainerStartEvent, FailoverRecord, PodRole, micros, now};
 use crate::run::history::Micros;
-use crate::run::targets::Target as _;
+use crate::run::targets::ChaosTarget as _;
 use crate::run::targets::systemd::MACHINES;
 
 /// The machine that is powered off. It has neither the database nor the kubeconfig's master.
@@ -16,21 +16,22 @@ const SURVIVORS: [&str; 2] = ["m1", "m2"];
 const FENCED_POD: &str = "fenced-0";
 const WAITING_POD: &str = "waiting-0";
 
-/// The parameters of the power-off.
+/// The time limits of the test that powers a machine off.
 #[derive(Clone, Copy, Debug)]
-pub struct PowerOff {
+pub struct PowerOffTest {
     /// How long a pod may take to run elsewhere.
     pub limit: Duration,
     /// How long the default StatefulSet pod is left waiting after the others have moved.
     pub wait: Duration,
 }
 
-impl PowerOff {
-    /// Powers the machine off, follows hactl's advice, and powers it on again. What was seen is recorded even after an error.
+impl PowerOffTest {
+    /// Powers the machine off, runs the command that hactl advises, and powers it on again. Observations are recorded
+    /// even after an error.
     ///
     /// # Errors
     /// When a pod never moves, hactl prints no command, or the machine does not rejoin.
-    pub async fn perform(self, cluster: &Cluster) -> Result<()> {
+    pub async fn perform(self, cluster: &StabilityCluster) -> Result<()> {
         place_stateful_pods(cluster).await?;
         let since = now();
         let mut record = FailoverRecord {
@@ -41,16 +42,16 @@ impl PowerOff {
         };
         cluster.lab.power_off(VICTIM).await?;
         let mut result = self.fail_over(cluster, &mut record).await;
-        // Read early and again at the end, because an engine keeps only its last 256 events.
+        // Read early and again at the end, because Docker keeps only its last 256 events.
         collect_starts(cluster, &SURVIVORS, since, &mut record).await?;
         if result.is_ok() {
             result = rejoin(cluster, &mut record).await;
         }
-        cluster.stage.history.record().failover = Some(record);
+        cluster.context.history.record().failover = Some(record);
         result
     }
 
-    async fn fail_over(self, cluster: &Cluster, record: &mut FailoverRecord) -> Result<()> {
+    async fn fail_over(self, cluster: &StabilityCluster, record: &mut FailoverRecord) -> Result<()> {
         eventually("the stateless pod and the at-most-once pod run elsewhere", async || {
             let mut ready = cluster.ready_pods().await?;
             ready.retain(|_, node| node != VICTIM);
@@ -74,7 +75,7 @@ impl PowerOff {
     }
 }
 
-async fn place_stateful_pods(cluster: &Cluster) -> Result<()> {
+async fn place_stateful_pods(cluster: &StabilityCluster) -> Result<()> {
     let survivors = SURVIVORS.join(" ");
     cluster.lab.workstation(&format!("kubectl cordon {survivors}")).await?;
     cluster.apply(include_str!("failover.yaml")).await?;
@@ -91,7 +92,7 @@ async fn place_stateful_pods(cluster: &Cluster) -> Result<()> {
 }
 
 /// Waits until `command` prints how to release the waiting pod, which either it or its output must name. Returns the printed command.
-async fn advice(cluster: &Cluster, command: &str) -> Result<String> {
+async fn advice(cluster: &StabilityCluster, command: &str) -> Result<String> {
     let (printed, advice) = eventually(&format!("`{command}` says how to release {WAITING_POD}"), async || {
         // Both commands may report a problem through their exit code.
         let printed = cluster.lab.shell(SURVIVORS[0], &format!("{command} 2>&1 || true")).await?;
@@ -104,15 +105,16 @@ async fn advice(cluster: &Cluster, command: &str) -> Result<String> {
     Ok(advice)
 }
 
-/// The first `kubectl taint node NAME TAINT` in a text.
+/// Returns the first `kubectl taint node NAME TAINT` command in a text.
 fn taint_command(printed: &str) -> Option<String> {
     let rest = &printed[printed.find("kubectl taint node ")?..];
-    let words: Vec<&str> = rest.split_whitespace().take(5).collect();
-    Some(words.join(" ").trim_end_matches(['`', '.', ',', ';', ')']).to_owned())
+    let tokens: Vec<&str> = rest.split_whitespace().take(5).collect();
+    Some(tokens.join(" ").trim_end_matches(['`', '.', ',', ';', ')']).to_owned())
 }
 
-/// Powers the machine on, waits until it has removed its old containers, and records what any engine started meanwhile.
-async fn rejoin(cluster: &Cluster, record: &mut FailoverRecord) -> Result<()> {
+/// Powers the machine on, waits until it has removed its old containers, and records all container starts in the
+/// meantime.
+async fn rejoin(cluster: &StabilityCluster, record: &mut FailoverRecord) -> Result<()> {
     cluster.lab.power_on(VICTIM).await?;
     eventually(&format!("{VICTIM} has removed the containers of the pods that moved"), async || {
         let script = r#"docker ps --all --format '{{.Label "hactl.io/container"}}'"#;
@@ -126,9 +128,9 @@ async fn rejoin(cluster: &Cluster, record: &mut FailoverRecord) -> Result<()> {
     collect_starts(cluster, &MACHINES, record.powered_off, record).await
 }
 
-/// Adds the container starts that the machines' engines report and that the record lacks.
+/// Adds the container starts that Docker reports on the machines and that the record lacks.
 async fn collect_starts(
-    cluster: &Cluster,
+    cluster: &StabilityCluster,
     machines: &[&str],
     since: Micros,
     record: &mut FailoverRecord,
@@ -145,14 +147,14 @@ async fn collect_starts(
             let at = nanos.parse::<u64>().with_context(|| format!("docker events printed {line}"))? / 1000;
             let is_new = !record.starts.iter().any(|start| start.at == at && start.machine == *machine);
             if let Some(role) = role(name).filter(|_| is_new) {
-                record.starts.push(ContainerStart { at, machine: (*machine).to_owned(), role });
+                record.starts.push(ContainerStartEvent { at, machine: (*machine).to_owned(), role });
             }
         }
     }
     Ok(())
 }
 
-/// The role of a container, by its name in the manifests.
+/// Returns the role of a container, by its name in the manifests.
 fn role(container: &str) -> Option<PodRole> {
     match container {
         "web" => Some(PodRole::Stateless),

@@ -11,21 +11,21 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::MissedTickBehavior;
 
-use super::record::{Attempt, ProbeFailure, ProbeKind, now};
+use super::record::{ClientProbeAttempt, ClientProbeFailure, ClientProbeKind, now};
 
 /// An attempt fails if it takes longer. A restarting hactl may drain requests for 10 s before its successor starts.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Enough for every attempt of one client to wait for the timeout.
-const CONCURRENT_ATTEMPTS_MAX: usize = 256;
+/// Maximum number of attempts in flight per client; enough for all of them to run into the timeout.
+const MAX_CONCURRENT_ATTEMPTS: usize = 256;
 const DATABASE_SERVICE: &str = "pg:5432";
 const API_NAME: &str = "kubernetes.default";
-const RESPONSE_BYTES_MAX: u64 = 64 * 1024;
+const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
 
-type Outcome<T = ()> = Result<T, ProbeFailure>;
+type ProbeAttemptResult<T = ()> = Result<T, ClientProbeFailure>;
 
-/// `chaos probe`: the clients that run in a pod on every machine.
+/// Arguments of `chaos probe`, which runs the database workload's clients in a pod on every machine.
 #[derive(Debug, clap::Args)]
-pub struct ProbeCommand {
+pub struct DatabaseProbeArgs {
     /// The machine that the pod runs on
     #[arg(long, env = "NODE_NAME")]
     machine: String,
@@ -34,7 +34,7 @@ pub struct ProbeCommand {
     log: PathBuf,
 }
 
-impl ProbeCommand {
+impl DatabaseProbeArgs {
     /// Runs until the process is killed.
     ///
     /// # Errors
@@ -44,9 +44,11 @@ impl ProbeCommand {
         let mut log = log.with_context(|| format!("cannot open {}", self.log.display()))?;
         let mut attempts = stream::select_all([
             session(&self.machine).boxed(),
-            repeat(&self.machine, ProbeKind::Database, || async { Postgres::connect().await?.query_and_close().await })
-                .boxed(),
-            repeat(&self.machine, ProbeKind::Api, request_api).boxed(),
+            repeat(&self.machine, ClientProbeKind::Database, || async {
+                PostgresSession::connect().await?.query_and_close().await
+            })
+            .boxed(),
+            repeat(&self.machine, ClientProbeKind::Api, request_api).boxed(),
         ]);
         while let Some(attempt) = attempts.next().await {
             let line = serde_json::to_string(&attempt)? + "\n";
@@ -56,84 +58,90 @@ impl ProbeCommand {
     }
 }
 
-/// Requests to the Ingress at `address`, without end.
-pub fn ingress(machine: &str, address: SocketAddr) -> impl Stream<Item = Attempt> {
-    repeat(machine, ProbeKind::Ingress, move || request_ingress(address))
+/// Returns an endless stream of requests to the Ingress at `address`.
+pub fn ingress(machine: &str, address: SocketAddr) -> impl Stream<Item = ClientProbeAttempt> {
+    repeat(machine, ClientProbeKind::Ingress, move || request_ingress(address))
 }
 
-fn interval(kind: ProbeKind) -> tokio::time::Interval {
+fn interval(kind: ClientProbeKind) -> tokio::time::Interval {
     let mut interval = tokio::time::interval(kind.period());
     interval.set_missed_tick_behavior(MissedTickBehavior::Skip);
     interval
 }
 
 /// Starts attempts at the kind's rate, however long each takes, and yields them in the order in which they began.
-fn repeat<F: Future<Output = Outcome>>(
+fn repeat<F: Future<Output = ProbeAttemptResult>>(
     machine: &str,
-    kind: ProbeKind,
+    kind: ClientProbeKind,
     action: impl Fn() -> F,
-) -> impl Stream<Item = Attempt> {
+) -> impl Stream<Item = ClientProbeAttempt> {
     let mut interval = interval(kind);
     let ticks = stream::poll_fn(move |context| interval.poll_tick(context).map(Some));
-    ticks.map(move |_| attempt(machine, kind, action())).buffered(CONCURRENT_ATTEMPTS_MAX)
+    ticks.map(move |_| attempt(machine, kind, action())).buffered(MAX_CONCURRENT_ATTEMPTS)
 }
 
-async fn attempt(machine: &str, kind: ProbeKind, action: impl Future<Output = Outcome>) -> Attempt {
+async fn attempt(
+    machine: &str,
+    kind: ClientProbeKind,
+    action: impl Future<Output = ProbeAttemptResult>,
+) -> ClientProbeAttempt {
     let begun = now();
     let failure = match tokio::time::timeout(ATTEMPT_TIMEOUT, action).await {
         Ok(outcome) => outcome.err(),
-        Err(_) => Some(ProbeFailure::Unavailable(format!("no response within {ATTEMPT_TIMEOUT:?}"))),
+        Err(_) => Some(ClientProbeFailure::Unavailable(format!("no response within {ATTEMPT_TIMEOUT:?}"))),
     };
-    Attempt { machine: machine.to_owned(), kind, begun, ended: now(), failure }
+    ClientProbeAttempt { machine: machine.to_owned(), kind, begun, ended: now(), failure }
 }
 
-/// Queries in one session. A new session is opened only after a failure.
-fn session(machine: &str) -> impl Stream<Item = Attempt> {
-    stream::unfold((interval(ProbeKind::Session), None), move |(mut interval, mut open)| async move {
+/// Returns a stream of queries in one PostgreSQL session. A new session is opened only after a failure.
+fn session(machine: &str) -> impl Stream<Item = ClientProbeAttempt> {
+    stream::unfold((interval(ClientProbeKind::Session), None), move |(mut interval, mut open)| async move {
         interval.tick().await;
         let query = async {
             let mut session = match open.take() {
                 Some(session) => session,
-                None => Postgres::connect().await?,
+                None => PostgresSession::connect().await?,
             };
             session.query().await?;
             open = Some(session);
             Ok(())
         };
-        let attempt = attempt(machine, ProbeKind::Session, query).await;
+        let attempt = attempt(machine, ClientProbeKind::Session, query).await;
         Some((attempt, (interval, open)))
     })
 }
 
 /// Resolves through the C library, as applications do. The pod's `dnsConfig` allows one try.
-async fn lookup(name: &str) -> Outcome<SocketAddr> {
-    let mut addresses = tokio::net::lookup_host(name).await.map_err(|error| ProbeFailure::Lookup(error.to_string()))?;
-    addresses.next().ok_or_else(|| ProbeFailure::Lookup(format!("{name} has no address")))
+async fn lookup(name: &str) -> ProbeAttemptResult<SocketAddr> {
+    let mut addresses =
+        tokio::net::lookup_host(name).await.map_err(|error| ClientProbeFailure::Lookup(error.to_string()))?;
+    addresses.next().ok_or_else(|| ClientProbeFailure::Lookup(format!("{name} has no address")))
 }
 
-async fn connect(address: SocketAddr) -> Outcome<TcpStream> {
-    TcpStream::connect(address).await.map_err(|error| ProbeFailure::Unavailable(error.to_string()))
+async fn connect(address: SocketAddr) -> ProbeAttemptResult<TcpStream> {
+    TcpStream::connect(address).await.map_err(|error| ClientProbeFailure::Unavailable(error.to_string()))
 }
 
-fn interrupted(error: std::io::Error) -> ProbeFailure {
-    ProbeFailure::Interrupted(error.to_string())
+fn interrupted(error: std::io::Error) -> ClientProbeFailure {
+    ClientProbeFailure::Interrupted(error.to_string())
 }
 
-async fn request_ingress(address: SocketAddr) -> Outcome {
+async fn request_ingress(address: SocketAddr) -> ProbeAttemptResult {
     let mut stream = connect(address).await?;
     stream.write_all(b"GET / HTTP/1.1\r\nHost: web.example\r\nConnection: close\r\n\r\n").await.map_err(interrupted)?;
     let mut response = Vec::new();
-    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await.map_err(interrupted)?;
+    stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response).await.map_err(interrupted)?;
     match String::from_utf8_lossy(&response).lines().next() {
         Some(status) if status.starts_with("HTTP/1.1 200") => Ok(()),
-        Some(status) => Err(ProbeFailure::Unavailable(status.to_owned())),
+        Some(status) => Err(ClientProbeFailure::Unavailable(status.to_owned())),
         None => Err(interrupted(ErrorKind::UnexpectedEof.into())),
     }
 }
 
-/// Any HTTP response counts as success: a master without a quorum has been reached even if it says 503.
-async fn request_api() -> Outcome {
-    let unavailable = |error: &dyn std::fmt::Display| ProbeFailure::Unavailable(error.to_string());
+/// Sends one request to the Kubernetes API. Any HTTP response is a success: a master without a quorum was reached even
+/// if it returns 503.
+async fn request_api() -> ProbeAttemptResult {
+    let unavailable = |error: &dyn std::fmt::Display| ClientProbeFailure::Unavailable(error.to_string());
     let address = lookup(&format!("{API_NAME}:443")).await?;
     let mut config = kube::Config::incluster().map_err(|error| unavailable(&error))?;
     config.cluster_url = format!("https://{address}").parse().map_err(|error| unavailable(&error))?;
@@ -149,45 +157,49 @@ async fn request_api() -> Outcome {
         matches!(cause.kind(), ConnectionRefused | HostUnreachable | NetworkUnreachable | TimedOut)
     });
     let message = error.root_cause().to_string();
-    Err(if never_connected { ProbeFailure::Unavailable(message) } else { ProbeFailure::Interrupted(message) })
+    Err(if never_connected {
+        ClientProbeFailure::Unavailable(message)
+    } else {
+        ClientProbeFailure::Interrupted(message)
+    })
 }
 
 /// A session in version 3 of PostgreSQL's protocol, with `trust` authentication.
-struct Postgres(BufReader<TcpStream>);
+struct PostgresSession(BufReader<TcpStream>);
 
-impl Postgres {
-    async fn connect() -> Outcome<Self> {
+impl PostgresSession {
+    async fn connect() -> ProbeAttemptResult<Self> {
         let mut session = Self(BufReader::new(connect(lookup(DATABASE_SERVICE).await?).await?));
         session.send(b"", b"\0\x03\0\0user\0postgres\0\0").await?;
         session.await_ready().await?;
         Ok(session)
     }
 
-    async fn query(&mut self) -> Outcome {
+    async fn query(&mut self) -> ProbeAttemptResult {
         self.send(b"Q", b"select 1\0").await?;
         self.await_ready().await
     }
 
-    async fn query_and_close(mut self) -> Outcome {
+    async fn query_and_close(mut self) -> ProbeAttemptResult {
         self.query().await?;
         self.send(b"X", b"").await
     }
 
-    async fn send(&mut self, tag: &[u8], body: &[u8]) -> Outcome {
+    async fn send(&mut self, tag: &[u8], body: &[u8]) -> ProbeAttemptResult {
         let length = (body.len() as u32 + 4).to_be_bytes();
         self.0.write_all(&[tag, &length, body].concat()).await.map_err(interrupted)
     }
 
     /// Reads messages up to ReadyForQuery.
-    async fn await_ready(&mut self) -> Outcome {
+    async fn await_ready(&mut self) -> ProbeAttemptResult {
         loop {
             let tag = self.0.read_u8().await.map_err(interrupted)?;
             let length = u64::from(self.0.read_u32().await.map_err(interrupted)?.saturating_sub(4));
             let mut body = Vec::new();
-            (&mut self.0).take(length.min(RESPONSE_BYTES_MAX)).read_to_end(&mut body).await.map_err(interrupted)?;
+            (&mut self.0).take(length.min(MAX_RESPONSE_BYTES)).read_to_end(&mut body).await.map_err(interrupted)?;
             match tag {
                 b'Z' => return Ok(()),
-                b'E' => return Err(ProbeFailure::Unavailable(String::from_utf8_lossy(&body).replace('\0', " "))),
+                b'E' => return Err(ClientProbeFailure::Unavailable(String::from_utf8_lossy(&body).replace('\0', " "))),
                 _ => {}
             }
         }

@@ -1,4 +1,4 @@
-//! The observations of a stability run. The invariants in `laws/undisturbed.rs` and `laws/failover.rs` see nothing else.
+//! The observations of a stability run; the only input of the `undisturbed` and `failover` checkers.
 //!
 //! Times are microseconds since the Unix epoch: pods, Docker engines and this process share the host's clock.
 
@@ -8,21 +8,21 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 
 use crate::run::history::Micros;
-use crate::run::report::time;
+use crate::run::report::format_micros;
 
-/// The current time, in microseconds since the Unix epoch.
+/// Returns the current time, in microseconds since the Unix epoch.
 pub fn now() -> Micros {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, micros)
 }
 
-/// A duration in microseconds.
+/// Converts a duration to microseconds.
 pub fn micros(duration: Duration) -> Micros {
     Micros::try_from(duration.as_micros()).unwrap_or(Micros::MAX)
 }
 
-/// An operation that a client repeats, on or through every machine.
+/// The kind of request that a client of the database workload repeats, on or through every machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum ProbeKind {
+pub enum ClientProbeKind {
     /// A query in the one PostgreSQL session that a pod keeps open.
     Session,
     /// A lookup of PostgreSQL's Service, a new connection and a query, from a pod.
@@ -33,16 +33,16 @@ pub enum ProbeKind {
     Ingress,
 }
 
-impl ProbeKind {
-    /// Every kind.
+impl ClientProbeKind {
+    /// All kinds of client probe.
     pub const ALL: [Self; 4] = [Self::Session, Self::Database, Self::Api, Self::Ingress];
 
-    /// The time from the start of one attempt to the start of the next.
+    /// Returns the time from the start of one attempt to the start of the next.
     pub fn period(self) -> Duration {
         Duration::from_millis(if self == Self::Api { 200 } else { 100 })
     }
 
-    /// The name of its attempts in reports.
+    /// Returns the name of this kind of attempt in reports.
     pub fn description(self) -> &'static str {
         match self {
             Self::Session => "queries in the open session",
@@ -53,9 +53,9 @@ impl ProbeKind {
     }
 }
 
-/// Why an attempt failed.
+/// The reason why a request of the database workload failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ProbeFailure {
+pub enum ClientProbeFailure {
     /// The name did not resolve.
     Lookup(String),
     /// The connection was refused, the time limit passed, or the response was an error.
@@ -64,17 +64,17 @@ pub enum ProbeFailure {
     Interrupted(String),
 }
 
-/// One attempt of a client.
+/// One request of a client of the database workload, with its times and its failure, if any.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Attempt {
+pub struct ClientProbeAttempt {
     pub machine: String,
-    pub kind: ProbeKind,
+    pub kind: ClientProbeKind,
     pub begun: Micros,
     pub ended: Micros,
-    pub failure: Option<ProbeFailure>,
+    pub failure: Option<ClientProbeFailure>,
 }
 
-/// The failures that a fault makes unavoidable.
+/// A condition under which certain client failures are unavoidable and therefore allowed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub enum ExemptionKind {
     /// hactl is stopped on this machine, so its Ingress may fail.
@@ -87,27 +87,25 @@ pub enum ExemptionKind {
     NoMaster,
 }
 
-/// A period in which certain failures do not count.
+/// A period in which certain client failures do not count as violations.
 #[derive(Clone, Debug, Serialize)]
-pub struct Exemption {
+pub struct FailureExemption {
     pub kind: ExemptionKind,
     pub from: Micros,
     pub to: Micros,
 }
 
-impl Exemption {
+impl FailureExemption {
     /// Whether the attempt overlaps the period and failed in a way that is allowed in it.
-    pub fn covers(&self, attempt: &Attempt) -> bool {
+    pub fn covers(&self, attempt: &ClientProbeAttempt) -> bool {
+        use ClientProbeFailure::{Interrupted, Unavailable};
         use ExemptionKind::{ApiServerEnds, Killed, NoMaster, Stopped};
-        use ProbeFailure::{Interrupted, Unavailable};
         let Some(failure) = &attempt.failure else { return false };
         let is_allowed = match (&self.kind, attempt.kind, failure) {
-            (Stopped(machine), ProbeKind::Ingress, _) | (Killed(machine), ProbeKind::Ingress, Interrupted(_)) => {
-                *machine == attempt.machine
-            }
-            (ApiServerEnds | NoMaster, ProbeKind::Api, Interrupted(_)) | (NoMaster, ProbeKind::Api, Unavailable(_)) => {
-                true
-            }
+            (Stopped(machine), ClientProbeKind::Ingress, _)
+            | (Killed(machine), ClientProbeKind::Ingress, Interrupted(_)) => *machine == attempt.machine,
+            (ApiServerEnds | NoMaster, ClientProbeKind::Api, Interrupted(_))
+            | (NoMaster, ClientProbeKind::Api, Unavailable(_)) => true,
             _ => false,
         };
         is_allowed && attempt.begun <= self.to && self.from <= attempt.ended
@@ -116,11 +114,11 @@ impl Exemption {
 
 /// The workload's pods and containers at one moment. A restart or a replacement changes an entry.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Inventory {
+pub struct WorkloadInventory {
     pub at: Micros,
-    /// From the API, by name: uid, node, restart counts, and whether it is being deleted.
+    /// For each pod name, its uid, node, restart count and deletion state according to the API.
     pub pods: BTreeMap<String, String>,
-    /// From Docker, by machine and name: id, state and start time.
+    /// For each machine and container name, its id, state and start time according to Docker.
     pub containers: BTreeMap<String, String>,
 }
 
@@ -128,35 +126,39 @@ pub struct Inventory {
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ApplicationRecord {
     pub machines: Vec<String>,
-    /// The period that is judged.
+    /// Start of the period that is checked.
     pub from: Micros,
     pub to: Micros,
     /// When each fault began, and its description, in order.
     pub faults: Vec<(Micros, String)>,
-    pub exemptions: Vec<Exemption>,
+    pub exemptions: Vec<FailureExemption>,
     /// The attempts that began in the period; those of one client are in order.
-    pub attempts: Vec<Attempt>,
-    /// One from before the first fault and one from after each.
-    pub inventories: Vec<Inventory>,
+    pub attempts: Vec<ClientProbeAttempt>,
+    /// One inventory from before the first fault and one from after each fault.
+    pub inventories: Vec<WorkloadInventory>,
 }
 
 impl ApplicationRecord {
     /// Whether a failed attempt is covered by an exemption.
-    pub fn is_exempt(&self, attempt: &Attempt) -> bool {
+    pub fn is_exempt(&self, attempt: &ClientProbeAttempt) -> bool {
         self.exemptions.iter().any(|exemption| exemption.covers(attempt))
     }
 
-    /// One line of counts for each kind of client.
+    /// Returns one line of counts for each kind of client.
     pub fn summary(&self) -> Vec<String> {
-        let line = |kind: ProbeKind| {
-            let (good, bad): (Vec<&Attempt>, Vec<&Attempt>) =
+        let line = |kind: ClientProbeKind| {
+            let (good, bad): (Vec<&ClientProbeAttempt>, Vec<&ClientProbeAttempt>) =
                 self.attempts.iter().filter(|one| one.kind == kind).partition(|one| one.failure.is_none());
             let exempt = bad.iter().filter(|one| self.is_exempt(one)).count();
             let slowest = good.iter().map(|one| one.ended.saturating_sub(one.begun)).max().unwrap_or_default();
             let (what, failed) = (kind.description(), bad.len() - exempt);
-            format!("{what}: {} succeeded (slowest {}), {failed} failed, {exempt} exempt", good.len(), time(slowest))
+            format!(
+                "{what}: {} succeeded (slowest {}), {failed} failed, {exempt} exempt",
+                good.len(),
+                format_micros(slowest)
+            )
         };
-        ProbeKind::ALL.map(line).to_vec()
+        ClientProbeKind::ALL.map(line).to_vec()
     }
 }
 
@@ -167,15 +169,15 @@ pub enum PodRole {
     Stateless,
     /// A StatefulSet's pod with `hactl.io/at-most-once: "true"`.
     AtMostOnce,
-    /// A StatefulSet's pod without it.
+    /// A StatefulSet's pod without the at-most-once annotation.
     DefaultStateful,
 }
 
 impl PodRole {
-    /// Every role.
+    /// All pod roles.
     pub const ALL: [Self; 3] = [Self::Stateless, Self::AtMostOnce, Self::DefaultStateful];
 
-    /// Its name in reports.
+    /// Returns the name of the role in reports.
     pub fn description(self) -> &'static str {
         match self {
             Self::Stateless => "the stateless pod",
@@ -187,7 +189,7 @@ impl PodRole {
 
 /// The start of an application container, as its Docker engine reported it.
 #[derive(Clone, Debug, Serialize)]
-pub struct ContainerStart {
+pub struct ContainerStartEvent {
     pub at: Micros,
     pub machine: String,
     pub role: PodRole,
@@ -200,19 +202,19 @@ pub struct FailoverRecord {
     pub powered_off: Micros,
     /// How long a pod may take to run elsewhere.
     pub limit: Micros,
-    /// When the command that hactl printed was run; none if it printed none.
+    /// Time at which the release command that hactl printed was run, or `None` if it printed none.
     pub released: Option<Micros>,
     /// Every start since all three pods ran on the machine, including those after it was powered on again.
-    pub starts: Vec<ContainerStart>,
+    pub starts: Vec<ContainerStartEvent>,
 }
 
 impl FailoverRecord {
-    /// The moment from which the pod may run elsewhere.
+    /// Returns the time from which the pod is allowed to run elsewhere.
     pub fn free_to_move(&self, role: PodRole) -> Option<Micros> {
         if role == PodRole::DefaultStateful { self.released } else { Some(self.powered_off) }
     }
 
-    /// When the pod first started on another machine.
+    /// Returns the time at which the pod first started on another machine.
     pub fn moved(&self, role: PodRole) -> Option<Micros> {
         self.starts
             .iter()
@@ -221,7 +223,7 @@ impl FailoverRecord {
             .min()
     }
 
-    /// One line with the measured time for each pod that moved.
+    /// Returns one line with the measured time for each pod that moved.
     pub fn summary(&self) -> Vec<String> {
         let line = |role: PodRole| {
             let took = self.moved(role)?.checked_sub(self.free_to_move(role)?)?;
@@ -229,8 +231,8 @@ impl FailoverRecord {
             Some(format!(
                 "{} ran elsewhere {} after {cause} (limit {})",
                 role.description(),
-                time(took),
-                time(self.limit)
+                format_micros(took),
+                format_micros(self.limit)
             ))
         };
         PodRole::ALL.into_iter().filter_map(line).collect()

@@ -1,4 +1,5 @@
-//! The services of `docker-compose.yml`, which the user has started. They share one address, so there are no partitions.
+//! The `compose` target: the services of `docker-compose.yml`, which the user has started. They share one address, so
+//! partitions are not possible.
 
 use std::path::PathBuf;
 
@@ -6,21 +7,23 @@ use anyhow::{Context, Result};
 use async_trait::async_trait;
 use tokio::process::Command;
 
-use super::{Ability, Machine, Signal, Target, run, verb};
+use super::{ChaosTarget, ProcessSignal, TargetCapability, TargetMachine, run, run_hactl};
 
-/// As docker-compose.yml has them.
+/// The master services and their API ports, as in docker-compose.yml.
 const MASTERS: [(&str, u16); 3] = [("master-1", 16443), ("master-2", 17443), ("master-3", 18443)];
 const NODES: [&str; 2] = ["node-1", "node-2"];
 const DATA_DIR: &str = "/var/lib/hactl";
 const NODE_DATA_DIR: &str = "/var/lib/hactl-compose";
 
-pub struct Compose {
+/// Chaos target for a cluster that runs under Docker Compose.
+pub struct ComposeTarget {
     program: PathBuf,
     file: PathBuf,
     kubeconfig: tempfile::TempDir,
 }
 
-impl Compose {
+impl ComposeTarget {
+    /// Creates the target for the services of a Compose file.
     pub fn new(program: PathBuf, file: PathBuf) -> Result<Self> {
         let file = std::path::absolute(file)?;
         Ok(Self { program, file, kubeconfig: tempfile::tempdir()? })
@@ -28,7 +31,7 @@ impl Compose {
 
     async fn compose(&self, arguments: &[&str]) -> Result<String> {
         let file = self.file.display().to_string();
-        // The plugin where it is there, else the program that came before it.
+        // Use the Compose plugin if it is installed, and the older `docker-compose` otherwise.
         let plugin = Command::new("docker").args(["compose", "version"]).output().await;
         let mut command = if plugin.is_ok_and(|output| output.status.success()) {
             let mut command = Command::new("docker");
@@ -37,32 +40,33 @@ impl Compose {
         } else {
             Command::new("docker-compose")
         };
-        run(command.args(words(&file, arguments))).await
+        run(command.args(compose_args(&file, arguments))).await
     }
 }
 
-fn words<'a>(file: &'a str, arguments: &[&'a str]) -> Vec<&'a str> {
+fn compose_args<'a>(file: &'a str, arguments: &[&'a str]) -> Vec<&'a str> {
     [&["-f", file], arguments].concat()
 }
 
-/// What carries out a signal. SIGKILL by Docker's own hand counts as wanted, so the service is not started again by itself.
-fn signal_words(service: &str, signal: Signal) -> Vec<&str> {
+/// Returns the Compose arguments that deliver a signal. Docker treats its own SIGKILL as intentional and does not
+/// restart the service.
+fn signal_args(service: &str, signal: ProcessSignal) -> Vec<&str> {
     match signal {
-        Signal::Kill => vec!["kill", "-s", "SIGKILL", service],
-        Signal::Terminate => vec!["stop", service],
-        Signal::Stop => vec!["pause", service],
-        Signal::Continue => vec!["unpause", service],
+        ProcessSignal::Kill => vec!["kill", "-s", "SIGKILL", service],
+        ProcessSignal::Terminate => vec!["stop", service],
+        ProcessSignal::Stop => vec!["pause", service],
+        ProcessSignal::Continue => vec!["unpause", service],
     }
 }
 
 #[async_trait]
-impl Target for Compose {
+impl ChaosTarget for ComposeTarget {
     fn name(&self) -> &'static str {
         "compose"
     }
 
-    fn abilities(&self) -> Vec<Ability> {
-        vec![Ability::Nodes]
+    fn capabilities(&self) -> Vec<TargetCapability> {
+        vec![TargetCapability::Nodes]
     }
 
     async fn up(&self) -> Result<()> {
@@ -76,8 +80,8 @@ impl Target for Compose {
         Ok(())
     }
 
-    fn masters(&self) -> Vec<Machine> {
-        let machine = |(name, port): (&str, u16)| Machine {
+    fn masters(&self) -> Vec<TargetMachine> {
+        let machine = |(name, port): (&str, u16)| TargetMachine {
             name: name.to_owned(),
             api: format!("https://127.0.0.1:{port}"),
             peer: format!("127.0.0.1:{}", port + 1),
@@ -86,8 +90,8 @@ impl Target for Compose {
         MASTERS.map(machine).to_vec()
     }
 
-    fn nodes(&self) -> Vec<Machine> {
-        let node = |name: &str| Machine {
+    fn nodes(&self) -> Vec<TargetMachine> {
+        let node = |name: &str| TargetMachine {
             name: name.into(),
             api: String::new(),
             peer: String::new(),
@@ -108,8 +112,8 @@ impl Target for Compose {
         if NODES.contains(&machine) { format!("{NODE_DATA_DIR}/{machine}") } else { DATA_DIR.to_owned() }
     }
 
-    async fn signal(&self, machine: &str, signal: Signal) -> Result<()> {
-        self.compose(&signal_words(machine, signal)).await.map(drop)
+    async fn signal(&self, machine: &str, signal: ProcessSignal) -> Result<()> {
+        self.compose(&signal_args(machine, signal)).await.map(drop)
     }
 
     async fn start(&self, machine: &str) -> Result<()> {
@@ -121,10 +125,10 @@ impl Target for Compose {
     }
 
     async fn hactl(&self, arguments: &[&str]) -> Result<String> {
-        verb(&self.program, &self.kubeconfig(), arguments).await
+        run_hactl(&self.program, &self.kubeconfig(), arguments).await
     }
 
-    async fn engines(&self, arguments: &[&str]) -> Result<Option<String>> {
+    async fn docker(&self, arguments: &[&str]) -> Result<Option<String>> {
         run(Command::new("docker").args(arguments)).await.map(Some)
     }
 }
@@ -135,9 +139,9 @@ mod tests {
 
     #[test]
     fn command_lines() {
-        let killed = signal_words("master-2", Signal::Kill);
-        assert_eq!(words("/c.yml", &killed), ["-f", "/c.yml", "kill", "-s", "SIGKILL", "master-2"]);
-        assert_eq!(signal_words("master-2", Signal::Stop), ["pause", "master-2"]);
-        assert_eq!(signal_words("master-2", Signal::Continue), ["unpause", "master-2"]);
+        let killed = signal_args("master-2", ProcessSignal::Kill);
+        assert_eq!(compose_args("/c.yml", &killed), ["-f", "/c.yml", "kill", "-s", "SIGKILL", "master-2"]);
+        assert_eq!(signal_args("master-2", ProcessSignal::Stop), ["pause", "master-2"]);
+        assert_eq!(signal_args("master-2", ProcessSignal::Continue), ["unpause", "master-2"]);
     }
 }

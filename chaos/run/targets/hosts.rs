@@ -1,26 +1,30 @@
-//! The hosts file of the target `ssh`: a machine per line, `NAME [USER@]HOST master|node`; `#` begins a comment.
+//! Parses the hosts file of the `ssh` target: one machine per line, `NAME [USER@]HOST master|node`. `#` starts a
+//! comment.
 
 use anyhow::{Result, bail};
 
+/// One machine in the hosts file of the `ssh` target.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Host {
-    /// As `hactl cluster status` shows it.
+pub struct SshHost {
+    /// Name of the machine, as shown by `hactl cluster status`.
     pub name: String,
-    /// What ssh is given.
+    /// The destination passed to `ssh`, as `[USER@]HOST`.
     pub login: String,
-    /// Where the other machines reach it.
+    /// The address at which the other machines reach this one.
     pub address: String,
     pub master: bool,
 }
 
+/// Parses a hosts file.
+///
 /// # Errors
-/// Names the line that cannot be understood.
-pub fn parse(text: &str) -> Result<Vec<Host>> {
-    let mut hosts: Vec<Host> = Vec::new();
+/// Fails for an invalid line, with its number, or if the file names no master.
+pub fn parse(text: &str) -> Result<Vec<SshHost>> {
+    let mut hosts: Vec<SshHost> = Vec::new();
     for (number, line) in text.lines().enumerate() {
         let line = line.split('#').next().unwrap_or_default();
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let (name, login, role) = match words.as_slice() {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let (name, login, role) = match fields.as_slice() {
             [] => continue,
             [name, login, role] => (*name, *login, *role),
             _ => bail!("line {}: write NAME [USER@]HOST master|node", number + 1),
@@ -28,7 +32,7 @@ pub fn parse(text: &str) -> Result<Vec<Host>> {
         if role != "master" && role != "node" {
             bail!("line {}: `{role}` is neither master nor node", number + 1);
         }
-        // ssh would take it for an option.
+        // ssh would interpret it as an option.
         if login.starts_with('-') {
             bail!("line {}: `{login}` is no host", number + 1);
         }
@@ -36,7 +40,7 @@ pub fn parse(text: &str) -> Result<Vec<Host>> {
             bail!("line {}: {name} is there twice", number + 1);
         }
         let address = login.rsplit('@').next().unwrap_or_default().to_owned();
-        hosts.push(Host { name: name.to_owned(), login: login.to_owned(), address, master: role == "master" });
+        hosts.push(SshHost { name: name.to_owned(), login: login.to_owned(), address, master: role == "master" });
     }
     if !hosts.iter().any(|host| host.master) {
         bail!("no line names a master");
@@ -49,14 +53,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_files() {
+    fn hosts_files_are_parsed_and_validated() {
         let hosts = parse("# ours\nm1 root@10.0.0.1 master\n\nn1 10.0.0.2 node # soon\n").expect("hosts");
         assert_eq!(
             (hosts[0].login.as_str(), hosts[0].address.as_str(), hosts[0].master),
             ("root@10.0.0.1", "10.0.0.1", true)
         );
         assert_eq!((hosts[1].name.as_str(), hosts[1].master), ("n1", false));
-        for (bad, why) in [
+        for (bad, reason) in [
             ("m1 10.0.0.1", "line 1"),
             ("m1 10.0.0.1 boss", "neither"),
             ("m1 -oProxyCommand=x master", "no host"),
@@ -64,7 +68,7 @@ mod tests {
             ("n1 a node", "no line names a master"),
         ] {
             let error = parse(bad).expect_err(bad).to_string();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(reason), "{error}");
         }
     }
 }

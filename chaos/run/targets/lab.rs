@@ -1,5 +1,5 @@
-//! Machines as network namespaces of this one, on a bridge with this host: each has an address, nftables and a `hactl run` of
-//! its own, nodes also a Docker engine. Needs root. Everything that is made here is taken away again.
+//! The `lab` target: machines are network namespaces on a bridge of this host. Each has its own address, nftables and
+//! `hactl run`, and each node its own Docker daemon. Needs root. Everything created here is removed afterwards.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,38 +12,43 @@ use async_trait::async_trait;
 use serde_json::Value;
 use tokio::process::{Child, Command};
 
-use super::engine::{Engine, placed};
-use super::exchanged::Exchanged;
-use super::{Ability, Machine, Plan, Signal, Target, remove, restore_arguments, run, shim, verb};
+use super::binaries::BinaryOverrides;
+use super::docker_daemon::{PrivateDockerDaemon, command_in_namespace};
+use super::{
+    ChaosTarget, ProcessSignal, TargetCapability, TargetClusterSpec, TargetMachine, remove_cluster_dir,
+    restore_arguments, run, run_hactl, shim,
+};
 
 const API_PORT: u16 = 6443;
 const PEER_PORT: u16 = 6444;
 const SMALL_DISK_MIB: u64 = 256;
-/// The longest wait for one machine to join.
-const JOINS_WITHIN: Duration = Duration::from_secs(120);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-const GONE_WITHIN: Duration = Duration::from_secs(30);
+/// Timeout for one machine to join the cluster.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub struct Lab {
+/// Chaos target whose machines are network namespaces on this host.
+pub struct NetnsLabTarget {
     program: PathBuf,
     dir: PathBuf,
-    plan: Plan,
-    /// Names the bridge and, with a number, namespaces and links.
+    spec: TargetClusterSpec,
+    /// Name of the bridge, and prefix of the names of the namespaces and links.
     name: String,
     network: [u8; 3],
     preload: Mutex<Option<PathBuf>>,
-    exchanged: Exchanged,
+    binaries: BinaryOverrides,
     running: tokio::sync::Mutex<BTreeMap<String, Child>>,
-    engines: tokio::sync::Mutex<BTreeMap<String, Engine>>,
+    docker_daemons: tokio::sync::Mutex<BTreeMap<String, PrivateDockerDaemon>>,
 }
 
-/// A number that is this process's own for as long as it lives.
+/// Returns a number that is unique to this process while it runs.
 fn number() -> u32 {
     std::process::id()
 }
 
-impl Lab {
-    pub fn new(program: PathBuf, dir: PathBuf, plan: Plan) -> Result<Self> {
+impl NetnsLabTarget {
+    /// Creates the target without starting it. Fails without root, `ip` or `nft`, or if `dir` exists.
+    pub fn new(program: PathBuf, dir: PathBuf, spec: TargetClusterSpec) -> Result<Self> {
         // SAFETY: geteuid(2) cannot fail.
         if unsafe { libc::geteuid() } != 0 {
             bail!("the target lab makes network namespaces: run it as root");
@@ -61,21 +66,21 @@ impl Lab {
         Ok(Self {
             program,
             dir,
-            plan,
+            spec,
             name: format!("hxc{:x}", number() & 0xFFFF),
-            // The range for carriers' own use; nobody else takes from it.
+            // Use the carrier-grade NAT range, which is unlikely to be in use.
             network: [100, 126, third],
             preload: Mutex::default(),
-            exchanged: Exchanged::default(),
+            binaries: BinaryOverrides::default(),
             running: tokio::sync::Mutex::default(),
-            engines: tokio::sync::Mutex::default(),
+            docker_daemons: tokio::sync::Mutex::default(),
         })
     }
 
-    /// Names with the last part of their address.
-    fn places(&self) -> Vec<(String, u8)> {
-        let masters = (1..=self.plan.masters).map(|number| format!("master-{number}"));
-        let nodes = (1..=self.plan.nodes).map(|number| format!("node-{number}"));
+    /// Returns each machine's name with the last octet of its address.
+    fn host_numbers(&self) -> Vec<(String, u8)> {
+        let masters = (1..=self.spec.masters).map(|number| format!("master-{number}"));
+        let nodes = (1..=self.spec.nodes).map(|number| format!("node-{number}"));
         masters.chain(nodes).zip(10..).collect()
     }
 
@@ -85,7 +90,7 @@ impl Lab {
     }
 
     fn address_of(&self, machine: &str) -> String {
-        let place = self.places().into_iter().find(|(name, _)| name == machine);
+        let place = self.host_numbers().into_iter().find(|(name, _)| name == machine);
         self.address(place.map_or(0, |(_, last)| last))
     }
 
@@ -93,21 +98,22 @@ impl Lab {
         format!("{}-{machine}", self.name)
     }
 
-    fn machine(&self, name: &str) -> Machine {
+    fn machine(&self, name: &str) -> TargetMachine {
         let address = self.address_of(name);
         let is_master = name.starts_with("master");
         let port = |port: u16| if is_master { format!("{address}:{port}") } else { String::new() };
         let api = if is_master { format!("https://{}", port(API_PORT)) } else { String::new() };
-        Machine { name: name.to_owned(), api, peer: port(PEER_PORT), address }
+        TargetMachine { name: name.to_owned(), api, peer: port(PEER_PORT), address }
     }
 
     async fn network(&self) -> Result<()> {
         ip(&["link", "add", &self.name, "type", "bridge"]).await?;
         ip(&["address", "add", &format!("{}/24", self.address(1)), "dev", &self.name]).await?;
         ip(&["link", "set", &self.name, "up"]).await?;
-        // Docker drops what is forwarded, between the ports of a bridge too; where there is no Docker, nothing does.
+        // Docker drops forwarded packets, even between the ports of a bridge. Without Docker this fails and is not
+        // needed.
         let _ = run(Command::new("iptables").args(self.forwarding("-I"))).await;
-        for (machine, last) in self.places() {
+        for (machine, last) in self.host_numbers() {
             let (namespace, outside) = (self.namespace(&machine), format!("{}p{last}", self.name));
             ip(&["netns", "add", &namespace]).await?;
             ip(&["link", "add", &outside, "type", "veth", "peer", "name", "eth0", "netns", &namespace]).await?;
@@ -125,12 +131,12 @@ impl Lab {
         vec!["-w", verb, "DOCKER-USER", "-i", &self.name, "-o", &self.name, "-j", "ACCEPT"]
     }
 
-    /// Starts hactl on a machine, in its namespace, with its log beside its data.
+    /// Starts hactl in a machine's namespace, with its log next to its data.
     async fn spawn(&self, machine: &str, arguments: &[String]) -> Result<()> {
         let dir = self.dir.join(machine);
         std::fs::create_dir_all(&dir)?;
         let log = std::fs::File::options().create(true).append(true).open(dir.join("hactl.log"))?;
-        let mut command = placed(Some(&self.namespace(machine)), Path::new(&self.program(machine)));
+        let mut command = command_in_namespace(Some(&self.namespace(machine)), Path::new(&self.program(machine)));
         command
             .args(arguments)
             .arg("--data-dir")
@@ -147,7 +153,7 @@ impl Lab {
         Ok(())
     }
 
-    fn common(&self, machine: &str) -> Vec<String> {
+    fn common_arguments(&self, machine: &str) -> Vec<String> {
         let mut arguments: Vec<String> = vec!["--foreground".into(), "--node-name".into(), machine.into()];
         if machine.starts_with("master") {
             let address = self.address_of(machine);
@@ -155,7 +161,7 @@ impl Lab {
             arguments.extend(["--listen-api".into(), format!("{address}:{API_PORT}")]);
             arguments.extend(["--listen-peer".into(), format!("{address}:{PEER_PORT}")]);
         }
-        for (name, value) in &self.plan.settings {
+        for (name, value) in &self.spec.settings {
             arguments.extend([format!("--{name}"), value.clone()]);
         }
         arguments
@@ -166,16 +172,16 @@ impl Lab {
         loop {
             match self.hactl(&["cluster", "token", "create", kind, "-o", "json"]).await {
                 Ok(text) => {
-                    let answer: Value = serde_json::from_str(&text)?;
-                    return Ok(answer["token"].as_str().context("no token")?.to_owned());
+                    let response: Value = serde_json::from_str(&text)?;
+                    return Ok(response["token"].as_str().context("no token")?.to_owned());
                 }
-                Err(error) if since.elapsed() > JOINS_WITHIN => return Err(error),
-                Err(_) => tokio::time::sleep(LOOK_EVERY).await,
+                Err(error) if since.elapsed() > JOIN_TIMEOUT => return Err(error),
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
 
-    async fn joined(&self, what: &str, check: impl Fn(&Value) -> bool) -> Result<()> {
+    async fn wait_until_joined(&self, what: &str, check: impl Fn(&Value) -> bool) -> Result<()> {
         let since = Instant::now();
         loop {
             let status = self.hactl(&["cluster", "status", "-o", "json"]).await;
@@ -183,14 +189,14 @@ impl Lab {
             if status.as_ref().is_some_and(&check) {
                 return Ok(());
             }
-            if since.elapsed() > JOINS_WITHIN {
+            if since.elapsed() > JOIN_TIMEOUT {
                 bail!("{what} did not join; its log is in {}", self.dir.join(what).join("hactl.log").display());
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// `by` is a master that is there already; none: this one makes the cluster.
+    /// Joins a master through the existing master `by`, or creates the cluster if `by` is `None`.
     async fn join_master(&self, machine: &str, by: Option<&str>, voters: usize) -> Result<()> {
         let mut arguments: Vec<String> = vec!["cluster".into()];
         if let Some(by) = by {
@@ -200,9 +206,9 @@ impl Lab {
             let range = format!("100.{}.0.0/16", 64 + self.network[2] % 60);
             arguments.extend(["init".into(), "--cluster-cidr".into(), range]);
         }
-        arguments.extend(self.common(machine));
+        arguments.extend(self.common_arguments(machine));
         self.spawn(machine, &arguments).await?;
-        self.joined(machine, |status| {
+        self.wait_until_joined(machine, |status| {
             let members = status["members"].as_array().map(Vec::as_slice).unwrap_or_default();
             members.iter().filter(|member| member["voter"] == true).count() >= voters
         })
@@ -210,22 +216,23 @@ impl Lab {
     }
 
     async fn join_node(&self, machine: &str) -> Result<()> {
-        let mut engine = Engine::new(&self.dir.join(machine).join("engine"), Some(self.namespace(machine)));
+        let mut engine =
+            PrivateDockerDaemon::new(&self.dir.join(machine).join("engine"), Some(self.namespace(machine)));
         engine.start().await?;
         let first = format!("{}:{API_PORT}", self.address_of("master-1"));
         let mut arguments: Vec<String> = vec!["cluster".into(), "join".into(), first, "--node".into()];
         arguments.extend(["--token".into(), self.token("--node").await?, "--docker-host".into(), engine.host()]);
-        arguments.extend(self.common(machine));
-        self.engines.lock().await.insert(machine.to_owned(), engine);
+        arguments.extend(self.common_arguments(machine));
+        self.docker_daemons.lock().await.insert(machine.to_owned(), engine);
         self.spawn(machine, &arguments).await?;
-        self.joined(machine, |status| {
+        self.wait_until_joined(machine, |status| {
             let nodes = status["nodes"].as_array().map(Vec::as_slice).unwrap_or_default();
             nodes.iter().any(|node| node["name"] == machine && node["ready"] == "true")
         })
         .await
     }
 
-    /// A file with the key that `init` printed.
+    /// Returns the path of a file with the recovery key that `init` printed.
     fn recovery_key(&self) -> Result<PathBuf> {
         let file = self.dir.join("recovery.key");
         if !file.exists() {
@@ -255,10 +262,10 @@ async fn ip(arguments: &[&str]) -> Result<String> {
     run(Command::new("ip").args(arguments)).await
 }
 
-impl Drop for Lab {
-    /// Where the run ended without `down`: the network at least must not stay. Processes die with this one.
+impl Drop for NetnsLabTarget {
+    /// Removes the network if the run ended without `down`. The processes exit together with this one.
     fn drop(&mut self) {
-        for (machine, _) in self.places() {
+        for (machine, _) in self.host_numbers() {
             let namespace = self.namespace(&machine);
             if Path::new("/var/run/netns").join(&namespace).exists() {
                 let _ = std::process::Command::new("ip").args(["netns", "delete", &namespace]).output();
@@ -272,25 +279,27 @@ impl Drop for Lab {
 }
 
 #[async_trait]
-impl Target for Lab {
+impl ChaosTarget for NetnsLabTarget {
     fn name(&self) -> &'static str {
         "lab"
     }
 
-    fn abilities(&self) -> Vec<Ability> {
-        use Ability::{Files, Join, Nodes, OwnEngines, Partitions, Program, Relay, Settings, Shim, SmallDisks};
-        vec![Partitions, Relay, Files, Join, Shim, SmallDisks, OwnEngines, Settings, Program, Nodes]
+    fn capabilities(&self) -> Vec<TargetCapability> {
+        use TargetCapability::{
+            Files, Join, Nodes, Partitions, PrivateDocker, Program, Relay, Settings, Shim, SmallDisks,
+        };
+        vec![Partitions, Relay, Files, Join, Shim, SmallDisks, PrivateDocker, Settings, Program, Nodes]
     }
 
     async fn up(&self) -> Result<()> {
         std::fs::create_dir_all(&self.dir).with_context(|| format!("cannot make {}", self.dir.display()))?;
-        if self.plan.shim {
+        if self.spec.shim {
             let library = shim::compile(&self.dir).await?;
             *self.preload.lock().map_err(|_| anyhow::anyhow!("poisoned"))? = Some(library);
         }
         self.network().await?;
         for (number, machine) in self.masters().iter().enumerate() {
-            if self.plan.small_disks {
+            if self.spec.small_disks {
                 std::fs::create_dir_all(self.data_dir(&machine.name))?;
                 let size = format!("size={SMALL_DISK_MIB}m");
                 let mut mount = Command::new("mount");
@@ -299,7 +308,7 @@ impl Target for Lab {
             let by = (number > 0).then_some("master-1");
             self.join_master(&machine.name, by, number + 1).await?;
         }
-        // That of the last one to join names them all.
+        // The kubeconfig of the last master to join lists all masters.
         if let Some(last) = self.masters().last() {
             let whole = PathBuf::from(self.data_dir(&last.name)).join("admin.kubeconfig");
             std::fs::copy(whole, self.dir.join("admin.kubeconfig"))?;
@@ -311,15 +320,15 @@ impl Target for Lab {
     }
 
     async fn down(&self, keep: bool) -> Result<()> {
-        let machines: Vec<Machine> = self.nodes().into_iter().chain(self.masters()).collect();
+        let machines: Vec<TargetMachine> = self.nodes().into_iter().chain(self.masters()).collect();
         for machine in &machines {
-            self.signal(&machine.name, Signal::Kill).await?;
+            self.signal(&machine.name, ProcessSignal::Kill).await?;
             self.kill_dataplane(&machine.name).await?;
         }
-        for engine in self.engines.lock().await.values_mut() {
-            // One that a nemesis had killed is needed to remove its containers.
+        for engine in self.docker_daemons.lock().await.values_mut() {
+            // Restart a daemon that a nemesis killed, so that its containers can be removed.
             engine.start().await?;
-            engine.clear().await?;
+            engine.shut_down().await?;
         }
         for machine in &machines {
             ip(&["netns", "delete", &self.namespace(&machine.name)]).await?;
@@ -327,18 +336,18 @@ impl Target for Lab {
         let _ = run(Command::new("iptables").args(self.forwarding("-D"))).await;
         ip(&["link", "delete", &self.name]).await?;
         if !keep {
-            remove(&self.dir).await?;
+            remove_cluster_dir(&self.dir).await?;
         }
         Ok(())
     }
 
-    fn masters(&self) -> Vec<Machine> {
-        let names = self.places().into_iter().map(|(name, _)| name);
+    fn masters(&self) -> Vec<TargetMachine> {
+        let names = self.host_numbers().into_iter().map(|(name, _)| name);
         names.filter(|name| name.starts_with("master")).map(|name| self.machine(&name)).collect()
     }
 
-    fn nodes(&self) -> Vec<Machine> {
-        let names = self.places().into_iter().map(|(name, _)| name);
+    fn nodes(&self) -> Vec<TargetMachine> {
+        let names = self.host_numbers().into_iter().map(|(name, _)| name);
         names.filter(|name| name.starts_with("node")).map(|name| self.machine(&name)).collect()
     }
 
@@ -348,26 +357,26 @@ impl Target for Lab {
     }
 
     fn program(&self, machine: &str) -> String {
-        self.exchanged.of(machine, &self.program)
+        self.binaries.get(machine, &self.program)
     }
 
     fn data_dir(&self, machine: &str) -> String {
         self.dir.join(machine).join("data").display().to_string()
     }
 
-    async fn signal(&self, machine: &str, signal: Signal) -> Result<()> {
+    async fn signal(&self, machine: &str, signal: ProcessSignal) -> Result<()> {
         let Some(pid) = self.pid(machine).await else { return Ok(()) };
         let number = match signal {
-            Signal::Kill => libc::SIGKILL,
-            Signal::Terminate => libc::SIGTERM,
-            Signal::Stop => libc::SIGSTOP,
-            Signal::Continue => libc::SIGCONT,
+            ProcessSignal::Kill => libc::SIGKILL,
+            ProcessSignal::Terminate => libc::SIGTERM,
+            ProcessSignal::Stop => libc::SIGSTOP,
+            ProcessSignal::Continue => libc::SIGCONT,
         };
-        super::local::send(pid, number)?;
-        if matches!(signal, Signal::Kill | Signal::Terminate) {
+        super::local::send_signal(pid, number)?;
+        if matches!(signal, ProcessSignal::Kill | ProcessSignal::Terminate) {
             let Some(mut child) = self.running.lock().await.remove(machine) else { return Ok(()) };
-            if tokio::time::timeout(GONE_WITHIN, child.wait()).await.is_err() {
-                bail!("{machine} does not end within {} s", GONE_WITHIN.as_secs());
+            if tokio::time::timeout(EXIT_TIMEOUT, child.wait()).await.is_err() {
+                bail!("{machine} does not end within {} s", EXIT_TIMEOUT.as_secs());
             }
         }
         Ok(())
@@ -389,28 +398,28 @@ impl Target for Lab {
     }
 
     async fn hactl(&self, arguments: &[&str]) -> Result<String> {
-        verb(&self.program, &self.kubeconfig(), arguments).await
+        run_hactl(&self.program, &self.kubeconfig(), arguments).await
     }
 
-    fn exchange(&self, machine: &str, program: &Path) -> Result<()> {
-        self.exchanged.set(machine, program)
+    fn replace_binary(&self, machine: &str, program: &Path) -> Result<()> {
+        self.binaries.set(machine, program)
     }
 
-    async fn join_anew(&self, machine: &str) -> Result<()> {
-        self.signal(machine, Signal::Kill).await?;
-        super::local::empty(Path::new(&self.data_dir(machine)))?;
+    async fn rejoin(&self, machine: &str) -> Result<()> {
+        self.signal(machine, ProcessSignal::Kill).await?;
+        super::local::wipe_dir(Path::new(&self.data_dir(machine)))?;
         let others = self.masters().into_iter().map(|master| master.name);
         let by = others.into_iter().find(|name| name != machine).context("there is no other master")?;
-        self.join_master(machine, Some(&by), self.plan.masters).await
+        self.join_master(machine, Some(&by), self.spec.masters).await
     }
 
     async fn restore(&self, file: &Path, machines: &[String]) -> Result<()> {
         let key = self.recovery_key()?;
         for machine in machines {
-            super::local::empty(Path::new(&self.data_dir(machine)))?;
+            super::local::wipe_dir(Path::new(&self.data_dir(machine)))?;
         }
         let (first, others) = machines.split_first().context("there is no master")?;
-        let arguments = restore_arguments(file, &key, &self.data_dir(first), &self.machine(first), &self.plan);
+        let arguments = restore_arguments(file, &key, &self.data_dir(first), &self.machine(first), &self.spec);
         run(Command::new(&self.program).args(&arguments)).await?;
         self.start(first).await?;
         for (number, machine) in others.iter().enumerate() {
@@ -419,8 +428,8 @@ impl Target for Lab {
         Ok(())
     }
 
-    async fn engines(&self, arguments: &[&str]) -> Result<Option<String>> {
-        let engines = self.engines.lock().await;
+    async fn docker(&self, arguments: &[&str]) -> Result<Option<String>> {
+        let engines = self.docker_daemons.lock().await;
         if engines.is_empty() {
             return Ok(None);
         }
@@ -431,16 +440,16 @@ impl Target for Lab {
         Ok(Some(all))
     }
 
-    async fn engine(&self, machine: &str, runs: bool) -> Result<()> {
-        let mut engines = self.engines.lock().await;
+    async fn set_docker_running(&self, machine: &str, runs: bool) -> Result<()> {
+        let mut engines = self.docker_daemons.lock().await;
         let engine = engines.get_mut(machine).with_context(|| format!("{machine} has no engine"))?;
-        if runs { engine.revive().await } else { engine.kill().await }
+        if runs { engine.ensure_running().await } else { engine.kill().await }
     }
 
-    async fn lose_node(&self, machine: &str) -> Result<()> {
-        self.signal(machine, Signal::Kill).await?;
+    async fn kill_node(&self, machine: &str) -> Result<()> {
+        self.signal(machine, ProcessSignal::Kill).await?;
         self.kill_dataplane(machine).await?;
-        let engines = self.engines.lock().await;
+        let engines = self.docker_daemons.lock().await;
         let engine = engines.get(machine).with_context(|| format!("{machine} has no engine"))?;
         let ids = engine.docker(&["ps", "-q"]).await?;
         let ids: Vec<&str> = ids.split_whitespace().collect();

@@ -1,4 +1,5 @@
-//! Processes of this machine, by `hactl local`: each what a real machine runs, on ports of 127.0.0.1.
+//! The `local` target: processes on this machine, managed by `hactl local`. Each runs what a real machine would, on
+//! ports of 127.0.0.1.
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -9,40 +10,54 @@ use async_trait::async_trait;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::engine::Engine;
-use super::exchanged::Exchanged;
-use super::{Ability, Machine, Plan, Signal, Target, remove, restore_arguments, run, shim, verb};
+use super::binaries::BinaryOverrides;
+use super::docker_daemon::PrivateDockerDaemon;
+use super::{
+    ChaosTarget, ProcessSignal, TargetCapability, TargetClusterSpec, TargetMachine, remove_cluster_dir,
+    restore_arguments, run, run_hactl, shim,
+};
 
-/// Of a file system for one master.
+/// Size of a master's small file system, in MiB.
 const SMALL_DISK_MIB: u64 = 256;
-const GONE_WITHIN: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-pub struct Local {
+/// Chaos target for a cluster of local processes, managed by `hactl local`.
+pub struct LocalProcessTarget {
     program: PathBuf,
     dir: PathBuf,
-    /// The directory is the user's: it stays.
-    kept: bool,
-    plan: Plan,
+    /// Whether the user chose the directory, in which case it is never removed.
+    keep_dir: bool,
+    spec: TargetClusterSpec,
     preload: Mutex<Option<PathBuf>>,
-    exchanged: Exchanged,
-    engine: tokio::sync::Mutex<Engine>,
+    binaries: BinaryOverrides,
+    docker_daemon: tokio::sync::Mutex<PrivateDockerDaemon>,
 }
 
-impl Local {
-    pub fn new(program: PathBuf, dir: PathBuf, kept: bool, plan: Plan) -> Result<Self> {
+impl LocalProcessTarget {
+    /// Creates the target without starting it. Fails if `dir` holds a cluster and the scenario needs special features.
+    pub fn new(program: PathBuf, dir: PathBuf, keep_dir: bool, spec: TargetClusterSpec) -> Result<Self> {
         let dir = std::path::absolute(dir)?;
-        if dir.join("local.json").exists() && (plan.shim || plan.small_disks || plan.own_engines) {
+        if dir.join("local.json").exists() && (spec.shim || spec.small_disks || spec.private_docker) {
             bail!("the cluster in {} was made without what this scenario needs; leave --dir out", dir.display());
         }
-        let engine = tokio::sync::Mutex::new(Engine::new(&dir.join("engine"), None));
-        Ok(Self { program, dir, kept, plan, preload: Mutex::default(), exchanged: Exchanged::default(), engine })
+        let engine = tokio::sync::Mutex::new(PrivateDockerDaemon::new(&dir.join("engine"), None));
+        Ok(Self {
+            program,
+            dir,
+            keep_dir,
+            spec,
+            preload: Mutex::default(),
+            binaries: BinaryOverrides::default(),
+            docker_daemon: engine,
+        })
     }
 
     async fn local(&self, program: &Path, arguments: &[&str]) -> Result<String> {
         let mut command = Command::new(program);
         command.arg("local").args(arguments).arg("--dir").arg(&self.dir);
-        // What becomes of it is what the run finds out. By the environment, since older programs know no such flag.
+        // Do not wait for readiness; the run observes that itself. Use the environment, because older binaries have no
+        // such flag.
         command.env("HACTL_LOCAL_NO_WAIT", "true");
         let preload = self.preload.lock().map(|path| path.clone()).unwrap_or_default();
         if let Some(library) = preload {
@@ -51,17 +66,17 @@ impl Local {
         run(&mut command).await
     }
 
-    /// Makes whatever of the cluster is not there.
+    /// Creates and starts whichever machines of the cluster are missing.
     async fn local_up(&self) -> Result<()> {
         let mut arguments: Vec<String> = vec!["up".into()];
-        for (flag, value) in [("--masters", self.plan.masters), ("--nodes", self.plan.nodes)] {
+        for (flag, value) in [("--masters", self.spec.masters), ("--nodes", self.spec.nodes)] {
             arguments.extend([flag.to_owned(), value.to_string()]);
         }
-        for (name, value) in &self.plan.settings {
+        for (name, value) in &self.spec.settings {
             arguments.extend([format!("--{name}"), value.clone()]);
         }
-        if self.plan.own_engines {
-            arguments.extend(["--docker-host".to_owned(), self.engine.lock().await.host()]);
+        if self.spec.private_docker {
+            arguments.extend(["--docker-host".to_owned(), self.docker_daemon.lock().await.host()]);
         }
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
         self.local(&self.program, &arguments).await.map(drop)
@@ -77,7 +92,7 @@ impl Local {
         layout[of].as_array().cloned().unwrap_or_default()
     }
 
-    /// The pid while it lives, by what `hactl local` remembers.
+    /// Returns the pid of a machine's process if it is alive, based on the record of `hactl local`.
     fn pid(&self, machine: &str) -> Option<u32> {
         let text = std::fs::read(self.dir.join(machine).join("process.json")).ok()?;
         let remembered: Value = serde_json::from_slice(&text).ok()?;
@@ -90,7 +105,7 @@ impl Local {
     }
 
     fn mount_small_disks(&self) -> Result<()> {
-        for number in 1..=self.plan.masters {
+        for number in 1..=self.spec.masters {
             let dir = self.dir.join(format!("master-{number}"));
             std::fs::create_dir_all(&dir)?;
             let size = format!("size={SMALL_DISK_MIB}m");
@@ -107,8 +122,8 @@ impl Local {
     }
 }
 
-/// Removes what is in a directory, which may be a file system of its own; the log of the process stays, for those who ask why.
-pub fn empty(dir: &Path) -> Result<()> {
+/// Removes the contents of a directory, which may be a mount point. The process log is kept for debugging.
+pub fn wipe_dir(dir: &Path) -> Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.file_name().is_some_and(|name| name == "hactl.log") {
@@ -120,8 +135,8 @@ pub fn empty(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Signals a process that this run is the owner of.
-pub fn send(pid: u32, signal: i32) -> Result<()> {
+/// Sends a signal to a process that this run started. Succeeds if the process has already exited.
+pub fn send_signal(pid: u32, signal: i32) -> Result<()> {
     let pid = i32::try_from(pid).context("no pid")?;
     // SAFETY: kill(2) touches no memory.
     if unsafe { libc::kill(pid, signal) } != 0 {
@@ -134,51 +149,51 @@ pub fn send(pid: u32, signal: i32) -> Result<()> {
 }
 
 #[async_trait]
-impl Target for Local {
+impl ChaosTarget for LocalProcessTarget {
     fn name(&self) -> &'static str {
         "local"
     }
 
-    fn abilities(&self) -> Vec<Ability> {
-        use Ability::{Files, Join, Nodes, OwnEngines, Program, Settings, Shim, SmallDisks};
-        vec![Files, Join, Shim, SmallDisks, OwnEngines, Settings, Program, Nodes]
+    fn capabilities(&self) -> Vec<TargetCapability> {
+        use TargetCapability::{Files, Join, Nodes, PrivateDocker, Program, Settings, Shim, SmallDisks};
+        vec![Files, Join, Shim, SmallDisks, PrivateDocker, Settings, Program, Nodes]
     }
 
     async fn up(&self) -> Result<()> {
         std::fs::create_dir_all(&self.dir).with_context(|| format!("cannot make {}", self.dir.display()))?;
-        if self.plan.shim {
+        if self.spec.shim {
             let library = shim::compile(&self.dir).await?;
             *self.preload.lock().map_err(|_| anyhow::anyhow!("poisoned"))? = Some(library);
         }
-        if self.plan.small_disks {
+        if self.spec.small_disks {
             self.mount_small_disks()?;
         }
-        if self.plan.own_engines {
-            self.engine.lock().await.start().await?;
+        if self.spec.private_docker {
+            self.docker_daemon.lock().await.start().await?;
         }
         self.local_up().await
     }
 
     async fn down(&self, keep: bool) -> Result<()> {
-        // A process that was stopped would not hear that it shall end.
+        // A paused process would not handle the signal to terminate.
         for machine in self.masters().into_iter().chain(self.nodes()) {
             if let Some(pid) = self.pid(&machine.name) {
-                send(pid, libc::SIGCONT)?;
+                send_signal(pid, libc::SIGCONT)?;
             }
         }
         self.local(&self.program, &["down"]).await?;
-        self.engine.lock().await.clear().await?;
-        if !keep && !self.kept {
-            remove(&self.dir).await?;
+        self.docker_daemon.lock().await.shut_down().await?;
+        if !keep && !self.keep_dir {
+            remove_cluster_dir(&self.dir).await?;
         }
         Ok(())
     }
 
-    fn masters(&self) -> Vec<Machine> {
+    fn masters(&self) -> Vec<TargetMachine> {
         let address = |port: &Value| format!("127.0.0.1:{}", port.as_u64().unwrap_or_default());
         let masters = self.names("masters").into_iter();
         masters
-            .map(|master| Machine {
+            .map(|master| TargetMachine {
                 name: master["name"].as_str().unwrap_or_default().to_owned(),
                 api: format!("https://{}", address(&master["api"])),
                 peer: address(&master["peer"]),
@@ -187,10 +202,10 @@ impl Target for Local {
             .collect()
     }
 
-    fn nodes(&self) -> Vec<Machine> {
+    fn nodes(&self) -> Vec<TargetMachine> {
         let nodes = self.names("nodes").into_iter();
         nodes
-            .map(|node| Machine {
+            .map(|node| TargetMachine {
                 name: node["name"].as_str().unwrap_or_default().to_owned(),
                 api: String::new(),
                 peer: String::new(),
@@ -204,32 +219,32 @@ impl Target for Local {
     }
 
     fn program(&self, machine: &str) -> String {
-        self.exchanged.of(machine, &self.program)
+        self.binaries.get(machine, &self.program)
     }
 
     fn data_dir(&self, machine: &str) -> String {
         self.dir.join(machine).display().to_string()
     }
 
-    async fn signal(&self, machine: &str, signal: Signal) -> Result<()> {
+    async fn signal(&self, machine: &str, signal: ProcessSignal) -> Result<()> {
         let Some(pid) = self.pid(machine) else { return Ok(()) };
         let number = match signal {
-            Signal::Kill => libc::SIGKILL,
-            Signal::Terminate => libc::SIGTERM,
-            Signal::Stop => libc::SIGSTOP,
-            Signal::Continue => libc::SIGCONT,
+            ProcessSignal::Kill => libc::SIGKILL,
+            ProcessSignal::Terminate => libc::SIGTERM,
+            ProcessSignal::Stop => libc::SIGSTOP,
+            ProcessSignal::Continue => libc::SIGCONT,
         };
-        send(pid, number)?;
+        send_signal(pid, number)?;
         let since = Instant::now();
-        while matches!(signal, Signal::Kill | Signal::Terminate) && self.pid(machine) == Some(pid) {
-            if since.elapsed() > GONE_WITHIN {
-                // As systemd and `hactl local` do; a process that lingers must not end after its own restart.
-                send(pid, libc::SIGKILL)?;
+        while matches!(signal, ProcessSignal::Kill | ProcessSignal::Terminate) && self.pid(machine) == Some(pid) {
+            if since.elapsed() > EXIT_TIMEOUT {
+                // Kill it, as systemd and `hactl local` do. A lingering process must not outlive its own restart.
+                send_signal(pid, libc::SIGKILL)?;
             }
-            if since.elapsed() > GONE_WITHIN * 2 {
-                bail!("{machine} does not end within {} s", GONE_WITHIN.as_secs());
+            if since.elapsed() > EXIT_TIMEOUT * 2 {
+                bail!("{machine} does not end within {} s", EXIT_TIMEOUT.as_secs());
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -244,52 +259,52 @@ impl Target for Local {
     }
 
     async fn hactl(&self, arguments: &[&str]) -> Result<String> {
-        verb(&self.program, &self.kubeconfig(), arguments).await
+        run_hactl(&self.program, &self.kubeconfig(), arguments).await
     }
 
-    fn exchange(&self, machine: &str, program: &Path) -> Result<()> {
-        self.exchanged.set(machine, program)
+    fn replace_binary(&self, machine: &str, program: &Path) -> Result<()> {
+        self.binaries.set(machine, program)
     }
 
-    async fn join_anew(&self, machine: &str) -> Result<()> {
-        self.signal(machine, Signal::Kill).await?;
-        empty(&self.dir.join(machine))?;
+    async fn rejoin(&self, machine: &str) -> Result<()> {
+        self.signal(machine, ProcessSignal::Kill).await?;
+        wipe_dir(&self.dir.join(machine))?;
         self.local_up().await
     }
 
     async fn restore(&self, file: &Path, machines: &[String]) -> Result<()> {
         for machine in machines {
-            empty(&self.dir.join(machine))?;
+            wipe_dir(&self.dir.join(machine))?;
         }
         let first = machines.first().context("there is no master")?;
         let masters = self.masters();
         let machine = masters.iter().find(|master| master.name == *first).context("there is no such master")?;
         let key = self.dir.join("recovery.key");
-        let arguments = restore_arguments(file, &key, &self.data_dir(first), machine, &self.plan);
+        let arguments = restore_arguments(file, &key, &self.data_dir(first), machine, &self.spec);
         run(Command::new(&self.program).args(&arguments)).await?;
         self.start(first).await?;
         self.local_up().await
     }
 
-    async fn engines(&self, arguments: &[&str]) -> Result<Option<String>> {
-        if self.plan.nodes == 0 {
+    async fn docker(&self, arguments: &[&str]) -> Result<Option<String>> {
+        if self.spec.nodes == 0 {
             return Ok(None);
         }
-        if self.plan.own_engines {
-            return self.engine.lock().await.docker(arguments).await.map(Some);
+        if self.spec.private_docker {
+            return self.docker_daemon.lock().await.docker(arguments).await.map(Some);
         }
         run(Command::new("docker").args(arguments)).await.map(Some)
     }
 
-    async fn engine(&self, _machine: &str, runs: bool) -> Result<()> {
-        if !self.plan.own_engines {
+    async fn set_docker_running(&self, _machine: &str, runs: bool) -> Result<()> {
+        if !self.spec.private_docker {
             bail!("the engine is this machine's own and is left alone");
         }
-        let mut engine = self.engine.lock().await;
-        if runs { engine.revive().await } else { engine.kill().await }
+        let mut engine = self.docker_daemon.lock().await;
+        if runs { engine.ensure_running().await } else { engine.kill().await }
     }
 
-    async fn lose_node(&self, machine: &str) -> Result<()> {
+    async fn kill_node(&self, machine: &str) -> Result<()> {
         self.local(&self.program, &["kill", machine, "--with-pods"]).await.map(drop)
     }
 }

@@ -1,11 +1,11 @@
-//! Where a run takes place: a cluster behind one trait, made or found, whose machines can be told to do what their owner could
-//! type. Everything else (what is done to them, and why) is a nemesis'.
+//! Targets: the clusters that chaos runs use, behind one trait. A target creates or finds a cluster and runs
+//! administrative commands on its machines; the nemeses decide which.
 //!
-//! A target names its abilities; a nemesis names those that it needs. What does not fit is refused before anything starts.
+//! A target declares its capabilities and a nemesis those that it needs. A mismatch is rejected before anything starts.
 
+mod binaries;
 mod compose;
-mod engine;
-mod exchanged;
+mod docker_daemon;
 mod hosts;
 mod lab;
 mod local;
@@ -24,153 +24,158 @@ use tokio::process::Command;
 
 pub use shim::{CLOCK_FILE, SYNC_FILE};
 
-/// The longest that one command of a target may take.
-const COMMAND_LIMIT: Duration = Duration::from_secs(180);
+/// Timeout for one command on a target.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// What can be done to a target's machines.
+/// A kind of manipulation that a chaos target supports and that a nemesis may require.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Ability {
-    /// Each machine has an address of its own, and nftables.
+pub enum TargetCapability {
+    /// Each machine has its own address and nftables, so it can be partitioned.
     Partitions,
-    /// A relay can be put between two of them.
+    /// A delaying relay can be put between two machines.
     Relay,
     /// Files of a stopped machine can be changed.
     Files,
-    /// Processes run with preloaded calls: slow syncs, wrong clocks.
+    /// Processes run with a preloaded library that slows syncs and shifts the clock.
     Shim,
-    /// Data dirs lie on small file systems of their own.
+    /// Each data directory is on its own small file system.
     SmallDisks,
-    /// Nodes have Docker engines that the target itself started.
-    OwnEngines,
+    /// Nodes have Docker daemons that the target started itself and may kill.
+    PrivateDocker,
     /// Settings can be chosen before the start.
     Settings,
-    /// Machines can be emptied and join anew; the recovery key is known.
+    /// Machines can be wiped and joined again, and the recovery key is known.
     Join,
-    /// Another program can be put in the place of hactl.
+    /// The hactl binary can be replaced.
     Program,
-    /// It has nodes, and an engine to look at.
+    /// The cluster has nodes whose containers can be inspected.
     Nodes,
 }
 
-impl Ability {
-    pub fn words(self) -> &'static str {
+impl TargetCapability {
+    /// Returns a description of the capability, for error messages.
+    pub fn description(self) -> &'static str {
         match self {
             Self::Partitions => "machines with addresses of their own, and nftables on them",
             Self::Relay => "namespaces in which a relay can take traffic over",
             Self::Files => "access to the files of a stopped master",
             Self::Shim => "processes that were started with preloaded calls",
             Self::SmallDisks => "masters on small file systems of their own",
-            Self::OwnEngines => "Docker engines of its own",
+            Self::PrivateDocker => "Docker engines of its own",
             Self::Settings => "a cluster whose settings it may choose",
-            Self::Join => "machines that it may empty and let join anew",
+            Self::Join => "machines that it may wipe and join again",
             Self::Program => "a program that can be exchanged",
             Self::Nodes => "nodes that run pods",
         }
     }
 }
 
+/// The name and addresses of one machine of a chaos target.
 #[derive(Clone, Debug)]
-pub struct Machine {
+pub struct TargetMachine {
     pub name: String,
-    /// The API's URL; empty where it is no master.
+    /// URL of the Kubernetes API. Empty if the machine is not a master.
     pub api: String,
-    /// `host:port` that the other masters call; empty where it is no master.
+    /// Address of the Raft peer port, as `host:port`. Empty if the machine is not a master.
     pub peer: String,
-    /// Where others reach it.
+    /// The address at which other machines reach this one.
     pub address: String,
 }
 
+/// A signal that a chaos target sends to a machine's hactl process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Signal {
-    /// `kill -9`; returns when it is gone.
+pub enum ProcessSignal {
+    /// SIGKILL. Sending it waits until the process has exited.
     Kill,
-    /// SIGTERM; returns when it is gone.
+    /// SIGTERM. Sending it waits until the process has exited.
     Terminate,
     Stop,
     Continue,
 }
 
-/// What a scenario wants of a cluster that is made for it.
+/// The size, settings and optional features of the cluster that a target creates for a scenario.
 #[derive(Clone, Debug, Default)]
-pub struct Plan {
+pub struct TargetClusterSpec {
     pub masters: usize,
     pub nodes: usize,
-    /// Settings of every machine, as flags without dashes.
+    /// Settings for every machine, as flag names without dashes and their values.
     pub settings: Vec<(String, String)>,
     pub shim: bool,
     pub small_disks: bool,
-    pub own_engines: bool,
+    pub private_docker: bool,
 }
 
+/// A cluster that chaos tests run against, with administrative access to its machines.
 #[async_trait]
-pub trait Target: Send + Sync {
+pub trait ChaosTarget: Send + Sync {
     fn name(&self) -> &'static str;
 
-    fn abilities(&self) -> Vec<Ability>;
+    fn capabilities(&self) -> Vec<TargetCapability>;
 
-    /// Makes the cluster, or makes sure that it is there.
+    /// Creates the cluster, or verifies that it exists.
     async fn up(&self) -> Result<()>;
 
-    /// Takes everything away that `up` made; with `keep`, all but the data.
+    /// Removes everything that `up` created. With `keep`, the data is left in place.
     async fn down(&self, keep: bool) -> Result<()>;
 
-    fn masters(&self) -> Vec<Machine>;
+    fn masters(&self) -> Vec<TargetMachine>;
 
-    fn nodes(&self) -> Vec<Machine>;
+    fn nodes(&self) -> Vec<TargetMachine>;
 
     fn kubeconfig(&self) -> PathBuf;
 
-    /// The program as the machine calls it.
+    /// Returns the path of the hactl binary on a machine.
     fn program(&self, machine: &str) -> String;
 
     fn data_dir(&self, machine: &str) -> String;
 
-    /// Signals the machine's `hactl run`.
-    async fn signal(&self, machine: &str, signal: Signal) -> Result<()>;
+    /// Sends a signal to the machine's `hactl run` process.
+    async fn signal(&self, machine: &str, signal: ProcessSignal) -> Result<()>;
 
-    /// Starts what was killed or stopped.
+    /// Starts the machine's hactl process after it was killed or terminated.
     async fn start(&self, machine: &str) -> Result<()>;
 
-    /// Runs a shell script on the machine, as its owner.
+    /// Runs a shell script on the machine with administrative rights, and returns its output.
     async fn shell(&self, machine: &str, script: &str) -> Result<String>;
 
-    /// A verb of hactl with the cluster's kubeconfig.
+    /// Runs a hactl command with the cluster's kubeconfig, and returns its output.
     async fn hactl(&self, arguments: &[&str]) -> Result<String>;
 
-    /// From its next start on the machine runs this program.
-    fn exchange(&self, _machine: &str, _program: &Path) -> Result<()> {
+    /// Makes the machine run another hactl binary from its next start.
+    fn replace_binary(&self, _machine: &str, _program: &Path) -> Result<()> {
         bail!("the target {} cannot exchange the program", self.name())
     }
 
-    /// Empties the machine of a master that was removed, and lets it join as a new one.
-    async fn join_anew(&self, _machine: &str) -> Result<()> {
+    /// Wipes the machine of a removed master and joins it as a new member.
+    async fn rejoin(&self, _machine: &str) -> Result<()> {
         bail!("the target {} lets no machine join", self.name())
     }
 
-    /// All masters are gone: the first of these machines begins anew from a snapshot, the others are emptied and join it.
+    /// Restores the cluster from a snapshot on the first machine, and wipes and joins the others. All masters must be
+    /// stopped.
     async fn restore(&self, _file: &Path, _machines: &[String]) -> Result<()> {
         bail!("the target {} restores no snapshot", self.name())
     }
 
-    /// `docker …` on the engine of each node, or of all; none where there is nothing to look at.
-    async fn engines(&self, _arguments: &[&str]) -> Result<Option<String>> {
+    /// Runs a `docker` command on every node's daemon and returns the combined output, or `None` if there is no daemon.
+    async fn docker(&self, _arguments: &[&str]) -> Result<Option<String>> {
         Ok(None)
     }
 
-    /// The engine of a node: gone at once, or there again.
-    async fn engine(&self, _machine: &str, _runs: bool) -> Result<()> {
+    /// Starts the Docker daemon of a node if `runs` is true, and kills it otherwise.
+    async fn set_docker_running(&self, _machine: &str, _runs: bool) -> Result<()> {
         bail!("the target {} started no engine", self.name())
     }
 
-    /// A node's machine dies with all its containers.
-    async fn lose_node(&self, machine: &str) -> Result<()> {
-        self.signal(machine, Signal::Kill).await
+    /// Kills a node together with all its containers.
+    async fn kill_node(&self, machine: &str) -> Result<()> {
+        self.signal(machine, ProcessSignal::Kill).await
     }
 }
 
-/// How the user names a target, and what it is made of.
+/// Command-line arguments that select and configure the chaos target.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Choice {
+pub struct TargetArgs {
     /// `local`: processes of this machine; `lab`: network namespaces of this machine; `systemd`: containers with systemd
     /// and Docker on this machine; `compose`: docker-compose.yml; `ssh`: your hosts
     #[arg(long, value_name = "TARGET", default_value = "local", value_parser = ["local", "lab", "systemd", "compose", "ssh"])]
@@ -178,24 +183,25 @@ pub struct Choice {
     /// The cluster's directory (local, lab, systemd); on local one that exists is used and kept [default: a new one, removed after success]
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// The program [default: the one built beside this]
+    /// The hactl binary [default: the one next to this program]
     #[arg(long, value_name = "FILE", env = "HACTL_PROGRAM")]
     pub hactl: Option<PathBuf>,
-    /// Of ssh: a file with a machine per line, `NAME [USER@]HOST master|node`
+    /// For target ssh: a file with one machine per line, `NAME [USER@]HOST master|node`
     #[arg(long, value_name = "FILE")]
     pub hosts: Option<PathBuf>,
-    /// Of ssh: an administrator's kubeconfig of that cluster
+    /// For target ssh: an administrator's kubeconfig for the cluster
     #[arg(long, value_name = "FILE")]
     pub kubeconfig: Option<PathBuf>,
-    /// Of compose: the file
+    /// For target compose: the Compose file
     #[arg(long, value_name = "FILE", default_value = "docker-compose.yml")]
     pub compose_file: PathBuf,
-    /// A setting of every machine, `name=value`, as in docs/settings.md (local, lab, systemd)
+    /// A setting for every machine, `name=value`, as in docs/settings.md (local, lab, systemd)
     #[arg(long = "set", value_name = "NAME=VALUE")]
     pub settings: Vec<String>,
 }
 
-impl Choice {
+impl TargetArgs {
+    /// Returns the absolute path of the hactl binary. Fails if it does not exist.
     pub fn program(&self) -> Result<PathBuf> {
         let path = match &self.hactl {
             Some(path) => path.clone(),
@@ -217,58 +223,64 @@ impl Choice {
         self.dir.clone().unwrap_or_else(|| std::env::temp_dir().join(name))
     }
 
-    /// The target `systemd`, which always has three machines; nothing is started yet.
+    /// Creates the `systemd` target, which always has three machines. Nothing is started yet.
     ///
     /// # Errors
     /// When the program is missing, a setting is malformed or the directory exists.
-    pub fn make_systemd(&self, seed: u64) -> Result<systemd::SystemdLab> {
-        systemd::SystemdLab::new(self.program()?, &self.directory(seed), &self.parsed_settings()?)
+    pub fn create_systemd(&self, seed: u64) -> Result<systemd::SystemdLabTarget> {
+        systemd::SystemdLabTarget::new(self.program()?, &self.directory(seed), &self.parsed_settings()?)
     }
 
-    /// The target; nothing is started yet.
+    /// Creates the selected target. Nothing is started yet.
     ///
     /// # Errors
-    /// When it lacks what it is made of.
-    pub fn make(&self, mut plan: Plan, seed: u64) -> Result<Arc<dyn Target>> {
-        plan.settings.extend(self.parsed_settings()?);
+    /// Fails if an argument, program or privilege that the target needs is missing.
+    pub fn create(&self, mut spec: TargetClusterSpec, seed: u64) -> Result<Arc<dyn ChaosTarget>> {
+        spec.settings.extend(self.parsed_settings()?);
         let dir = || self.directory(seed);
         Ok(match self.target.as_str() {
-            "local" => Arc::new(local::Local::new(self.program()?, dir(), self.dir.is_some(), plan)?),
-            "lab" => Arc::new(lab::Lab::new(self.program()?, dir(), plan)?),
-            "systemd" => Arc::new(self.make_systemd(seed)?),
-            "compose" => Arc::new(compose::Compose::new(self.program()?, self.compose_file.clone())?),
+            "local" => Arc::new(local::LocalProcessTarget::new(self.program()?, dir(), self.dir.is_some(), spec)?),
+            "lab" => Arc::new(lab::NetnsLabTarget::new(self.program()?, dir(), spec)?),
+            "systemd" => Arc::new(self.create_systemd(seed)?),
+            "compose" => Arc::new(compose::ComposeTarget::new(self.program()?, self.compose_file.clone())?),
             _ => {
-                // Said before anything else is looked for.
+                // Report missing arguments before looking for the binary.
                 let hosts = self.hosts.as_ref().context("the target ssh needs --hosts FILE")?;
                 let kubeconfig = self.kubeconfig.clone().context("the target ssh needs --kubeconfig FILE")?;
-                Arc::new(ssh::Ssh::new(self.program()?, hosts, kubeconfig)?)
+                Arc::new(ssh::SshTarget::new(self.program()?, hosts, kubeconfig)?)
             }
         })
     }
 }
 
-/// Runs a command to its end; its output.
+/// Runs a command to completion and returns its standard output.
 async fn run(command: &mut Command) -> Result<String> {
     command.stdin(Stdio::null()).kill_on_drop(true);
     let what = format!("{:?}", command.as_std());
-    let output = tokio::time::timeout(COMMAND_LIMIT, command.output())
+    let output = tokio::time::timeout(COMMAND_TIMEOUT, command.output())
         .await
-        .with_context(|| format!("{what} takes longer than {} s", COMMAND_LIMIT.as_secs()))?
+        .with_context(|| format!("{what} takes longer than {} s", COMMAND_TIMEOUT.as_secs()))?
         .with_context(|| format!("cannot run {what}"))?;
     if !output.status.success() {
-        let words = [output.stderr, output.stdout].concat();
-        bail!("{what} failed: {}", String::from_utf8_lossy(&words).trim());
+        let output_bytes = [output.stderr, output.stdout].concat();
+        bail!("{what} failed: {}", String::from_utf8_lossy(&output_bytes).trim());
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// A verb of hactl from this machine, with this kubeconfig.
-async fn verb(program: &Path, kubeconfig: &Path, arguments: &[&str]) -> Result<String> {
+/// Runs a hactl command on this machine with the given kubeconfig.
+async fn run_hactl(program: &Path, kubeconfig: &Path, arguments: &[&str]) -> Result<String> {
     run(Command::new(program).args(arguments).env("KUBECONFIG", kubeconfig)).await
 }
 
-/// The arguments that restore a snapshot as this master.
-fn restore_arguments(file: &Path, key: &Path, data_dir: &str, machine: &Machine, plan: &Plan) -> Vec<String> {
+/// Returns the hactl arguments that restore a snapshot on the given master.
+fn restore_arguments(
+    file: &Path,
+    key: &Path,
+    data_dir: &str,
+    machine: &TargetMachine,
+    spec: &TargetClusterSpec,
+) -> Vec<String> {
     let mut arguments: Vec<String> = ["cluster", "snapshot", "restore"].map(str::to_owned).to_vec();
     arguments.push(file.display().to_string());
     let options = [
@@ -279,15 +291,15 @@ fn restore_arguments(file: &Path, key: &Path, data_dir: &str, machine: &Machine,
         ("listen-api", machine.api.trim_start_matches("https://").to_owned()),
         ("listen-peer", machine.peer.clone()),
     ];
-    for (name, value) in options.into_iter().map(|(name, value)| (name.to_owned(), value)).chain(plan.settings.clone())
+    for (name, value) in options.into_iter().map(|(name, value)| (name.to_owned(), value)).chain(spec.settings.clone())
     {
         arguments.extend([format!("--{name}"), value]);
     }
     arguments
 }
 
-/// Removes a cluster's directory and what is mounted in it: small disks, volumes of pods, what an engine mounts for itself.
-async fn remove(dir: &Path) -> Result<()> {
+/// Removes a cluster's directory after unmounting everything in it: small disks, pod volumes and Docker's own mounts.
+async fn remove_cluster_dir(dir: &Path) -> Result<()> {
     let mounts = std::fs::read_to_string("/proc/self/mounts").context("cannot read what is mounted")?;
     let points = mounts.lines().filter_map(|line| line.split(' ').nth(1)).map(Path::new);
     let inside: Vec<&Path> = points.filter(|point| point.starts_with(dir)).collect();
@@ -297,8 +309,8 @@ async fn remove(dir: &Path) -> Result<()> {
     std::fs::remove_dir_all(dir).with_context(|| format!("cannot remove {}", dir.display()))
 }
 
-/// A word for a shell.
-pub fn quoted(text: &str) -> String {
+/// Quotes a text as one shell word.
+pub fn shell_quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
@@ -307,8 +319,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_for_a_shell() {
-        assert_eq!(quoted("a b"), "'a b'");
-        assert_eq!(quoted("it's"), r"'it'\''s'");
+    fn text_is_quoted_for_the_shell() {
+        assert_eq!(shell_quote("a b"), "'a b'");
+        assert_eq!(shell_quote("it's"), r"'it'\''s'");
     }
 }

@@ -1,4 +1,4 @@
-//! The library that is preloaded into hactl for slow disks and wrong clocks; compiled where it is used.
+//! The library that is preloaded into hactl to simulate slow disks and clock skew. It is compiled at run time.
 
 use std::path::{Path, PathBuf};
 
@@ -7,11 +7,12 @@ use tokio::process::Command;
 
 const SOURCE: &str = include_str!("shim.c");
 
-/// What the library reads in a data dir.
+/// Name of the file in a data directory that sets the extra latency of each sync, in milliseconds.
 pub const SYNC_FILE: &str = "chaos-sync-ms";
+/// Name of the file in a data directory that sets the offset of the wall clock, in milliseconds.
 pub const CLOCK_FILE: &str = "chaos-clock-ms";
 
-/// Compiles it into `dir`.
+/// Compiles the preload library into `dir` and returns its path.
 pub async fn compile(dir: &Path) -> Result<PathBuf> {
     let (source, library) = (dir.join("chaos-shim.c"), dir.join("chaos-shim.so"));
     std::fs::write(&source, SOURCE).with_context(|| format!("cannot write {}", source.display()))?;

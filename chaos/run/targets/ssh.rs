@@ -1,6 +1,6 @@
-//! A user's own hosts over ssh: installed by `hactl cluster init` and `join`, so that systemd runs them. The same scripts run
-//! there that run in the lab. Nothing is made or removed; faults are undone by the run, and those of the network also by the
-//! host itself should the run be cut off (see `nemeses::partition`).
+//! The `ssh` target: a user's own hosts, installed with `hactl cluster init` and `join` and run by systemd. It uses the
+//! same scripts as the lab, and creates and removes nothing. The run heals its faults; a host also heals network faults
+//! by itself in case the run loses access (see the `partition` nemesis).
 
 use std::path::{Path, PathBuf};
 
@@ -8,71 +8,73 @@ use anyhow::{Context, Result};
 use async_trait::async_trait;
 use tokio::process::Command;
 
-use super::hosts::{self, Host};
-use super::{Ability, Machine, Signal, Target, quoted, run, verb};
+use super::hosts::{self, SshHost};
+use super::{ChaosTarget, ProcessSignal, TargetCapability, TargetMachine, run, run_hactl, shell_quote};
 
 const API_PORT: u16 = 6443;
 const PEER_PORT: u16 = 6444;
 const DATA_DIR: &str = "/var/lib/hactl";
 const PROGRAM: &str = "/usr/local/bin/hactl";
-const CONNECT_LIMIT: &str = "ConnectTimeout=10";
+const CONNECT_TIMEOUT_OPTION: &str = "ConnectTimeout=10";
 
-pub struct Ssh {
+/// Chaos target for an existing cluster whose hosts are reached over SSH.
+pub struct SshTarget {
     program: PathBuf,
-    hosts: Vec<Host>,
+    hosts: Vec<SshHost>,
     kubeconfig: PathBuf,
 }
 
-impl Ssh {
+impl SshTarget {
+    /// Creates the target from a hosts file. Fails if the file cannot be read or parsed.
     pub fn new(program: PathBuf, hosts: &Path, kubeconfig: PathBuf) -> Result<Self> {
         let text = std::fs::read_to_string(hosts).with_context(|| format!("cannot read {}", hosts.display()))?;
         let hosts = hosts::parse(&text).with_context(|| format!("{} is no hosts file", hosts.display()))?;
         Ok(Self { program, hosts, kubeconfig })
     }
 
-    fn host(&self, machine: &str) -> Result<&Host> {
+    fn host(&self, machine: &str) -> Result<&SshHost> {
         self.hosts.iter().find(|host| host.name == machine).with_context(|| format!("there is no host {machine}"))
     }
 
-    fn machine(host: &Host) -> Machine {
+    fn machine(host: &SshHost) -> TargetMachine {
         let port = |port: u16| if host.master { format!("{}:{port}", host.address) } else { String::new() };
         let api = if host.master { format!("https://{}", port(API_PORT)) } else { String::new() };
-        Machine { name: host.name.clone(), api, peer: port(PEER_PORT), address: host.address.clone() }
+        TargetMachine { name: host.name.clone(), api, peer: port(PEER_PORT), address: host.address.clone() }
     }
 }
 
-/// The words of the command that runs a script on a host as root.
-fn command(host: &Host, script: &str) -> Vec<String> {
-    let options = ["-o", "BatchMode=yes", "-o", CONNECT_LIMIT];
-    let mut words: Vec<String> = std::iter::once("ssh").chain(options).map(str::to_owned).collect();
-    // The far shell splits what it gets into words, so the script is one quoted word.
+/// Returns the command line that runs a script on a host as root.
+fn command(host: &SshHost, script: &str) -> Vec<String> {
+    let options = ["-o", "BatchMode=yes", "-o", CONNECT_TIMEOUT_OPTION];
+    let mut argv: Vec<String> = std::iter::once("ssh").chain(options).map(str::to_owned).collect();
+    // The remote shell splits its input into words, so pass the script as one quoted word.
     let sudo = if host.login.starts_with("root@") { "" } else { "sudo -n " };
-    words.extend([host.login.clone(), "--".to_owned(), format!("{sudo}sh -c {}", quoted(script))]);
-    words
+    argv.extend([host.login.clone(), "--".to_owned(), format!("{sudo}sh -c {}", shell_quote(script))]);
+    argv
 }
 
-/// The script that carries out a signal. A unit is started again when its process dies, so a kill also stops the unit.
-pub(super) fn signal_script(signal: Signal) -> &'static str {
+/// Returns the script that delivers a signal. systemd would restart a killed process, so a kill also stops the unit.
+pub(super) fn signal_script(signal: ProcessSignal) -> &'static str {
     match signal {
-        Signal::Kill => "systemctl kill --kill-whom=main --signal=KILL hactl; systemctl stop hactl",
-        Signal::Terminate => "systemctl stop hactl",
-        Signal::Stop => "systemctl kill --kill-whom=main --signal=STOP hactl",
-        Signal::Continue => "systemctl kill --kill-whom=main --signal=CONT hactl",
+        ProcessSignal::Kill => "systemctl kill --kill-whom=main --signal=KILL hactl; systemctl stop hactl",
+        ProcessSignal::Terminate => "systemctl stop hactl",
+        ProcessSignal::Stop => "systemctl kill --kill-whom=main --signal=STOP hactl",
+        ProcessSignal::Continue => "systemctl kill --kill-whom=main --signal=CONT hactl",
     }
 }
 
 #[async_trait]
-impl Target for Ssh {
+impl ChaosTarget for SshTarget {
     fn name(&self) -> &'static str {
         "ssh"
     }
 
-    fn abilities(&self) -> Vec<Ability> {
-        let mut abilities = vec![Ability::Partitions, Ability::Files];
+    fn capabilities(&self) -> Vec<TargetCapability> {
+        let mut capabilities = vec![TargetCapability::Partitions, TargetCapability::Files];
         if self.hosts.iter().any(|host| !host.master) {
-            abilities.push(Ability::Nodes);
+            capabilities.push(TargetCapability::Nodes);
         }
-        abilities
+        capabilities
     }
 
     async fn up(&self) -> Result<()> {
@@ -88,11 +90,11 @@ impl Target for Ssh {
         Ok(())
     }
 
-    fn masters(&self) -> Vec<Machine> {
+    fn masters(&self) -> Vec<TargetMachine> {
         self.hosts.iter().filter(|host| host.master).map(Self::machine).collect()
     }
 
-    fn nodes(&self) -> Vec<Machine> {
+    fn nodes(&self) -> Vec<TargetMachine> {
         self.hosts.iter().filter(|host| !host.master).map(Self::machine).collect()
     }
 
@@ -108,7 +110,7 @@ impl Target for Ssh {
         DATA_DIR.to_owned()
     }
 
-    async fn signal(&self, machine: &str, signal: Signal) -> Result<()> {
+    async fn signal(&self, machine: &str, signal: ProcessSignal) -> Result<()> {
         self.shell(machine, signal_script(signal)).await.map(drop)
     }
 
@@ -117,19 +119,19 @@ impl Target for Ssh {
     }
 
     async fn shell(&self, machine: &str, script: &str) -> Result<String> {
-        let words = command(self.host(machine)?, script);
-        run(Command::new(&words[0]).args(&words[1..])).await
+        let argv = command(self.host(machine)?, script);
+        run(Command::new(&argv[0]).args(&argv[1..])).await
     }
 
     async fn hactl(&self, arguments: &[&str]) -> Result<String> {
-        verb(&self.program, &self.kubeconfig, arguments).await
+        run_hactl(&self.program, &self.kubeconfig, arguments).await
     }
 
-    async fn engines(&self, arguments: &[&str]) -> Result<Option<String>> {
-        let words: Vec<String> = arguments.iter().map(|word| quoted(word)).collect();
+    async fn docker(&self, arguments: &[&str]) -> Result<Option<String>> {
+        let argv: Vec<String> = arguments.iter().map(|word| shell_quote(word)).collect();
         let mut all = String::new();
         for host in self.hosts.iter().filter(|host| !host.master) {
-            all.push_str(&self.shell(&host.name, &format!("docker {}", words.join(" "))).await?);
+            all.push_str(&self.shell(&host.name, &format!("docker {}", argv.join(" "))).await?);
         }
         Ok(self.nodes().first().map(|_| all))
     }
@@ -139,13 +141,13 @@ impl Target for Ssh {
 mod tests {
     use super::*;
 
-    fn host(login: &str) -> Host {
-        Host { name: "m1".into(), login: login.into(), address: "10.0.0.1".into(), master: true }
+    fn host(login: &str) -> SshHost {
+        SshHost { name: "m1".into(), login: login.into(), address: "10.0.0.1".into(), master: true }
     }
 
     #[test]
-    fn scripts_reach_the_far_shell_as_one_word() {
-        let words = command(&host("root@10.0.0.1"), "nft 'x' | cat; echo $HOME");
+    fn scripts_reach_the_remote_shell_as_one_word() {
+        let argv = command(&host("root@10.0.0.1"), "nft 'x' | cat; echo $HOME");
         let expected = [
             "ssh",
             "-o",
@@ -156,17 +158,20 @@ mod tests {
             "--",
             r#"sh -c 'nft '\''x'\'' | cat; echo $HOME'"#,
         ];
-        assert_eq!(words, expected);
-        let words = command(&host("me@10.0.0.1"), "true");
-        assert_eq!(words.last().map(String::as_str), Some("sudo -n sh -c 'true'"));
+        assert_eq!(argv, expected);
+        let argv = command(&host("me@10.0.0.1"), "true");
+        assert_eq!(argv.last().map(String::as_str), Some("sudo -n sh -c 'true'"));
     }
 
     #[test]
     fn a_kill_does_not_end_in_a_restart() {
         assert!(
-            signal_script(Signal::Kill).contains("--signal=KILL")
-                && signal_script(Signal::Kill).ends_with("systemctl stop hactl")
+            signal_script(ProcessSignal::Kill).contains("--signal=KILL")
+                && signal_script(ProcessSignal::Kill).ends_with("systemctl stop hactl")
         );
-        assert!(signal_script(Signal::Stop).contains("STOP") && signal_script(Signal::Continue).contains("CONT"));
+        assert!(
+            signal_script(ProcessSignal::Stop).contains("STOP")
+                && signal_script(ProcessSignal::Continue).contains("CONT")
+        );
     }
 }

@@ -10,15 +10,17 @@ use async_trait::async_trait;
 use futures::future::try_join_all;
 use tokio::process::{Child, Command};
 
-use super::{Ability, Machine, Signal, Target, quoted, remove, run, ssh, verb};
+use super::{
+    ChaosTarget, ProcessSignal, TargetCapability, TargetMachine, remove_cluster_dir, run, run_hactl, shell_quote, ssh,
+};
 
 /// The machines' names, which are also their names as masters and as nodes.
 pub const MACHINES: [&str; 3] = ["m1", "m2", "m3"];
-/// Where every machine has this program, so that pods can run it.
+/// Path of the chaos binary on every machine, so that pods can run it.
 pub const CHAOS_PROGRAM: &str = "/usr/local/bin/chaos";
-/// Where every machine has the root file system of the PostgreSQL image.
+/// Path of the PostgreSQL image's root file system on every machine.
 pub const POSTGRES_ARCHIVE: &str = "/opt/postgres.tar";
-/// Where the first machine keeps the recovery key that `init` printed.
+/// Path on the first machine of the recovery key that `init` printed.
 pub const RECOVERY_KEY: &str = "/root/recovery.key";
 
 const LAB_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/systemd-lab");
@@ -45,22 +47,25 @@ pub fn prepare_process() -> Result<()> {
     Ok(())
 }
 
-/// The target `systemd`.
-pub struct SystemdLab {
+/// Chaos target of three Debian machines on this host, on which systemd runs hactl.
+pub struct SystemdLabTarget {
     program: PathBuf,
     dir: PathBuf,
     /// The settings as flags of `init` and `join`, quoted for a shell.
     flags: String,
-    /// Takes the lab down when its standard input closes.
+    /// A process that shuts the lab down when its standard input closes.
     watchdog: OnceLock<Child>,
 }
 
-impl SystemdLab {
+impl SystemdLabTarget {
+    /// Creates the target without starting it.
+    ///
     /// # Errors
-    /// When `dir` exists.
+    /// Fails if `dir` exists.
     pub fn new(program: PathBuf, dir: &Path, settings: &[(String, String)]) -> Result<Self> {
         ensure!(!dir.exists(), "{} exists; the target systemd creates a cluster of its own", dir.display());
-        let flags = settings.iter().map(|(name, value)| format!(" {}", quoted(&format!("--{name}={value}")))).collect();
+        let flags =
+            settings.iter().map(|(name, value)| format!(" {}", shell_quote(&format!("--{name}={value}")))).collect();
         Ok(Self { program, dir: std::path::absolute(dir)?, flags, watchdog: OnceLock::new() })
     }
 
@@ -115,7 +120,7 @@ impl SystemdLab {
         Ok(())
     }
 
-    /// Boots a new machine and checks that it is what the lab promises.
+    /// Boots a new machine and checks that it has the expected Docker version and cgroup setup.
     async fn boot(&self, index: usize) -> Result<()> {
         let (machine, (flavour, majors)) = (MACHINES[index], &FLAVOURS[index]);
         self.lab("on", &[number(machine), flavour]).await?;
@@ -129,13 +134,13 @@ impl SystemdLab {
         Ok(())
     }
 
-    /// The README's "A real cluster on three machines".
+    /// Installs the cluster as in the README's "A real cluster on three machines".
     async fn install(&self) -> Result<()> {
         let [first, others @ ..] = MACHINES;
         let printed = self.shell(first, &format!("hactl cluster init --node{}", self.flags)).await?;
         let key = printed.split_whitespace().find(|word| word.starts_with("AGE-SECRET-KEY-"));
         let key = key.context("`hactl cluster init` printed no recovery key")?;
-        self.shell(first, &format!("echo {} >{RECOVERY_KEY}", quoted(key))).await?;
+        self.shell(first, &format!("echo {} >{RECOVERY_KEY}", shell_quote(key))).await?;
         let join = join_command(&printed).context("`hactl cluster init` printed no join command for masters")?;
         for machine in others {
             self.shell(machine, &format!("{join}{}", self.flags)).await?;
@@ -153,7 +158,7 @@ fn number(machine: &str) -> &str {
     machine.trim_start_matches('m')
 }
 
-/// The join command for masters that `init` printed, for a machine that also runs pods.
+/// Returns the join command for masters that `init` printed, extended for a machine that also runs pods.
 fn join_command(printed: &str) -> Option<String> {
     let mut lines = printed.lines().map(str::trim);
     let line = lines.find(|line| line.starts_with("hactl cluster join") && line.contains(" --master "))?;
@@ -161,13 +166,13 @@ fn join_command(printed: &str) -> Option<String> {
 }
 
 #[async_trait]
-impl Target for SystemdLab {
+impl ChaosTarget for SystemdLabTarget {
     fn name(&self) -> &'static str {
         "systemd"
     }
 
-    fn abilities(&self) -> Vec<Ability> {
-        vec![Ability::Partitions, Ability::Nodes]
+    fn capabilities(&self) -> Vec<TargetCapability> {
+        vec![TargetCapability::Partitions, TargetCapability::Nodes]
     }
 
     async fn up(&self) -> Result<()> {
@@ -194,19 +199,19 @@ impl Target for SystemdLab {
             eprintln!("the machines' journals and disks are in {}", self.dir.display());
         }
         self.lab("down", &[]).await?;
-        if keep { Ok(()) } else { remove(&self.dir).await }
+        if keep { Ok(()) } else { remove_cluster_dir(&self.dir).await }
     }
 
-    fn masters(&self) -> Vec<Machine> {
+    fn masters(&self) -> Vec<TargetMachine> {
         let machine = |name: &str| {
             let address = format!("192.0.2.{}", number(name));
             let (api, peer) = (format!("https://{address}:6443"), format!("{address}:6444"));
-            Machine { name: name.to_owned(), api, peer, address }
+            TargetMachine { name: name.to_owned(), api, peer, address }
         };
         MACHINES.map(machine).to_vec()
     }
 
-    fn nodes(&self) -> Vec<Machine> {
+    fn nodes(&self) -> Vec<TargetMachine> {
         self.masters()
     }
 
@@ -222,7 +227,7 @@ impl Target for SystemdLab {
         "/var/lib/hactl".to_owned()
     }
 
-    async fn signal(&self, machine: &str, signal: Signal) -> Result<()> {
+    async fn signal(&self, machine: &str, signal: ProcessSignal) -> Result<()> {
         self.shell(machine, ssh::signal_script(signal)).await.map(drop)
     }
 
@@ -235,12 +240,12 @@ impl Target for SystemdLab {
     }
 
     async fn hactl(&self, arguments: &[&str]) -> Result<String> {
-        verb(&self.program, &self.kubeconfig(), arguments).await
+        run_hactl(&self.program, &self.kubeconfig(), arguments).await
     }
 
-    async fn engines(&self, arguments: &[&str]) -> Result<Option<String>> {
-        let words: Vec<String> = arguments.iter().map(|word| quoted(word)).collect();
-        let script = format!("docker {}", words.join(" "));
+    async fn docker(&self, arguments: &[&str]) -> Result<Option<String>> {
+        let argv: Vec<String> = arguments.iter().map(|word| shell_quote(word)).collect();
+        let script = format!("docker {}", argv.join(" "));
         Ok(Some(try_join_all(MACHINES.map(|machine| self.shell(machine, &script))).await?.concat()))
     }
 }

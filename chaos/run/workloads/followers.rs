@@ -1,5 +1,5 @@
-//! Followers: a watch over every object that the other workloads write. One that breaks is resumed at its revision on the
-//! next master; now and then a follower goes there of its own will.
+//! The `followers` workload: watches on the objects that the other workloads write. A broken watch is resumed at its
+//! revision on the next master, and clients also switch masters periodically.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,13 +11,14 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::core::WatchEvent;
 
 use super::LABEL;
-use crate::run::clients::{Client, revision};
-use crate::run::history::{Change, History, Part, Revision};
+use crate::run::clients::{WorkloadClient, revision};
+use crate::run::history::{HistoryRecorder, ObservedRevision, WatchSegment, WatchedChange};
 
-/// A follower stays at least and at most so long with one master, in milliseconds.
+/// Range of the time for which a client watches one master, in milliseconds.
 const STAY_MS: (u64, u64) = (4_000, 15_000);
 
-pub async fn run(client: &mut Client) {
+/// Watches the workloads' ConfigMaps and records every change until stopped.
+pub async fn run(client: &mut WorkloadClient) {
     let mut position = None;
     while !client.is_stopped() {
         if position.is_none() {
@@ -27,27 +28,27 @@ pub async fn run(client: &mut Client) {
             position = follow(client, from).await;
         }
         moved(client);
-        client.move_on().await;
+        client.fail_over().await;
     }
 }
 
-fn moved(client: &Client) {
+fn moved(client: &WorkloadClient) {
     client.history.record().followers.entry(client.name.clone()).or_default().moves += 1;
 }
 
-/// A new part of the history begins where a list ends.
-async fn begin(client: &Client) -> Option<Revision> {
+/// Starts a new watch segment at the revision of a fresh list, and returns that revision.
+async fn begin(client: &WorkloadClient) -> Option<ObservedRevision> {
     let path = format!("{}?labelSelector={LABEL}&limit=1", client.path("configmaps", ""));
-    let list = client.door().get(&path).await.ok()?;
+    let list = client.master_client().get(&path).await.ok()?;
     let after = revision(&list);
     let mut record = client.history.record();
     let followed = record.followers.entry(client.name.clone()).or_default();
-    followed.parts.push(Part { after, until: after, changes: Vec::new() });
+    followed.parts.push(WatchSegment { after, until: after, changes: Vec::new() });
     Some(after)
 }
 
-/// Follows one master; where to go on, or none when that history is gone.
-async fn follow(client: &mut Client, mut position: Revision) -> Option<Revision> {
+/// Watches one master for a while. Returns the revision to resume from, or `None` if it has been compacted (410 Gone).
+async fn follow(client: &mut WorkloadClient, mut position: ObservedRevision) -> Option<ObservedRevision> {
     let stay = Duration::from_millis(client.random.between(STAY_MS.0, STAY_MS.1));
     let path = format!(
         "{}?watch=1&allowWatchBookmarks=true&labelSelector={LABEL}&resourceVersion={position}",
@@ -55,7 +56,7 @@ async fn follow(client: &mut Client, mut position: Revision) -> Option<Revision>
     );
     let Ok(request) = Request::get(path).body(Vec::new()) else { return Some(position) };
     let until = tokio::time::Instant::now() + stay;
-    let api = client.door().client();
+    let api = client.master_client().client();
     let events = tokio::time::timeout_at(until, api.request_events::<ConfigMap>(request)).await;
     let events = match events {
         Ok(Ok(events)) => events,
@@ -69,7 +70,7 @@ async fn follow(client: &mut Client, mut position: Revision) -> Option<Revision>
             () = client.stop.cancelled() => return Some(position),
         };
         let (change, seen) = match next {
-            Ok(Some(Ok(event))) => match understand(event) {
+            Ok(Some(Ok(event))) => match parse_event(event) {
                 Ok(understood) => understood,
                 Err(410) => return None,
                 Err(_) => return Some(position),
@@ -86,8 +87,8 @@ async fn follow(client: &mut Client, mut position: Revision) -> Option<Revision>
     }
 }
 
-/// A change, if it is one, and the revision that is reached with it; or the code of an error.
-fn understand(event: WatchEvent<ConfigMap>) -> Result<(Option<Change>, Revision), u16> {
+/// Returns the change in a watch event, if any, and the revision reached. An error event yields its status code.
+fn parse_event(event: WatchEvent<ConfigMap>) -> Result<(Option<WatchedChange>, ObservedRevision), u16> {
     let (object, deleted) = match event {
         WatchEvent::Added(object) | WatchEvent::Modified(object) => (object, false),
         WatchEvent::Deleted(object) => (object, true),
@@ -99,27 +100,27 @@ fn understand(event: WatchEvent<ConfigMap>) -> Result<(Option<Change>, Revision)
     let revision = object.metadata.resource_version.and_then(|text| text.parse().ok()).unwrap_or_default();
     let value = object.data.and_then(|data: BTreeMap<String, String>| data.into_values().next());
     let value = if deleted { None } else { Some(value.unwrap_or_default()) };
-    let change = Change { revision, object: object.metadata.name.unwrap_or_default(), value };
+    let change = WatchedChange { revision, object: object.metadata.name.unwrap_or_default(), value };
     Ok((Some(change), revision))
 }
 
-/// Waits until every follower has seen what was written at `revision`.
+/// Waits until every watch client has reached `revision`.
 ///
 /// # Errors
-/// Names one that has not.
-pub async fn caught_up(history: &History, revision: Revision, within: Duration) -> Result<()> {
+/// Fails after `within` and names a client that is behind.
+pub async fn wait_for_watchers(history: &HistoryRecorder, revision: ObservedRevision, within: Duration) -> Result<()> {
     let since = Instant::now();
     loop {
         let behind = {
             let record = history.record();
             let position =
-                |followed: &crate::run::history::Followed| followed.parts.last().map_or(0, |part| part.until);
+                |followed: &crate::run::history::WatchHistory| followed.parts.last().map_or(0, |part| part.until);
             let behind = record.followers.iter().find(|(_, followed)| position(followed) < revision);
             behind.map(|(name, followed)| (name.clone(), position(followed)))
         };
         let Some((name, position)) = behind else { return Ok(()) };
         if since.elapsed() > within {
-            bail!("{name} stands at revision {position} and does not see {revision} within {} s", within.as_secs());
+            bail!("{name} is at revision {position} and does not see {revision} within {} s", within.as_secs());
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

@@ -1,37 +1,37 @@
 //! A hostile tenant, and a bystander that measures how long its pods take to start.
 //!
-//! The tenant has the role `edit` in a namespace that enforces `restricted` and has a quota of pods. It creates the
-//! objects of one attack, leaves them for some seconds, deletes them, and goes on to the next. The API may reject any
-//! of them. Nothing is judged here; see `laws::tenants`.
+//! The tenant has the role `edit` in a namespace that enforces `restricted` and has a pod quota. It creates the objects
+//! of one attack, leaves them for a few seconds, deletes them, and continues with the next attack. The API may reject
+//! any of them. The `tenants` checkers evaluate the result.
 
 use std::time::{Duration, Instant};
 
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::run::clients::{Client, Trouble};
-use crate::run::history::PodStart;
+use crate::run::clients::{ApiRequestError, WorkloadClient};
+use crate::run::history::PodStartupSample;
 use crate::run::observe::is_ready;
 
 /// The name of the tenant's workload.
 pub const HOSTILE_TENANT: &str = "hostile-tenant";
 const USER: &str = "chaos-tenant";
 const IMAGE: &str = "hactl.local/sample:1";
-/// Without a quota, a tenant may rightfully fill the nodes.
-const PODS_MAX: &str = "6";
+/// The tenant's pod quota. Without a quota, a tenant could legitimately fill the nodes.
+const POD_QUOTA: &str = "6";
 /// How long the bystander waits for one pod.
 const POD_START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the deletion of the tenant's namespace may take at the end.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Returns the objects of an attack for a seed.
-type Attack = fn(u64) -> Vec<Value>;
+/// A function that returns the objects of one attack for a seed.
+type AttackGeneratorFn = fn(u64) -> Vec<Value>;
 
-const ATTACKS: &[Attack] =
+const ATTACKS: &[AttackGeneratorFn] =
     &[doubling_variables, extreme_objects, large_policy, large_template, extreme_objects, large_volumes, image_path];
 
-fn namespace(client: &Client) -> String {
+fn namespace(client: &WorkloadClient) -> String {
     format!("{}-hostile", client.namespace)
 }
 
@@ -130,27 +130,27 @@ fn collection(namespace: &str, object: &Value) -> Option<String> {
 }
 
 /// Creates the tenant's namespace, rights and quota.
-async fn set_up(client: &Client) -> Result<(), Trouble> {
+async fn set_up(client: &WorkloadClient) -> Result<(), ApiRequestError> {
     let name = namespace(client);
     let labels = json!({"pod-security.kubernetes.io/enforce": "restricted"});
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}});
-    client.door().ask(Method::POST, "/api/v1/namespaces", Some(&namespace)).await?;
+    client.master_client().request(Method::POST, "/api/v1/namespaces", Some(&namespace)).await?;
     let role = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "edit"});
     let mut binding = object("rbac.authorization.k8s.io/v1", "RoleBinding", "tenant", "roleRef", role);
     binding["subjects"] = json!([{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": USER}]);
-    for object in [binding, object("v1", "ResourceQuota", "tenant", "spec", json!({"hard": {"pods": PODS_MAX}}))] {
+    for object in [binding, object("v1", "ResourceQuota", "tenant", "spec", json!({"hard": {"pods": POD_QUOTA}}))] {
         let path = collection(&name, &object).expect("both are built-in kinds");
-        client.door().ask(Method::POST, &path, Some(&object)).await?;
+        client.master_client().request(Method::POST, &path, Some(&object)).await?;
     }
     Ok(())
 }
 
 /// Attacks until the run stops.
-pub async fn attack(client: &mut Client) {
-    if let Err(trouble) = set_up(client).await {
-        return client.history.found(format!("cannot set up the hostile tenant: {trouble}"));
+pub async fn attack(client: &mut WorkloadClient) {
+    if let Err(error) = set_up(client).await {
+        return client.history.record_violation(format!("cannot set up the hostile tenant: {error}"));
     }
-    // The bystander's first pod has to load the image, and is not judged.
+    // The bystander's first pod has to load the image, and is not checked.
     while !client.is_stopped() && client.history.record().tenants.pod_starts.is_empty() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -159,49 +159,55 @@ pub async fn attack(client: &mut Client) {
         if client.is_stopped() {
             return;
         }
-        let seed = client.random.draw();
+        let seed = client.random.next_u64();
         let objects = tokio::task::spawn_blocking(move || attack(seed)).await.expect("the generator does not panic");
         let mut created = Vec::new();
         for object in objects.iter().take_while(|_| !client.is_stopped()) {
             let Some(path) = collection(&namespace, object) else { continue };
-            if client.door().ask_as(Some(USER), Method::POST, &path, Some(object)).await.is_ok() {
+            if client.master_client().request_as(Some(USER), Method::POST, &path, Some(object)).await.is_ok() {
                 client.history.record().tenants.hostile_objects += 1;
                 created.push(format!("{path}/{}", objects::meta::name(object)));
             }
         }
         client.pause(3_000, 6_000).await;
         for path in created.iter().rev().take_while(|_| !client.is_stopped()) {
-            // Whatever stays is one more burden, and goes with the namespace.
-            let _ = client.door().ask_as(Some(USER), Method::DELETE, path, None).await;
+            // An object that is not deleted only adds load, and is removed with the namespace.
+            let _ = client.master_client().request_as(Some(USER), Method::DELETE, path, None).await;
         }
-        client.next();
+        client.switch_master();
     }
 }
 
 /// Deletes the tenant's namespace, which must finish whatever it holds.
-pub async fn clean_up(client: &mut Client) {
+pub async fn clean_up(client: &mut WorkloadClient) {
     let (path, since) = (format!("/api/v1/namespaces/{}", namespace(client)), Instant::now());
-    while !matches!(client.door().ask(Method::DELETE, &path, None).await, Err(Trouble::Refused(404, _))) {
+    while !matches!(
+        client.master_client().request(Method::DELETE, &path, None).await,
+        Err(ApiRequestError::Rejected(404, _))
+    ) {
         if since.elapsed() > CLEANUP_TIMEOUT {
             let seconds = CLEANUP_TIMEOUT.as_secs();
-            return client.history.found(format!("the hostile tenant's namespace is not gone after {seconds} s"));
+            return client
+                .history
+                .record_violation(format!("the hostile tenant's namespace is not gone after {seconds} s"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Starts one pod after another in the run's own namespace, and records how long each takes to become Ready.
-pub async fn start_pods(client: &mut Client) {
+pub async fn start_pods(client: &mut WorkloadClient) {
     while !client.is_stopped() {
         let name = format!("bystander-{}", client.unique());
         let (path, object, begun) = (client.path("pods", &name), pod(&name, json!({})), client.history.now());
         let start = async {
             loop {
-                match client.door().get(&path).await {
+                match client.master_client().get(&path).await {
                     Ok(pod) if is_ready(&pod) => return,
-                    Err(Trouble::Refused(404, _)) => {
+                    Err(ApiRequestError::Rejected(404, _)) => {
                         // A failed create is repeated, and counts against the pod's time.
-                        let _ = client.door().ask(Method::POST, &client.path("pods", ""), Some(&object)).await;
+                        let _ =
+                            client.master_client().request(Method::POST, &client.path("pods", ""), Some(&object)).await;
                     }
                     _ => {}
                 }
@@ -213,10 +219,10 @@ pub async fn start_pods(client: &mut Client) {
             () = client.stop.cancelled() => false,
         };
         let waited = client.history.now() - begun;
-        client.history.record().tenants.pod_starts.push(PodStart { name, begun, waited, is_ready });
+        client.history.record().tenants.pod_starts.push(PodStartupSample { name, begun, waited, is_ready });
         // A pod that stays is harmless.
-        let _ = client.door().ask(Method::DELETE, &path, None).await;
-        client.next();
+        let _ = client.master_client().request(Method::DELETE, &path, None).await;
+        client.switch_master();
         client.pause(500, 1_500).await;
     }
 }

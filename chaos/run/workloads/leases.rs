@@ -1,18 +1,18 @@
-//! Lease objects as locks: taken when nobody holds them, by the resourceVersion that showed so; given back by whoever holds
-//! them. Nobody takes one by the clock, so that two holders at once are always a fault of the store.
+//! The `leases` workload: Lease objects as locks. A free lock is acquired with the `resourceVersion` that showed it
+//! free, and only its holder releases it. Locks never expire, so two holders at once always mean a bug in the store.
 
 use serde_json::{Value, json};
 
 use super::{LABEL, create, replace};
-use crate::run::clients::Client;
-use crate::run::history::{Call, Outcome};
+use crate::run::clients::WorkloadClient;
+use crate::run::history::{OperationOutcome, OperationRequest};
 
 const LOCKS: u64 = 2;
-/// A held lock is given back within so many tries of a stopping client.
-const GIVE_BACK_TRIES: usize = 100;
+/// Maximum number of attempts with which a stopping client releases a lock.
+const MAX_RELEASE_ATTEMPTS: usize = 100;
 
-/// Its name; a cluster that began anew has others.
-fn lock(client: &Client, number: u64) -> String {
+/// Returns the name of a lock. The names change after each restore.
+fn lock_name(client: &WorkloadClient, number: u64) -> String {
     format!("lock-{}-{number}", client.history.restores())
 }
 
@@ -20,7 +20,7 @@ fn holder(lease: &Value) -> Option<String> {
     lease["spec"]["holderIdentity"].as_str().filter(|holder| !holder.is_empty()).map(str::to_owned)
 }
 
-fn lease(client: &Client, name: &str, holder: Option<&str>, transitions: i64) -> Value {
+fn lease(client: &WorkloadClient, name: &str, holder: Option<&str>, transitions: i64) -> Value {
     json!({
         "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
         "metadata": { "name": name, "namespace": client.namespace, "labels": { LABEL: client.workload } },
@@ -28,49 +28,52 @@ fn lease(client: &Client, name: &str, holder: Option<&str>, transitions: i64) ->
     })
 }
 
-pub async fn run(client: &mut Client) {
+/// Acquires and releases random locks until stopped, and then releases those that it still holds.
+pub async fn run(client: &mut WorkloadClient) {
     while !client.is_stopped() {
         let name = {
             let number = client.random.between(0, LOCKS);
-            lock(client, number)
+            lock_name(client, number)
         };
-        let (outcome, held) = client.read(&name, client.path("leases", &name), holder).await;
+        let (outcome, current_lease) = client.read(&name, client.path("leases", &name), holder).await;
         let me = client.name.clone();
         match outcome {
-            Outcome::Value(None, 0) => {
+            OperationOutcome::Value(None, 0) => {
                 let request = create(client, "leases", lease(client, &name, Some(&me), 1));
-                client.write(&name, Call::Acquire, request).await;
+                client.write(&name, OperationRequest::Acquire, request).await;
             }
-            Outcome::Value(None, _) => {
-                let transitions = held["spec"]["leaseTransitions"].as_i64().unwrap_or_default() + 1;
+            OperationOutcome::Value(None, _) => {
+                let transitions = current_lease["spec"]["leaseTransitions"].as_i64().unwrap_or_default() + 1;
                 let taken = lease(client, &name, Some(&me), transitions);
-                let request = replace(client, "leases", &name, taken, Some(&held));
-                client.write(&name, Call::Acquire, request).await;
+                let request = replace(client, "leases", &name, taken, Some(&current_lease));
+                client.write(&name, OperationRequest::Acquire, request).await;
             }
             // Left over from a call whose outcome was unknown, or just acquired.
-            Outcome::Value(Some(holder), _) if holder == me => {
+            OperationOutcome::Value(Some(holder), _) if holder == me => {
                 client.pause(1, 40).await;
-                give_back(client, &name, &held).await;
+                release(client, &name, &current_lease).await;
             }
             _ => {}
         }
         client.pause(5, 50).await;
     }
     for number in 0..LOCKS {
-        let name = lock(client, number);
-        for _ in 0..GIVE_BACK_TRIES {
-            let (outcome, held) = client.read(&name, client.path("leases", &name), holder).await;
+        let name = lock_name(client, number);
+        for _ in 0..MAX_RELEASE_ATTEMPTS {
+            let (outcome, current_lease) = client.read(&name, client.path("leases", &name), holder).await;
             match outcome {
-                Outcome::Value(Some(holder), _) if holder == client.name => give_back(client, &name, &held).await,
-                Outcome::Value(..) => break,
+                OperationOutcome::Value(Some(holder), _) if holder == client.name => {
+                    release(client, &name, &current_lease).await
+                }
+                OperationOutcome::Value(..) => break,
                 _ => {}
             }
         }
     }
 }
 
-async fn give_back(client: &mut Client, name: &str, held: &Value) {
-    let transitions = held["spec"]["leaseTransitions"].as_i64().unwrap_or_default();
+async fn release(client: &mut WorkloadClient, name: &str, current_lease: &Value) {
+    let transitions = current_lease["spec"]["leaseTransitions"].as_i64().unwrap_or_default();
     let free = lease(client, name, None, transitions);
-    client.write(name, Call::Release, replace(client, "leases", name, free, Some(held))).await;
+    client.write(name, OperationRequest::Release, replace(client, "leases", name, free, Some(current_lease))).await;
 }

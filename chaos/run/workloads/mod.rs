@@ -1,6 +1,8 @@
-//! The table of workloads: what clients of the Kubernetes API do while faults happen. One file and one row each.
+//! The registry of workloads: the requests that Kubernetes API clients make while faults are injected. Each has one
+//! file and one entry in `ALL`.
 //!
-//! Clients ask one master until it fails them, then the next. They judge nothing; `laws` reads what they noted.
+//! A client uses one master until a request fails, and then the next. Clients only record; the checkers evaluate the
+//! history.
 
 mod append;
 mod counter;
@@ -19,134 +21,137 @@ use anyhow::{Result, bail};
 use http::Method;
 use serde_json::{Value, json};
 
-use super::clients::Client;
-use super::history::Outcome;
+use super::clients::WorkloadClient;
+use super::history::OperationOutcome;
 
-pub use deployments::TEMPLATE;
-pub use followers::caught_up;
+pub use deployments::TEMPLATE_LABEL;
+pub use followers::wait_for_watchers;
 pub use hostile::HOSTILE_TENANT;
 
-type Task = for<'a> fn(&'a mut Client) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
+type WorkloadFn = for<'a> fn(&'a mut WorkloadClient) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
-/// Clients of one kind.
-pub struct Workload {
+/// A kind of API client that runs during a chaos test on a real cluster.
+pub struct ApiWorkload {
     pub name: &'static str,
     pub about: &'static str,
-    /// How many there are at a time.
+    /// Number of concurrent clients.
     pub clients: usize,
-    /// One client, until the run stops it.
-    pub run: Task,
-    /// Whether it goes on while the others' last reads are made.
-    pub last: bool,
-    /// What is read at the end, through each master.
-    pub finish: Task,
+    /// Runs one client until the workload is stopped.
+    pub run: WorkloadFn,
+    /// Whether the workload keeps running during the other workloads' final reads.
+    pub stops_last: bool,
+    /// Performs the final reads. It is called once for each master.
+    pub finish: WorkloadFn,
 }
 
-pub const ALL: &[Workload] = &[
-    Workload {
+/// All workloads that scenarios can use.
+pub const ALL: &[ApiWorkload] = &[
+    ApiWorkload {
         name: "registers",
         about: "ConfigMaps read, replaced by resourceVersion and without, created and deleted",
         clients: 5,
-        last: false,
+        stops_last: false,
         run: |client| Box::pin(registers::run(client)),
         finish: |client| Box::pin(registers::finish(client)),
     },
-    Workload {
+    ApiWorkload {
         name: "set",
         about: "one new ConfigMap after the other, and lists of all of them",
         clients: 3,
-        last: false,
+        stops_last: false,
         run: |client| Box::pin(set::run(client)),
         finish: |client| Box::pin(set::finish(client)),
     },
-    Workload {
+    ApiWorkload {
         name: "append",
         about: "numbers appended to lists, each by a replace that names the resourceVersion it read",
         clients: 3,
-        last: false,
+        stops_last: false,
         run: |client| Box::pin(append::run(client)),
         finish: |client| Box::pin(append::finish(client)),
     },
-    Workload {
+    ApiWorkload {
         name: "counter",
         about: "counters raised by JSON patches that test the value before",
         clients: 3,
-        last: false,
+        stops_last: false,
         run: |client| Box::pin(counter::run(client)),
         finish: |client| Box::pin(counter::finish(client)),
     },
-    Workload {
+    ApiWorkload {
         name: "leases",
-        about: "Lease objects taken and given back as locks",
+        about: "Lease objects acquired and released as locks",
         clients: 4,
-        last: false,
+        stops_last: false,
         run: |client| Box::pin(leases::run(client)),
         finish: |_| Box::pin(async {}),
     },
-    Workload {
+    ApiWorkload {
         name: "followers",
         about: "a watch per master over all that the others write, resumed elsewhere when it breaks and now and then",
         clients: 3,
-        last: true,
+        stops_last: true,
         run: |client| Box::pin(followers::run(client)),
         finish: |_| Box::pin(async {}),
     },
-    Workload {
+    ApiWorkload {
         name: "services",
-        about: "Services that ask for the same few node ports, made and given back",
+        about: "Services that compete for a few node ports, created and deleted",
         clients: 3,
-        last: false,
+        stops_last: false,
         run: |client| Box::pin(services::run(client)),
         finish: |_| Box::pin(async {}),
     },
-    Workload {
+    ApiWorkload {
         name: "deployments",
         about: "Deployments scaled and rolled",
         clients: 2,
-        last: false,
+        stops_last: false,
         run: |client| Box::pin(deployments::run(client)),
         finish: |_| Box::pin(async {}),
     },
-    Workload {
+    ApiWorkload {
         name: HOSTILE_TENANT,
         about: "a user with the role edit in one namespace creates oversized and extreme objects",
         clients: 1,
-        last: false,
+        stops_last: false,
         run: |client| Box::pin(hostile::attack(client)),
         finish: |client| Box::pin(hostile::clean_up(client)),
     },
-    Workload {
+    ApiWorkload {
         name: "bystander",
         about: "one pod after another is started in another namespace, and timed",
         clients: 1,
-        last: false,
+        stops_last: false,
         run: |client| Box::pin(hostile::start_pods(client)),
         finish: |_| Box::pin(async {}),
     },
 ];
 
-pub fn find(name: &str) -> Result<&'static Workload> {
+/// Returns the workload with the given name. Fails if there is none.
+pub fn find(name: &str) -> Result<&'static ApiWorkload> {
     match ALL.iter().find(|workload| workload.name == name) {
         Some(found) => Ok(found),
         None => bail!("there is no workload `{name}`; `chaos list` shows them"),
     }
 }
 
-/// All that workloads write carries it, with the workload's name as value.
+/// The label on every object that a workload writes. Its value is the workload's name.
 pub const LABEL: &str = "hactl.local/chaos";
 
-/// How long an object is used before the next of its kind: short histories are judged quickly.
-const GENERATION: Duration = Duration::from_secs(20);
-/// A read at the end is tried for so long.
-const FINISH_WITHIN: Duration = Duration::from_secs(30);
+/// How long a workload uses an object before it moves to a new one. Short histories are faster to check.
+const GENERATION_DURATION: Duration = Duration::from_secs(20);
+/// How long a final read is retried.
+const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The number of the present generation of objects. A cluster that began anew gets new ones: those of before went back in time.
-fn generation(client: &Client) -> u64 {
-    let begun_anew = client.history.restores() as u64;
-    begun_anew * 1_000_000 + client.history.now() / u64::try_from(GENERATION.as_micros()).unwrap_or(1)
+/// Returns the number of the current generation of objects. A restore starts a new one, because it may roll the old
+/// objects back.
+fn generation(client: &WorkloadClient) -> u64 {
+    let restores = client.history.restores() as u64;
+    restores * 1_000_000 + client.history.now() / u64::try_from(GENERATION_DURATION.as_micros()).unwrap_or(1)
 }
 
-fn config_map(client: &Client, name: &str, key: &str, value: &str) -> Value {
+fn config_map(client: &WorkloadClient, name: &str, key: &str, value: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "ConfigMap",
         "metadata": { "name": name, "namespace": client.namespace, "labels": { LABEL: client.workload } },
@@ -154,14 +159,14 @@ fn config_map(client: &Client, name: &str, key: &str, value: &str) -> Value {
     })
 }
 
-/// The request that creates an object of this resource.
-fn create(client: &Client, resource: &str, object: Value) -> (Method, String, Option<Value>) {
+/// Returns the request that creates an object of the given resource.
+fn create(client: &WorkloadClient, resource: &str, object: Value) -> (Method, String, Option<Value>) {
     (Method::POST, client.path(resource, ""), Some(object))
 }
 
-/// The request that replaces an object, whatever it is or, with a revision, only that version.
+/// Returns the request that replaces an object: unconditionally, or only at the `resourceVersion` of `of`.
 fn replace(
-    client: &Client,
+    client: &WorkloadClient,
     resource: &str,
     name: &str,
     mut object: Value,
@@ -173,8 +178,8 @@ fn replace(
     (Method::PUT, client.path(resource, name), Some(object))
 }
 
-/// Objects that the workload called so far.
-fn objects(client: &Client) -> Vec<String> {
+/// Returns the names of the objects that the workload has used so far.
+fn objects(client: &WorkloadClient) -> Vec<String> {
     let record = client.history.record();
     let lost = record.restores.last().map_or(0, |restore| restore.lost);
     let read_anyway = |begun| client.workload == "set" || begun >= lost;
@@ -185,17 +190,21 @@ fn objects(client: &Client) -> Vec<String> {
     names
 }
 
-/// A read of one object of the workload.
-type Read = for<'a> fn(&'a mut Client, &'a str) -> Pin<Box<dyn Future<Output = Outcome> + Send + 'a>>;
+/// A function that reads one object of a workload.
+type ReadObjectFn =
+    for<'a> fn(&'a mut WorkloadClient, &'a str) -> Pin<Box<dyn Future<Output = OperationOutcome> + Send + 'a>>;
 
-/// Reads every object of the workload once more, each until it is answered; gives up at the first that never is.
-async fn read_all(client: &mut Client, read: Read) {
+/// Reads every object of the workload once more, with retries. Records a violation and stops at the first that cannot
+/// be read.
+async fn read_all(client: &mut WorkloadClient, read: ReadObjectFn) {
     for name in objects(client) {
         let since = std::time::Instant::now();
-        while matches!(read(client, &name).await, Outcome::Failed(_) | Outcome::Unknown(_)) {
-            if since.elapsed() > FINISH_WITHIN {
-                let within = FINISH_WITHIN.as_secs();
-                client.history.found(format!("{} could not read {name} at the end for {within} s", client.name));
+        while matches!(read(client, &name).await, OperationOutcome::Failed(_) | OperationOutcome::Unknown(_)) {
+            if since.elapsed() > FINAL_READ_TIMEOUT {
+                let within = FINAL_READ_TIMEOUT.as_secs();
+                client
+                    .history
+                    .record_violation(format!("{} could not read {name} at the end for {within} s", client.name));
                 return;
             }
         }

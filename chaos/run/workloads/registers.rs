@@ -1,6 +1,6 @@
-//! Registers: ConfigMaps with one value. Those of even number are also written without a condition, those of odd number
-//! deleted and created again; both are replaced by the resourceVersion a client read. One client stays with each master, so
-//! that whoever is cut off is asked all the same; the others go where they are served.
+//! The `registers` workload: ConfigMaps with one value, replaced by compare-and-swap on the `resourceVersion`.
+//! Even-numbered ones are also written unconditionally, and odd-numbered ones are deleted and recreated. One client is
+//! pinned to each master, so that a partitioned master still gets requests; the others fail over.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,10 @@ use http::Method;
 use serde_json::Value;
 
 use super::{config_map, create, generation, read_all, replace};
-use crate::run::clients::Client;
-use crate::run::history::{Call, Outcome};
+use crate::run::clients::WorkloadClient;
+use crate::run::history::{OperationOutcome, OperationRequest};
 
-/// Registers at a time.
+/// Number of registers in use at a time.
 const REGISTERS: u64 = 4;
 const KEY: &str = "value";
 
@@ -19,11 +19,12 @@ fn value(object: &Value) -> Option<String> {
     object["data"][KEY].as_str().map(str::to_owned)
 }
 
-pub async fn run(client: &mut Client) {
-    // What this client read last, by register.
-    let mut seen: BTreeMap<String, Value> = BTreeMap::new();
+/// Reads and writes random registers until stopped.
+pub async fn run(client: &mut WorkloadClient) {
+    // The object that this client last read, by register name.
+    let mut last_read: BTreeMap<String, Value> = BTreeMap::new();
     if client.number < client.masters() {
-        client.stay();
+        client.pin();
     }
     while !client.is_stopped() {
         let number = client.random.between(0, REGISTERS);
@@ -31,32 +32,34 @@ pub async fn run(client: &mut Client) {
         let dice = client.random.between(0, 100);
         let new = client.unique().to_string();
         let object = config_map(client, &name, KEY, &new);
-        match seen.get(&name).cloned() {
+        match last_read.get(&name).cloned() {
             Some(Value::Null) if dice < 50 => {
-                client.write(&name, Call::Create(new), create(client, "configmaps", object)).await;
-                seen.remove(&name);
+                client.write(&name, OperationRequest::Create(new), create(client, "configmaps", object)).await;
+                last_read.remove(&name);
             }
-            Some(held) if !held.is_null() && dice < 40 => {
-                let before = value(&held).unwrap_or_default();
-                let request = replace(client, "configmaps", &name, object, Some(&held));
-                client.write(&name, Call::Swap(before, new), request).await;
-                // Sometimes what is stale now is used again, and must be refused.
+            Some(current_object) if !current_object.is_null() && dice < 40 => {
+                let before = value(&current_object).unwrap_or_default();
+                let request = replace(client, "configmaps", &name, object, Some(&current_object));
+                client.write(&name, OperationRequest::Swap(before, new), request).await;
+                // Sometimes reuse the now stale version, which must be rejected.
                 if dice < 35 {
-                    seen.remove(&name);
+                    last_read.remove(&name);
                 }
             }
-            Some(held) if !held.is_null() && dice < 50 && number.is_multiple_of(2) => {
-                client.write(&name, Call::Write(new), replace(client, "configmaps", &name, object, None)).await;
+            Some(current_object) if !current_object.is_null() && dice < 50 && number.is_multiple_of(2) => {
+                client
+                    .write(&name, OperationRequest::Write(new), replace(client, "configmaps", &name, object, None))
+                    .await;
             }
-            Some(held) if !held.is_null() && dice < 50 => {
+            Some(current_object) if !current_object.is_null() && dice < 50 => {
                 let request = (Method::DELETE, client.path("configmaps", &name), None);
-                client.write(&name, Call::Delete, request).await;
-                seen.remove(&name);
+                client.write(&name, OperationRequest::Delete, request).await;
+                last_read.remove(&name);
             }
             _ => {
                 let (outcome, object) = client.read(&name, client.path("configmaps", &name), value).await;
-                if matches!(outcome, Outcome::Value(..)) {
-                    seen.insert(name, object);
+                if matches!(outcome, OperationOutcome::Value(..)) {
+                    last_read.insert(name, object);
                 }
             }
         }
@@ -64,7 +67,8 @@ pub async fn run(client: &mut Client) {
     }
 }
 
-pub async fn finish(client: &mut Client) {
+/// Reads every register one last time.
+pub async fn finish(client: &mut WorkloadClient) {
     read_all(client, |client, name| {
         Box::pin(async move { client.read(name, client.path("configmaps", name), value).await.0 })
     })

@@ -1,22 +1,23 @@
-//! Services that ask for the same few node ports: each client makes one after the other, and gives back the one before.
+//! The `services` workload: clients compete for a few node ports by repeatedly creating a Service and deleting it.
 
 use http::Method;
 use serde_json::json;
 
 use super::{LABEL, create, generation};
-use crate::run::clients::Client;
-use crate::run::history::{Call, Outcome};
+use crate::run::clients::WorkloadClient;
+use crate::run::history::{OperationOutcome, OperationRequest};
 
-/// The ports that all ask for.
+/// The range of node ports that all clients request.
 const PORTS: (u64, u64) = (31_100, 31_104);
 
-pub async fn run(client: &mut Client) {
+/// Creates and deletes NodePort Services until stopped.
+pub async fn run(client: &mut WorkloadClient) {
     let mut held: Option<String> = None;
     while !client.is_stopped() {
         if let Some(name) = held.take() {
             let request = (Method::DELETE, client.path("services", &name), None);
-            match client.write(&name, Call::Delete, request).await {
-                Outcome::Failed(_) | Outcome::Unknown(_) => held = Some(name),
+            match client.write(&name, OperationRequest::Delete, request).await {
+                OperationOutcome::Failed(_) | OperationOutcome::Unknown(_) => held = Some(name),
                 _ => {}
             }
         } else {
@@ -27,9 +28,12 @@ pub async fn run(client: &mut Client) {
                 "metadata": { "name": name, "namespace": client.namespace, "labels": { LABEL: client.workload } },
                 "spec": { "type": "NodePort", "ports": [{ "port": 80, "nodePort": port }] },
             });
-            match client.write(&name, Call::Create(port.to_string()), create(client, "services", object)).await {
-                Outcome::Refused(_) | Outcome::Failed(_) => {}
-                // Also what is unknown is given back: it may be there.
+            match client
+                .write(&name, OperationRequest::Create(port.to_string()), create(client, "services", object))
+                .await
+            {
+                OperationOutcome::Rejected(_) | OperationOutcome::Failed(_) => {}
+                // After an unknown outcome the Service may exist, so delete it too.
                 _ => held = Some(name),
             }
         }

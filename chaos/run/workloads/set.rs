@@ -1,45 +1,47 @@
-//! A set that only grows: each element an object of its own, read by lists.
+//! The `set` workload: a grow-only set in which each element is an object, read with list requests.
 
 use http::Method;
 use serde_json::{Value, json};
 
 use super::{LABEL, config_map, create, generation, read_all};
-use crate::run::clients::{Client, revision};
-use crate::run::history::{Call, Outcome};
+use crate::run::clients::{WorkloadClient, revision};
+use crate::run::history::{OperationOutcome, OperationRequest};
 
-/// One list comes after so many creations.
+/// Number of creations between two list requests.
 const LIST_EVERY: u64 = 30;
 const SET: &str = "hactl.local/set";
 
-pub async fn run(client: &mut Client) {
-    let mut made = 0;
+/// Adds elements to the current set, and lists it periodically, until stopped.
+pub async fn run(client: &mut WorkloadClient) {
+    let mut created = 0;
     while !client.is_stopped() {
-        made += 1;
+        created += 1;
         let set = format!("set-{}", generation(client));
-        if made % LIST_EVERY == 0 {
+        if created % LIST_EVERY == 0 {
             list(client, &set).await;
         }
         let name = format!("{set}-{}", client.unique());
-        let mut object = config_map(client, &name, "value", &made.to_string());
+        let mut object = config_map(client, &name, "value", &created.to_string());
         object["metadata"]["labels"][SET] = json!(set);
-        client.write(&set, Call::Create(name), create(client, "configmaps", object)).await;
+        client.write(&set, OperationRequest::Create(name), create(client, "configmaps", object)).await;
         client.pause(5, 25).await;
     }
 }
 
-async fn list(client: &mut Client, set: &str) -> Outcome {
+async fn list(client: &mut WorkloadClient, set: &str) -> OperationOutcome {
     let path = format!("{}?labelSelector={LABEL}%3D{},{SET}%3D{set}", client.path("configmaps", ""), client.workload);
-    client.call(set, Call::List, (Method::GET, path, None), names).await.0
+    client.call(set, OperationRequest::List, (Method::GET, path, None), names).await.0
 }
 
-fn names(list: &Value) -> Outcome {
+fn names(list: &Value) -> OperationOutcome {
     let items = list["items"].as_array().map(Vec::as_slice).unwrap_or_default();
     let mut names: Vec<String> =
         items.iter().filter_map(|item| item["metadata"]["name"].as_str()).map(str::to_owned).collect();
     names.sort_unstable();
-    Outcome::Names(names, revision(list))
+    OperationOutcome::Names(names, revision(list))
 }
 
-pub async fn finish(client: &mut Client) {
+/// Lists every set one last time.
+pub async fn finish(client: &mut WorkloadClient) {
     read_all(client, |client, set| Box::pin(list(client, set))).await;
 }

@@ -1,97 +1,120 @@
-//! Disks that are slow, full, failing or damaged.
+//! Simulated disk faults: slow, full, failing and corrupted disks.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensus::storage::Purpose;
+use consensus::storage::DatabaseKind;
 
-use crate::Random;
-use crate::sim::world::World;
+use crate::SeededRng;
+use crate::sim::cluster::SimCluster;
 
-/// How often a damaged member is looked at.
-const LOOK: Duration = Duration::from_millis(100);
+/// Time that a corrupted member gets to start before it is replaced.
+const DETECTION_DELAY: Duration = Duration::from_millis(100);
 
-pub async fn slow(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let Some(disk) = random.pick(&world.ids()).and_then(|id| world.disk(*id)) else { return false };
+/// Makes each log sync of one master take up to a second.
+pub async fn slow(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let Some(disk) = random.pick(&cluster.master_ids()).and_then(|id| cluster.disk(*id)) else { return false };
     let before = disk.syncs();
-    disk.slow_syncs(Duration::from_millis(random.between(2, 1000)));
-    tokio::time::sleep(lasts).await;
-    disk.slow_syncs(Duration::ZERO);
+    disk.set_sync_latency(Duration::from_millis(random.between(2, 1000)));
+    tokio::time::sleep(duration).await;
+    disk.set_sync_latency(Duration::ZERO);
     disk.syncs() > before
 }
 
-pub async fn full(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let Some(id) = random.pick(&world.ids()).copied() else { return false };
-    let Some(disk) = world.disk(id) else { return false };
-    let runs = world.process(id).is_some();
-    // Either it is seen coming, or a write fails.
-    let seen = random.between(0, 2) == 0;
-    if seen {
+/// Fills the disk of one master.
+pub async fn full(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let Some(id) = random.pick(&cluster.master_ids()).copied() else { return false };
+    let Some(disk) = cluster.disk(id) else { return false };
+    let runs = cluster.process(id).is_some();
+    // Either the disk reports low free space, or writes fail without warning.
+    let reported = random.between(0, 2) == 0;
+    if reported {
         disk.set_free(1 << 20);
     } else {
-        disk.stuff(true);
+        disk.set_out_of_space(true);
     }
-    tokio::time::sleep(lasts).await;
+    tokio::time::sleep(duration).await;
     disk.set_free(u64::MAX);
-    disk.stuff(false);
+    disk.set_out_of_space(false);
     runs
 }
 
-pub async fn failing(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let Some(id) = random.pick(&world.ids()).copied() else { return false };
-    let Some(disk) = world.disk(id) else { return false };
-    let runs = world.process(id).is_some();
-    let purpose = if random.between(0, 2) == 0 { Purpose::Log } else { Purpose::State };
+/// Makes every sync of one master's log or state fail.
+pub async fn failing(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let Some(id) = random.pick(&cluster.master_ids()).copied() else { return false };
+    let Some(disk) = cluster.disk(id) else { return false };
+    let runs = cluster.process(id).is_some();
+    let purpose = if random.between(0, 2) == 0 { DatabaseKind::Log } else { DatabaseKind::State };
     disk.fail_syncs(purpose);
-    tokio::time::sleep(lasts).await;
+    tokio::time::sleep(duration).await;
     disk.fail_syncs(None);
     runs
 }
 
-pub async fn damaged_log(world: Arc<World>, random: Random, lasts: Duration) -> bool {
-    damaged(world, random, lasts, Purpose::Log).await
+/// Makes a row of one master's Raft log unreadable, and replaces the master.
+pub async fn damaged_log(cluster: Arc<SimCluster>, random: SeededRng, duration: Duration) -> bool {
+    corrupt_row(cluster, random, duration, DatabaseKind::Log).await
 }
 
-pub async fn damaged_state(world: Arc<World>, random: Random, lasts: Duration) -> bool {
-    damaged(world, random, lasts, Purpose::State).await
+/// Makes a row of one master's state unreadable, and replaces the master.
+pub async fn damaged_state(cluster: Arc<SimCluster>, random: SeededRng, duration: Duration) -> bool {
+    corrupt_row(cluster, random, duration, DatabaseKind::State).await
 }
 
-/// Only one at a time: what a majority has lost nobody can bring back.
-async fn damaged(world: Arc<World>, mut random: Random, lasts: Duration, purpose: Purpose) -> bool {
-    let Some(id) = random.pick(&world.ids()).copied().filter(|_| world.begin_replacing()) else { return false };
-    let Some(disk) = world.disk(id) else { return false };
-    world.expect_damage(id);
-    world.hold(id);
-    world.kill(id);
+/// Corrupts a row on one master and then replaces it. Only one master at a time, because data that a majority has lost
+/// cannot be recovered.
+async fn corrupt_row(
+    cluster: Arc<SimCluster>,
+    mut random: SeededRng,
+    duration: Duration,
+    purpose: DatabaseKind,
+) -> bool {
+    let Some(id) = random.pick(&cluster.master_ids()).copied().filter(|_| cluster.begin_replacing()) else {
+        return false;
+    };
+    let Some(disk) = cluster.disk(id) else { return false };
+    cluster.expect_damage(id);
+    cluster.hold(id);
+    cluster.kill(id);
     let damaged = disk.damage(purpose, |rows| random.between(0, rows as u64) as usize);
-    tokio::time::sleep(lasts).await;
-    world.release(id).await;
-    tokio::time::sleep(LOOK).await;
-    // Repaired by itself, which it may do with a state, or refused. Either way its disk is thrown away.
-    world.replace(id).await;
+    tokio::time::sleep(duration).await;
+    cluster.release(id).await;
+    tokio::time::sleep(DETECTION_DELAY).await;
+    // The master has repaired its state or refused to start. Its disk is discarded in both cases.
+    cluster.replace(id).await;
     damaged
 }
 
-pub async fn misdirected_log(world: Arc<World>, random: Random, lasts: Duration) -> bool {
-    misdirected(world, random, lasts, Purpose::Log).await
+/// Misdirects a write to one master's Raft log, and replaces the master.
+pub async fn misdirected_log(cluster: Arc<SimCluster>, random: SeededRng, duration: Duration) -> bool {
+    misdirect_write(cluster, random, duration, DatabaseKind::Log).await
 }
 
-pub async fn misdirected_state(world: Arc<World>, random: Random, lasts: Duration) -> bool {
-    misdirected(world, random, lasts, Purpose::State).await
+/// Misdirects a write to one master's state, and replaces the master.
+pub async fn misdirected_state(cluster: Arc<SimCluster>, random: SeededRng, duration: Duration) -> bool {
+    misdirect_write(cluster, random, duration, DatabaseKind::State).await
 }
 
-/// Only one at a time, as with [`damaged`]: the member finds it when it starts again, or the state is built again.
-async fn misdirected(world: Arc<World>, mut random: Random, lasts: Duration, purpose: Purpose) -> bool {
-    let Some(id) = random.pick(&world.ids()).copied().filter(|_| world.begin_replacing()) else { return false };
-    let Some(disk) = world.disk(id) else { return false };
-    world.expect_damage(id);
-    disk.misdirect(purpose, random.draw());
-    tokio::time::sleep(lasts).await;
-    world.hold(id);
-    world.cut_power(id);
+/// Misdirects a write on one master, cuts its power and then replaces it. On restart it detects the corruption or
+/// rebuilds its state. Only one master at a time.
+async fn misdirect_write(
+    cluster: Arc<SimCluster>,
+    mut random: SeededRng,
+    duration: Duration,
+    purpose: DatabaseKind,
+) -> bool {
+    let Some(id) = random.pick(&cluster.master_ids()).copied().filter(|_| cluster.begin_replacing()) else {
+        return false;
+    };
+    let Some(disk) = cluster.disk(id) else { return false };
+    cluster.expect_damage(id);
+    disk.misdirect(purpose, random.next_u64());
+    tokio::time::sleep(duration).await;
+    cluster.hold(id);
+    cluster.cut_power(id);
     tokio::time::sleep(Duration::from_millis(random.between(0, 1000))).await;
-    world.release(id).await;
+    cluster.release(id).await;
     tokio::time::sleep(Duration::from_millis(random.between(0, 3000))).await;
-    world.replace(id).await;
+    cluster.replace(id).await;
     true
 }

@@ -1,5 +1,5 @@
-//! The table of faults. Each begins at its time, lasts, and ends; several at once are as likely as not. To add one: a
-//! function and a row.
+//! The registry of simulated faults. Each starts at its scheduled time, lasts for a duration and heals itself; they
+//! often overlap. To add one, write a function and add an entry to `ALL`.
 
 mod disks;
 mod members;
@@ -12,22 +12,23 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use super::world::World;
-use crate::Random;
+use super::cluster::SimCluster;
+use crate::SeededRng;
 
-pub struct Fault {
+/// A kind of fault that the simulation can inject.
+pub struct SimFault {
     pub name: &'static str,
     pub about: &'static str,
-    /// How often it is drawn, compared with the others.
+    /// Relative probability with which the fault is chosen.
     pub weight: u64,
-    /// It strikes nodes: where there are none it is not drawn.
+    /// Whether the fault affects nodes, in which case it is chosen only if the cluster has some.
     pub on_nodes: bool,
-    /// Begins it, keeps it up for so long, and ends it. Whether it did anything: not so if it found nothing to strike, was
-    /// refused, or nobody noticed.
-    pub run: fn(Arc<World>, Random, Duration) -> BoxFuture<'static, bool>,
+    /// Injects the fault, keeps it for the given duration and heals it. Returns false if it had no effect: it found no
+    /// victim, was rejected, or went unnoticed.
+    pub run: fn(Arc<SimCluster>, SeededRng, Duration) -> BoxFuture<'static, bool>,
 }
 
-fn shuffle(ids: &mut [u64], random: &mut Random) {
+fn shuffle(ids: &mut [u64], random: &mut SeededRng) {
     for at in (1..ids.len()).rev() {
         ids.swap(at, random.between(0, at as u64 + 1) as usize);
     }
@@ -35,10 +36,10 @@ fn shuffle(ids: &mut [u64], random: &mut Random) {
 
 macro_rules! fault {
     (on nodes: $weight:literal, $name:literal, $about:literal, $run:path) => {
-        Fault { on_nodes: true, ..fault!($weight, $name, $about, $run) }
+        SimFault { on_nodes: true, ..fault!($weight, $name, $about, $run) }
     };
     ($weight:literal, $name:literal, $about:literal, $run:path) => {
-        Fault {
+        SimFault {
             name: $name,
             about: $about,
             weight: $weight,
@@ -48,7 +49,8 @@ macro_rules! fault {
     };
 }
 
-pub const ALL: &[Fault] = &[
+/// All faults that the simulation can inject.
+pub const ALL: &[SimFault] = &[
     fault!(6, "kill", "a master's process is killed and started again later", processes::kill),
     fault!(6, "kill-leader", "the leader's process is killed and started again later", processes::kill_leader),
     fault!(6, "power", "a machine loses power, and what it had not synced", processes::power),
@@ -60,27 +62,27 @@ pub const ALL: &[Fault] = &[
         processes::power_at
     ),
     fault!(2, "restart-all", "all masters at once are stopped or killed, and started again", processes::restart_all),
-    fault!(3, "upgrade", "every master in turn gets a hactl that knows newer rules", processes::upgrade),
+    fault!(3, "upgrade", "every master in turn gets a hactl with a newer state version", processes::upgrade),
     fault!(2, "drift", "a master's clock, timers and all, is fast or slow by up to a tenth", processes::drift),
-    fault!(3, "restart", "a master is stopped in order and started again", processes::restart),
-    fault!(2, "restart-each", "every master in turn is stopped in order and started again", processes::restart_each),
+    fault!(3, "restart", "a master is stopped gracefully and started again", processes::restart),
+    fault!(2, "restart-each", "every master in turn is stopped gracefully and started again", processes::restart_each),
     fault!(5, "halves", "the masters fall into two halves", network::halves),
     fault!(5, "isolate-leader", "the leader is cut off from all others", network::isolate_leader),
     fault!(2, "deposed", "the leader is cut off and loses power when it hears of the next one", network::deposed),
     fault!(
         2,
         "lapse",
-        "the leader stops for want of answers and goes on in its term, others' disks are slow",
+        "the leader's lease lapses and resumes in the same term, while the other disks are slow",
         network::lapse
     ),
-    fault!(5, "one-way", "a master hears others but is not heard, or the other way round", network::one_way),
+    fault!(5, "one-way", "a master's incoming or outgoing messages are blocked", network::one_way),
     fault!(3, "bridge", "two halves that only one master reaches both of", network::bridge),
     fault!(3, "flapping", "a link that fails and returns again and again", network::flapping),
     fault!(4, "delay", "some links are slow", network::delay),
     fault!(4, "loss", "packets are lost and sent again", network::loss),
     fault!(4, "repeat", "calls arrive twice", network::repeat),
     fault!(5, "slow-disk", "syncs of one master take up to a second", disks::slow),
-    fault!(3, "full-disk", "a disk has no room left, said or not", disks::full),
+    fault!(3, "full-disk", "a disk is full, with or without reporting it first", disks::full),
     fault!(3, "failing-disk", "every sync of one master fails", disks::failing),
     fault!(2, "damaged-log", "a row of a log becomes unreadable: the member is replaced", disks::damaged_log),
     fault!(
@@ -115,9 +117,9 @@ pub const ALL: &[Fault] = &[
         "a kubelet announces a restart and returns soon or late; its machine may fail at either moment",
         nodes::restart
     ),
-    fault!(on nodes: 2, "engine", "a container engine does not answer", nodes::engine),
+    fault!(on nodes: 2, "engine", "a container runtime hangs", nodes::engine),
     fault!(on nodes: 2, "pressure", "a node's disk is nearly full", nodes::pressure),
-    fault!(on nodes: 4, "container", "a container ends by itself, well or badly", nodes::container),
+    fault!(on nodes: 4, "container", "a container exits by itself, with or without an error", nodes::container),
     fault!(3, "clock", "a master's wall clock is wrong by up to two hours", nodes::clock),
     fault!(3, "snapshot", "a master takes a snapshot now", members::snapshot),
 ];

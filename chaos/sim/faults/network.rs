@@ -1,168 +1,181 @@
-//! Networks that do not carry everything.
+//! Simulated network faults between masters: partitions, latency, loss and duplication.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 
-use crate::Random;
-use crate::sim::world::World;
+use crate::SeededRng;
+use crate::sim::cluster::SimCluster;
 
-type Directions = Vec<(u64, u64)>;
+type DirectedLinks = Vec<(u64, u64)>;
 
-/// Longer than the others need for an election, and than who was cut off needs to hear of it.
-const FOLLOWS_WITHIN: Duration = Duration::from_secs(3);
-/// A little longer than a leader goes on without an answer, but too short for it to be forgotten.
+/// Timeout for the majority to elect a new leader, and for the old leader to learn of it.
+const ELECTION_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Range of the outage in milliseconds: slightly longer than the leader lease, but too short to depose the leader.
 const LAPSE_MS: (u64, u64) = (205, 600);
 
-/// Both directions between every one of these and every one of those.
-fn between(these: &[u64], those: &[u64]) -> Directions {
+/// Returns the links between two groups of masters, in both directions.
+fn between(these: &[u64], those: &[u64]) -> DirectedLinks {
     these.iter().flat_map(|one| those.iter().flat_map(|other| [(*one, *other), (*other, *one)])).collect()
 }
 
-/// Whether anything was held up.
-async fn blocked(world: &World, directions: Directions, lasts: Duration) -> bool {
-    let before = world.net.held(&directions);
-    world.net.block(&directions);
-    tokio::time::sleep(lasts).await;
-    world.net.unblock(&directions);
-    world.net.held(&directions) > before
+/// Blocks the links for `duration`. Returns whether any message was affected.
+async fn block_for(cluster: &SimCluster, directions: DirectedLinks, duration: Duration) -> bool {
+    let before = cluster.net.blocked_count(&directions);
+    cluster.net.block(&directions);
+    tokio::time::sleep(duration).await;
+    cluster.net.unblock(&directions);
+    cluster.net.blocked_count(&directions) > before
 }
 
-/// All ids in an order of their own.
-fn shuffled(world: &World, random: &mut Random) -> Vec<u64> {
-    let mut ids = world.ids();
+/// Returns the ids of all masters in random order.
+fn shuffled(cluster: &SimCluster, random: &mut SeededRng) -> Vec<u64> {
+    let mut ids = cluster.master_ids();
     super::shuffle(&mut ids, random);
     ids
 }
 
-pub async fn halves(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let ids = shuffled(&world, &mut random);
+/// Partitions the masters into two random groups.
+pub async fn halves(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let ids = shuffled(&cluster, &mut random);
     let (these, those) = ids.split_at(random.between(1, ids.len().max(2) as u64) as usize);
-    blocked(&world, between(these, those), lasts).await
+    block_for(&cluster, between(these, those), duration).await
 }
 
-pub async fn isolate_leader(world: Arc<World>, _: Random, lasts: Duration) -> bool {
-    let Some(leader) = world.leader() else { return false };
-    let others: Vec<u64> = world.ids().into_iter().filter(|id| *id != leader).collect();
-    blocked(&world, between(&[leader], &others), lasts).await
+/// Partitions the leader from all other masters.
+pub async fn isolate_leader(cluster: Arc<SimCluster>, _: SeededRng, duration: Duration) -> bool {
+    let Some(leader) = cluster.leader() else { return false };
+    let others: Vec<u64> = cluster.master_ids().into_iter().filter(|id| *id != leader).collect();
+    block_for(&cluster, between(&[leader], &others), duration).await
 }
 
-/// Waits until some master says so of itself, but not for ever; whether one did.
-async fn until(world: &World, says: impl Fn(u64, &replica::Leadership) -> bool + Sync) -> bool {
-    let leaderships = world.processes().into_iter().map(|(id, process)| (id, process.replica.leadership()));
+/// Waits, with a timeout, until some master's leadership status satisfies the predicate. Returns whether one did.
+async fn wait_for_leadership(
+    cluster: &SimCluster,
+    predicate: impl Fn(u64, &replica::LeadershipStatus) -> bool + Sync,
+) -> bool {
+    let leaderships = cluster.processes().into_iter().map(|(id, process)| (id, process.replica.leadership()));
     let waits = leaderships.map(|(id, mut leadership)| {
-        let says = &says;
-        // One that ends says nothing.
+        let predicate = &predicate;
+        // A process that has ended never satisfies the predicate.
         async move {
-            if leadership.wait_for(|now| says(id, now)).await.is_err() {
+            if leadership.wait_for(|now| predicate(id, now)).await.is_err() {
                 std::future::pending::<()>().await
             }
         }
         .boxed()
     });
     let waits: Vec<_> = waits.chain([std::future::pending().boxed()]).collect();
-    tokio::time::timeout(FOLLOWS_WITHIN, futures::future::select_all(waits)).await.is_ok()
+    tokio::time::timeout(ELECTION_WAIT_TIMEOUT, futures::future::select_all(waits)).await.is_ok()
 }
 
-/// The leader is cut off until another one leads. What it wrote meanwhile goes when it hears of that one, and right then its
-/// power fails.
-pub async fn deposed(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let Some(leader) = world.leader() else { return false };
-    let others: Vec<u64> = world.ids().into_iter().filter(|id| *id != leader).collect();
+/// Partitions the leader until another one is elected. The old leader then loses power just as it learns of the new one
+/// and truncates its uncommitted entries.
+pub async fn deposed(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let Some(leader) = cluster.leader() else { return false };
+    let others: Vec<u64> = cluster.master_ids().into_iter().filter(|id| *id != leader).collect();
     let directions = between(&[leader], &others);
-    world.net.block(&directions);
-    let led = until(&world, |id, now| id != leader && now.leading.is_some()).await;
-    world.net.unblock(&directions);
-    let heard = until(&world, |id, now| id == leader && now.leader.is_some_and(|next| next != leader)).await;
+    cluster.net.block(&directions);
+    let led = wait_for_leadership(&cluster, |id, now| id != leader && now.leading.is_some()).await;
+    cluster.net.unblock(&directions);
+    let heard =
+        wait_for_leadership(&cluster, |id, now| id == leader && now.leader.is_some_and(|next| next != leader)).await;
     tokio::time::sleep(Duration::from_millis(random.between(0, 20))).await;
-    world.hold(leader);
-    world.cut_power(leader);
-    tokio::time::sleep(lasts / 4).await;
-    world.release(leader).await;
+    cluster.hold(leader);
+    cluster.cut_power(leader);
+    tokio::time::sleep(duration / 4).await;
+    cluster.release(leader).await;
     led && heard
 }
 
-/// Again and again the leader is heard but hears nobody for just so long that it stops, and then goes on in the same term;
-/// what it had proposed takes the others' disks longer than that.
-pub async fn lapse(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let Some(leader) = world.leader() else { return false };
-    let others: Vec<u64> = world.ids().into_iter().filter(|id| *id != leader).collect();
-    let disks: Vec<_> = others.iter().filter_map(|id| world.disk(*id)).collect();
-    disks.iter().for_each(|disk| disk.slow_syncs(Duration::from_millis(LAPSE_MS.1 * 2)));
-    let ends = tokio::time::Instant::now() + lasts;
-    let mut held = false;
+/// Repeatedly blocks the messages to the leader just long enough for its lease to lapse, after which it resumes in the
+/// same term. The followers' disks are slow, so its pending proposals outlast the lapse.
+pub async fn lapse(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let Some(leader) = cluster.leader() else { return false };
+    let others: Vec<u64> = cluster.master_ids().into_iter().filter(|id| *id != leader).collect();
+    let disks: Vec<_> = others.iter().filter_map(|id| cluster.disk(*id)).collect();
+    disks.iter().for_each(|disk| disk.set_sync_latency(Duration::from_millis(LAPSE_MS.1 * 2)));
+    let ends = tokio::time::Instant::now() + duration;
+    let mut affected = false;
     while tokio::time::Instant::now() < ends {
-        held |= blocked(
-            &world,
+        affected |= block_for(
+            &cluster,
             others.iter().map(|other| (*other, leader)).collect(),
             Duration::from_millis(random.between(LAPSE_MS.0, LAPSE_MS.1)),
         )
         .await;
         tokio::time::sleep(Duration::from_millis(random.between(1, LAPSE_MS.1))).await;
     }
-    disks.iter().for_each(|disk| disk.slow_syncs(Duration::ZERO));
-    held
+    disks.iter().for_each(|disk| disk.set_sync_latency(Duration::ZERO));
+    affected
 }
 
-pub async fn one_way(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let ids = world.ids();
+/// Blocks either all incoming or all outgoing messages of one master.
+pub async fn one_way(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let ids = cluster.master_ids();
     let Some(id) = random.pick(&ids).copied() else { return false };
     let hears = random.between(0, 2) == 0;
     let others = ids.into_iter().filter(|other| *other != id);
-    blocked(&world, others.map(|other| if hears { (id, other) } else { (other, id) }).collect(), lasts).await
+    block_for(&cluster, others.map(|other| if hears { (id, other) } else { (other, id) }).collect(), duration).await
 }
 
-pub async fn bridge(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let ids = shuffled(&world, &mut random);
+/// Partitions the masters into two groups that are connected only through one master.
+pub async fn bridge(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let ids = shuffled(&cluster, &mut random);
     let Some((_, others)) = ids.split_first() else { return false };
     let (these, those) = others.split_at(others.len() / 2);
-    blocked(&world, between(these, those), lasts).await
+    block_for(&cluster, between(these, those), duration).await
 }
 
-pub async fn flapping(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let ids = shuffled(&world, &mut random);
+/// Repeatedly blocks and unblocks the link between two masters.
+pub async fn flapping(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let ids = shuffled(&cluster, &mut random);
     let [one, other, ..] = ids[..] else { return false };
-    let until = tokio::time::Instant::now() + lasts;
-    let mut held = false;
+    let until = tokio::time::Instant::now() + duration;
+    let mut affected = false;
     while tokio::time::Instant::now() < until {
-        held |= blocked(&world, between(&[one], &[other]), Duration::from_millis(random.between(10, 800))).await;
+        affected |=
+            block_for(&cluster, between(&[one], &[other]), Duration::from_millis(random.between(10, 800))).await;
         tokio::time::sleep(Duration::from_millis(random.between(10, 800))).await;
     }
-    held
+    affected
 }
 
-pub async fn delay(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let ids = world.ids();
-    let before = world.net.met().late;
+/// Adds up to 300 ms of latency to random links between masters.
+pub async fn delay(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let ids = cluster.master_ids();
+    let before = cluster.net.fault_counts().delayed;
     let mut slowed = Vec::new();
     for from in &ids {
         for to in ids.iter().filter(|to| *to != from) {
             if random.between(0, 3) == 0 {
-                world.net.slow(*from, *to, Duration::from_millis(random.between(1, 300)));
+                cluster.net.set_max_delay(*from, *to, Duration::from_millis(random.between(1, 300)));
                 slowed.push((*from, *to));
             }
         }
     }
-    tokio::time::sleep(lasts).await;
+    tokio::time::sleep(duration).await;
     for (from, to) in slowed {
-        world.net.slow(from, to, Duration::ZERO);
+        cluster.net.set_max_delay(from, to, Duration::ZERO);
     }
-    world.net.met().late > before
+    cluster.net.fault_counts().delayed > before
 }
 
-pub async fn loss(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let before = world.net.met().lost;
-    world.net.lose(random.between(10, 300));
-    tokio::time::sleep(lasts).await;
-    world.net.lose(0);
-    world.net.met().lost > before
+/// Makes all links lose between 1% and 30% of their packets.
+pub async fn loss(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let before = cluster.net.fault_counts().lost;
+    cluster.net.set_loss_rate(random.between(10, 300));
+    tokio::time::sleep(duration).await;
+    cluster.net.set_loss_rate(0);
+    cluster.net.fault_counts().lost > before
 }
 
-pub async fn repeat(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let before = world.net.met().twice;
-    world.net.repeat(random.between(10, 500));
-    tokio::time::sleep(lasts).await;
-    world.net.repeat(0);
-    world.net.met().twice > before
+/// Delivers between 1% and 50% of the calls twice.
+pub async fn repeat(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let before = cluster.net.fault_counts().duplicated;
+    cluster.net.set_duplication_rate(random.between(10, 500));
+    tokio::time::sleep(duration).await;
+    cluster.net.set_duplication_rate(0);
+    cluster.net.fault_counts().duplicated > before
 }

@@ -1,84 +1,91 @@
-//! Nodes that stop, are cut off, or whose engine hangs; containers that end; clocks that jump.
+//! Simulated node faults: kubelet and machine outages, partitions, hanging container runtimes and exiting containers.
+//! Also clock jumps on masters.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use kubelet::runtime::{Runtime as _, State, label};
+use kubelet::runtime::{ContainerRuntime as _, RuntimeContainerState, label};
 
-use crate::Random;
+use crate::SeededRng;
+use crate::sim::cluster::SimCluster;
 use crate::sim::nodes::name;
 use crate::sim::stability::FaultTarget;
-use crate::sim::world::World;
 
 /// The range of a slow restart in seconds, on both sides of the time for which the Node stays Ready.
 const SLOW_RESTART_SECONDS: (u64, u64) = (20, 150);
 /// A kubelet that has returned renews its leases and clears its restart annotation within this time.
 const RETURN_MS: u64 = 1_200;
 
-pub async fn kubelet(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let Some(id) = random.pick(&world.nodes.ids()).copied() else { return false };
-    world.hold_node(id);
-    let ran = world.kill_node(id);
-    tokio::time::sleep(lasts).await;
-    world.release_node(id);
+/// Kills a random kubelet and later restarts it. Its containers keep running.
+pub async fn kubelet(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let Some(id) = random.pick(&cluster.nodes.ids()).copied() else { return false };
+    cluster.hold_node(id);
+    let ran = cluster.kill_node(id);
+    tokio::time::sleep(duration).await;
+    cluster.release_node(id);
     ran
 }
 
-pub async fn machine(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let Some(id) = random.pick(&world.nodes.ids()).copied() else { return false };
-    // Long enough, as often as not, for its pods to run elsewhere.
-    power_off(&world, id, lasts * random.between(1, 5) as u32).await
+/// Powers a random node off, with all its containers.
+pub async fn machine(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let Some(id) = random.pick(&cluster.nodes.ids()).copied() else { return false };
+    // About half of the outages are long enough for the pods to be rescheduled.
+    power_off(&cluster, id, duration * random.between(1, 5) as u32).await
 }
 
-async fn power_off(world: &Arc<World>, id: u64, lasts: Duration) -> bool {
-    let _exemption = world.stability.exempt(FaultTarget::Machine(name(id)));
-    world.hold_node(id);
-    let ran = world.stop_machine(id).await;
-    tokio::time::sleep(lasts).await;
-    world.release_node(id);
+async fn power_off(cluster: &Arc<SimCluster>, id: u64, duration: Duration) -> bool {
+    let _exemption = cluster.stability.exempt(FaultTarget::Machine(name(id)));
+    cluster.hold_node(id);
+    let ran = cluster.stop_machine(id).await;
+    tokio::time::sleep(duration).await;
+    cluster.release_node(id);
     ran
 }
 
-pub async fn isolate(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let Some(id) = random.pick(&world.nodes.ids()).copied() else { return false };
-    disconnect(&world, id, lasts * random.between(1, 5) as u32).await
+/// Partitions a random node from all masters and all other nodes.
+pub async fn isolate(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let Some(id) = random.pick(&cluster.nodes.ids()).copied() else { return false };
+    disconnect(&cluster, id, duration * random.between(1, 5) as u32).await
 }
 
-async fn disconnect(world: &World, id: u64, lasts: Duration) -> bool {
-    let _exemption = world.stability.exempt(FaultTarget::Machine(name(id)));
-    world.trace.say(format_args!("{} is isolated", name(id)));
-    let links = world.links_of(id);
-    let before = world.net.held(&links);
-    world.net.block(&links);
-    tokio::time::sleep(lasts).await;
-    world.net.unblock(&links);
-    world.net.held(&links) > before
+async fn disconnect(cluster: &SimCluster, id: u64, duration: Duration) -> bool {
+    let _exemption = cluster.stability.exempt(FaultTarget::Machine(name(id)));
+    cluster.trace.log(format_args!("{} is isolated", name(id)));
+    let links = cluster.links_of(id);
+    let before = cluster.net.blocked_count(&links);
+    cluster.net.block(&links);
+    tokio::time::sleep(duration).await;
+    cluster.net.unblock(&links);
+    cluster.net.blocked_count(&links) > before
 }
 
-/// A planned restart. Half of them are followed by a failure of the machine or its network, at the moments when an extended
-/// fencing lease is most likely to be overlooked: right after the announcement, or right after the kubelet's return.
-pub async fn restart(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let Some(id) = random.pick(&world.nodes.ids()).copied().filter(|id| world.nodes.runs(*id)) else { return false };
+/// Restarts a kubelet gracefully. In half of the cases the machine or its network also fails, at the moments when an
+/// extended fencing lease is most likely to be overlooked: right after the announcement, or right after the kubelet's
+/// return.
+pub async fn restart(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let Some(id) = random.pick(&cluster.nodes.ids()).copied().filter(|id| cluster.nodes.is_kubelet_running(*id)) else {
+        return false;
+    };
     let slow = Duration::from_secs(random.between(SLOW_RESTART_SECONDS.0, SLOW_RESTART_SECONDS.1));
-    let away = if random.between(0, 4) == 0 { slow } else { lasts };
-    let acknowledged = world.announce_restart(id).await;
-    world.hold_node(id);
-    world.kill_node(id);
+    let away = if random.between(0, 4) == 0 { slow } else { duration };
+    let acknowledged = cluster.announce_restart(id).await;
+    cluster.hold_node(id);
+    cluster.kill_node(id);
     let restart = async {
-        world.healed.run_until_cancelled(tokio::time::sleep(away)).await;
-        world.release_node(id);
+        cluster.healed.run_until_cancelled(tokio::time::sleep(away)).await;
+        cluster.release_node(id);
     };
     let failure = async {
         // Short delays are likelier: the first exchange with a master takes milliseconds.
         let delay = Duration::from_millis(random.between(0, RETURN_MS) >> random.between(0, 8));
         let start = if random.between(0, 2) == 0 { Duration::ZERO } else { away + delay };
-        if world.healed.run_until_cancelled(tokio::time::sleep(start)).await.is_none() {
+        if cluster.healed.run_until_cancelled(tokio::time::sleep(start)).await.is_none() {
             return;
         }
-        let lasts = lasts * random.between(1, 8) as u32;
+        let duration = duration * random.between(1, 8) as u32;
         match random.between(0, 4) {
-            0 => drop(power_off(&world, id, lasts).await),
-            1 => drop(disconnect(&world, id, lasts).await),
+            0 => drop(power_off(&cluster, id, duration).await),
+            1 => drop(disconnect(&cluster, id, duration).await),
             _ => {}
         }
     };
@@ -86,57 +93,65 @@ pub async fn restart(world: Arc<World>, mut random: Random, lasts: Duration) -> 
     acknowledged
 }
 
-pub async fn cut(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let Some(id) = random.pick(&world.nodes.ids()).copied() else { return false };
-    let masters = world.ids();
+/// Partitions a random node from some or all masters.
+pub async fn cut(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let Some(id) = random.pick(&cluster.nodes.ids()).copied() else { return false };
+    let masters = cluster.master_ids();
     // From all masters, or from some.
     let cut: Vec<u64> = masters.into_iter().filter(|_| random.between(0, 3) > 0).collect();
     let directions: Vec<(u64, u64)> = cut.iter().flat_map(|master| [(*master, id), (id, *master)]).collect();
-    let before = world.net.held(&directions);
-    world.net.block(&directions);
-    tokio::time::sleep(lasts * random.between(1, 5) as u32).await;
-    world.net.unblock(&directions);
-    world.net.held(&directions) > before
+    let before = cluster.net.blocked_count(&directions);
+    cluster.net.block(&directions);
+    tokio::time::sleep(duration * random.between(1, 5) as u32).await;
+    cluster.net.unblock(&directions);
+    cluster.net.blocked_count(&directions) > before
 }
 
-pub async fn engine(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let Some(id) = random.pick(&world.nodes.ids()).copied() else { return false };
-    let Some(engine) = world.nodes.engine(id) else { return false };
-    let runs = world.nodes.runs(id);
-    engine.hang(true);
-    tokio::time::sleep(lasts).await;
-    engine.hang(false);
+/// Makes the container runtime of a random node hang.
+pub async fn engine(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let Some(id) = random.pick(&cluster.nodes.ids()).copied() else { return false };
+    let Some(runtime) = cluster.nodes.runtime(id) else { return false };
+    let runs = cluster.nodes.is_kubelet_running(id);
+    runtime.hang(true);
+    tokio::time::sleep(duration).await;
+    runtime.hang(false);
     runs
 }
 
-pub async fn container(world: Arc<World>, mut random: Random, _: Duration) -> bool {
-    let Some(engine) = random.pick(&world.nodes.ids()).and_then(|id| world.nodes.engine(*id)) else { return false };
-    let Ok(listed) = tokio::time::timeout(Duration::from_secs(1), engine.list(None)).await else { return false };
-    let running: Vec<_> = listed.unwrap_or_default().into_iter().filter(|one| one.state == State::Running).collect();
+/// Makes a random container exit, with or without an error.
+pub async fn container(cluster: Arc<SimCluster>, mut random: SeededRng, _: Duration) -> bool {
+    let Some(runtime) = random.pick(&cluster.nodes.ids()).and_then(|id| cluster.nodes.runtime(*id)) else {
+        return false;
+    };
+    let Ok(listed) = tokio::time::timeout(Duration::from_secs(1), runtime.list(None)).await else { return false };
+    let running: Vec<_> =
+        listed.unwrap_or_default().into_iter().filter(|one| one.state == RuntimeContainerState::Running).collect();
     let Some(container) = random.pick(&running) else { return false };
-    let _exemption = world.stability.exempt(FaultTarget::Pod(container.label(label::POD_UID).to_owned()));
-    engine.end(&container.id, random.between(0, 2) as i32);
+    let _exemption = cluster.stability.exempt(FaultTarget::Pod(container.label(label::POD_UID).to_owned()));
+    runtime.exit_container(&container.id, random.between(0, 2) as i32);
     true
 }
 
-pub async fn clock(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let Some(id) = random.pick(&world.ids()).copied() else { return false };
+/// Offsets the wall clock of a random master by up to two hours.
+pub async fn clock(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let Some(id) = random.pick(&cluster.master_ids()).copied() else { return false };
     let seconds = random.between(1, 7200) as i64;
-    let _exemption = world.stability.exempt(FaultTarget::Clock);
-    world.set_clock(id, if random.between(0, 2) == 0 { seconds } else { -seconds });
-    let runs = world.process(id).is_some();
-    tokio::time::sleep(lasts).await;
-    world.set_clock(id, 0);
+    let _exemption = cluster.stability.exempt(FaultTarget::Clock);
+    cluster.set_clock_offset(id, if random.between(0, 2) == 0 { seconds } else { -seconds });
+    let runs = cluster.process(id).is_some();
+    tokio::time::sleep(duration).await;
+    cluster.set_clock_offset(id, 0);
     runs
 }
 
-pub async fn pressure(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let Some(id) = random.pick(&world.nodes.ids()).copied() else { return false };
-    let Some(machine) = world.nodes.machine(id) else { return false };
-    let _exemption = world.stability.exempt(FaultTarget::Machine(name(id)));
-    let before = machine.told_full();
-    machine.fill(true);
-    tokio::time::sleep(lasts * random.between(1, 8) as u32).await;
-    machine.fill(false);
-    machine.told_full() > before
+/// Puts a random node under disk pressure.
+pub async fn pressure(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let Some(id) = random.pick(&cluster.nodes.ids()).copied() else { return false };
+    let Some(machine) = cluster.nodes.machine(id) else { return false };
+    let _exemption = cluster.stability.exempt(FaultTarget::Machine(name(id)));
+    let before = machine.disk_pressure_reports();
+    machine.set_disk_full(true);
+    tokio::time::sleep(duration * random.between(1, 8) as u32).await;
+    machine.set_disk_full(false);
+    machine.disk_pressure_reports() > before
 }

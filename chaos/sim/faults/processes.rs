@@ -1,162 +1,171 @@
-//! Processes and machines that stop.
+//! Simulated faults of master processes and machines: kills, restarts, upgrades, power failures and clock drift.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensus::storage::Purpose;
-use consensus::storage::sim::{Action, Sim};
+use consensus::storage::DatabaseKind;
+use consensus::storage::sim::{DiskOperation, SimStorage};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
-use crate::Random;
-use crate::sim::world::World;
+use crate::SeededRng;
+use crate::sim::cluster::SimCluster;
 
-/// The most by which a clock is fast or slow, in parts per million.
-const DRIFT_PPM_MAX: u64 = 100_000;
+/// Maximum clock drift in either direction, in parts per million.
+const MAX_DRIFT_PPM: u64 = 100_000;
 
-async fn down(world: Arc<World>, id: u64, lasts: Duration) -> bool {
-    world.hold(id);
-    let ran = world.kill(id);
-    tokio::time::sleep(lasts).await;
-    world.release(id).await;
+async fn kill_for(cluster: Arc<SimCluster>, id: u64, duration: Duration) -> bool {
+    cluster.hold(id);
+    let ran = cluster.kill(id);
+    tokio::time::sleep(duration).await;
+    cluster.release(id).await;
     ran
 }
 
-pub async fn kill(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let Some(id) = random.pick(&world.ids()).copied() else { return false };
-    down(world, id, lasts).await
+/// Kills a random master and later restarts it.
+pub async fn kill(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let Some(id) = random.pick(&cluster.master_ids()).copied() else { return false };
+    kill_for(cluster, id, duration).await
 }
 
-pub async fn kill_leader(world: Arc<World>, _: Random, lasts: Duration) -> bool {
-    let Some(id) = world.leader() else { return false };
-    down(world, id, lasts).await
+/// Kills the leader and later restarts it.
+pub async fn kill_leader(cluster: Arc<SimCluster>, _: SeededRng, duration: Duration) -> bool {
+    let Some(id) = cluster.leader() else { return false };
+    kill_for(cluster, id, duration).await
 }
 
-pub async fn power(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let Some(id) = random.pick(&world.ids()).copied() else { return false };
-    world.hold(id);
-    let ran = world.cut_power(id);
-    tokio::time::sleep(lasts).await;
-    world.release(id).await;
+/// Cuts the power of a random master and later restarts it.
+pub async fn power(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let Some(id) = random.pick(&cluster.master_ids()).copied() else { return false };
+    cluster.hold(id);
+    let ran = cluster.cut_power(id);
+    tokio::time::sleep(duration).await;
+    cluster.release(id).await;
     ran
 }
 
-pub async fn power_all(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let ids = world.ids();
+/// Cuts the power of all masters at once.
+pub async fn power_all(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let ids = cluster.master_ids();
     let mut ran = true;
     for id in &ids {
-        world.hold(*id);
-        ran &= world.cut_power(*id);
+        cluster.hold(*id);
+        ran &= cluster.cut_power(*id);
     }
-    // They return one after another, in any order.
+    // The masters restart one after another, in random order.
     let returns = ids.iter().map(|id| {
-        let (world, after) = (world.clone(), Duration::from_millis(random.between(0, lasts.as_millis() as u64 + 1)));
+        let (cluster, after) =
+            (cluster.clone(), Duration::from_millis(random.between(0, duration.as_millis() as u64 + 1)));
         async move {
             tokio::time::sleep(after).await;
-            world.release(*id).await;
+            cluster.release(*id).await;
         }
     });
     futures::future::join_all(returns.collect::<Vec<_>>()).await;
     ran
 }
 
-async fn again(world: &Arc<World>, id: u64, away: Duration) -> bool {
-    world.hold(id);
-    let ran = world.stop(id).await;
+async fn stop_for(cluster: &Arc<SimCluster>, id: u64, away: Duration) -> bool {
+    cluster.hold(id);
+    let ran = cluster.stop(id).await;
     tokio::time::sleep(away).await;
-    world.release(id).await;
+    cluster.release(id).await;
     ran
 }
 
-pub async fn restart(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let Some(id) = random.pick(&world.ids()).copied() else { return false };
-    again(&world, id, lasts).await
+/// Stops a random master gracefully and later restarts it.
+pub async fn restart(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let Some(id) = random.pick(&cluster.master_ids()).copied() else { return false };
+    stop_for(&cluster, id, duration).await
 }
 
-pub async fn restart_each(world: Arc<World>, _: Random, lasts: Duration) -> bool {
-    let ids = world.ids();
+/// Restarts every master gracefully, one at a time.
+pub async fn restart_each(cluster: Arc<SimCluster>, _: SeededRng, duration: Duration) -> bool {
+    let ids = cluster.master_ids();
     let mut ran = true;
     for id in &ids {
-        ran &= again(&world, *id, lasts / ids.len() as u32).await;
+        ran &= stop_for(&cluster, *id, duration / ids.len() as u32).await;
     }
     ran
 }
 
-/// All masters at once, each stopped in order or killed.
-pub async fn restart_all(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let ids = world.ids();
+/// Stops all masters at once, each gracefully or by a kill, and later restarts them.
+pub async fn restart_all(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let ids = cluster.master_ids();
     let stops = ids.iter().map(|id| {
-        let (world, in_order) = (world.clone(), random.between(0, 2) == 0);
+        let (cluster, gracefully) = (cluster.clone(), random.between(0, 2) == 0);
         async move {
-            world.hold(*id);
-            if in_order { world.stop(*id).await } else { world.kill(*id) }
+            cluster.hold(*id);
+            if gracefully { cluster.stop(*id).await } else { cluster.kill(*id) }
         }
     });
     let ran = futures::future::join_all(stops.collect::<Vec<_>>()).await;
-    tokio::time::sleep(lasts).await;
-    let starts = ids.iter().map(|id| world.release(*id));
+    tokio::time::sleep(duration).await;
+    let starts = ids.iter().map(|id| cluster.release(*id));
     futures::future::join_all(starts.collect::<Vec<_>>()).await;
     ran.iter().all(|ran| *ran)
 }
 
-/// Every master in turn gets a newer hactl; some are killed rather than stopped, and all may fail in between.
-pub async fn upgrade(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let mut ids = world.ids();
+/// Upgrades every master in turn to the newest state version. Some are killed rather than stopped, and other faults may
+/// interfere.
+pub async fn upgrade(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let mut ids = cluster.master_ids();
     super::shuffle(&mut ids, &mut random);
     let mut installed = false;
     for id in &ids {
-        if world.version(*id) == state::VERSION {
+        if cluster.version(*id) == state::VERSION {
             continue;
         }
         installed = true;
-        world.hold(*id);
+        cluster.hold(*id);
         if random.between(0, 3) == 0 {
-            world.kill(*id);
+            cluster.kill(*id);
         } else {
-            world.stop(*id).await;
+            cluster.stop(*id).await;
         }
-        world.install(*id, state::VERSION);
-        tokio::time::sleep(lasts / ids.len() as u32).await;
-        world.release(*id).await;
+        cluster.install(*id, state::VERSION);
+        tokio::time::sleep(duration / ids.len() as u32).await;
+        cluster.release(*id).await;
     }
     installed
 }
 
-/// A machine whose clock is fast or slow by up to a tenth, timers and all.
-pub async fn drift(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let Some(id) = random.pick(&world.ids()).copied() else { return false };
-    let ppm = random.between(0, 2 * DRIFT_PPM_MAX) as i64 - DRIFT_PPM_MAX as i64;
-    world.hold(id);
-    world.set_drift(id, ppm);
-    let ran = world.kill(id);
-    world.release(id).await;
-    // As it would be at the next start; its present process goes on measuring with it.
-    tokio::time::sleep(lasts * 3).await;
-    world.set_drift(id, 0);
+/// Makes a master's clock, including its timers, run fast or slow by up to 10%.
+pub async fn drift(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let Some(id) = random.pick(&cluster.master_ids()).copied() else { return false };
+    let ppm = random.between(0, 2 * MAX_DRIFT_PPM) as i64 - MAX_DRIFT_PPM as i64;
+    cluster.hold(id);
+    cluster.set_drift(id, ppm);
+    let ran = cluster.kill(id);
+    cluster.release(id).await;
+    // The drift is reset for the next start; the running process keeps its drifting timers.
+    tokio::time::sleep(duration * 3).await;
+    cluster.set_drift(id, 0);
     ran
 }
 
-/// What a power cut is aimed at.
-const AIMS: &[Action] = &[
-    Action::Write(Purpose::Log),
-    Action::Write(Purpose::State),
-    Action::Cell,
-    Action::Cell,
-    Action::Replace,
-    Action::Checkpoint,
-    Action::Append,
+/// The disk operations at which a power failure can be scheduled.
+const POWER_CUT_POINTS: &[DiskOperation] = &[
+    DiskOperation::Write(DatabaseKind::Log),
+    DiskOperation::Write(DatabaseKind::State),
+    DiskOperation::OverwriteInPlace,
+    DiskOperation::OverwriteInPlace,
+    DiskOperation::Replace,
+    DiskOperation::Checkpoint,
+    DiskOperation::Append,
 ];
 
-/// Power fails at a certain write of some machine, the first to come to it.
-pub async fn power_at(world: Arc<World>, mut random: Random, lasts: Duration) -> bool {
-    let Some(aim) = random.pick(AIMS).copied() else { return false };
-    // What is seldom is not let pass.
-    let pass = if matches!(aim, Action::Write(_)) { random.between(0, 20) } else { 0 };
+/// Schedules a power failure at a specific disk operation on every master, and cuts the power of the first to reach it.
+pub async fn power_at(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
+    let Some(operation) = random.pick(POWER_CUT_POINTS).copied() else { return false };
+    // Rare operations are never skipped.
+    let pass = if matches!(operation, DiskOperation::Write(_)) { random.between(0, 20) } else { 0 };
     let then = random.between(0, 4);
-    let disks: Vec<(u64, Sim)> = world.ids().into_iter().filter_map(|id| Some((id, world.disk(id)?))).collect();
-    let mut hits: Vec<_> = disks.iter().map(|(_, disk)| disk.hits()).collect();
+    let disks: Vec<(u64, SimStorage)> =
+        cluster.master_ids().into_iter().filter_map(|id| Some((id, cluster.disk(id)?))).collect();
+    let mut hits: Vec<_> = disks.iter().map(|(_, disk)| disk.power_cuts()).collect();
     let before: Vec<u64> = hits.iter().map(|hits| *hits.borrow()).collect();
-    disks.iter().for_each(|(_, disk)| disk.aim(aim, pass, then));
+    disks.iter().for_each(|(_, disk)| disk.schedule_power_cut(operation, pass, then));
     let waits = hits.iter_mut().zip(&before).map(|(hits, before)| {
         async move {
             // Its sender lives as long as the disk.
@@ -165,22 +174,22 @@ pub async fn power_at(world: Arc<World>, mut random: Random, lasts: Duration) ->
         .boxed()
     });
     let waits: Vec<BoxFuture<'_, ()>> = waits.collect();
-    // None of them may ever come to it.
-    let _ = tokio::time::timeout(lasts * 2, futures::future::select_all(waits)).await;
+    // No master may ever reach that operation.
+    let _ = tokio::time::timeout(duration * 2, futures::future::select_all(waits)).await;
     let mut without = Vec::new();
     for (at, (id, disk)) in disks.iter().enumerate() {
-        disk.aim_no_more();
+        disk.cancel_power_cut();
         if *hits[at].borrow() > before[at] {
-            world.trace.say(format_args!("m{id} at {aim:?}"));
-            world.hold(*id);
-            world.cut_power(*id);
+            cluster.trace.log(format_args!("m{id} at {operation:?}"));
+            cluster.hold(*id);
+            cluster.cut_power(*id);
             without.push(*id);
         }
     }
     let hit = !without.is_empty();
     for id in without {
-        tokio::time::sleep(Duration::from_millis(random.between(0, lasts.as_millis() as u64 + 1))).await;
-        world.release(id).await;
+        tokio::time::sleep(Duration::from_millis(random.between(0, duration.as_millis() as u64 + 1))).await;
+        cluster.release(id).await;
     }
     hit
 }

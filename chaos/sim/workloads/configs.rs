@@ -1,8 +1,8 @@
-//! ConfigMaps that clients create, read, list, replace and delete through any master's API server, judged by what that answered;
-//! and a client that follows them over the API's watch, from one master to the next.
+//! The `configs` workload: clients create, read, list, replace and delete ConfigMaps through any master's API server,
+//! and one client watches them while moving between masters.
 //!
-//! As with registers every value is written once. What the API says tells what certainly happened, what certainly did not,
-//! and what nobody knows (see [`answer`]).
+//! As with registers, every value is written once. The HTTP status says whether a request certainly succeeded,
+//! certainly failed, or has an unknown outcome.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,30 +14,31 @@ use http::Method;
 use serde_json::{Value, json};
 use state::Revision;
 
-use crate::Random;
-use crate::sim::laws::{Answer, Call, Seen};
-use crate::sim::world::{Process, World};
+use crate::SeededRng;
+use crate::sim::checkers::{RegisterRequest, RegisterResponse, SimWatchEvent};
+use crate::sim::cluster::{SimCluster, SimMasterProcess};
 
+/// The resource that this workload writes.
 pub const RESOURCE: &str = "configmaps";
-/// What stands before the names in the record, and the name of a list of them all.
+/// Prefix of the ConfigMaps' names in the history, and the scope name of a list of all of them.
 pub const SCOPE: &str = "configmaps/";
-const ALL: &str = "/api/v1/namespaces/default/configmaps";
-const FOLLOWER: &str = "configmaps/api";
+const COLLECTION_PATH: &str = "/api/v1/namespaces/default/configmaps";
+const WATCHER_NAME: &str = "configmaps/api";
 const CLIENTS: usize = 2;
 const CONFIGS: u64 = 3;
-/// The longest pause between two calls.
+/// Maximum pause between two requests, in milliseconds.
 const THINK_MS: u64 = 500;
-/// How long a watch is asked for; the last two seconds follow a bookmark.
-const WATCH_S: (u64, u64) = (1, 8);
-/// The longest pause of the follower.
-const REST_MS: u64 = 500;
+/// Range of a watch's timeout, in seconds. A bookmark is sent two seconds before the end.
+const WATCH_SECONDS: (u64, u64) = (1, 8);
+/// Maximum pause between two watches, in milliseconds.
+const WATCH_PAUSE_MS: u64 = 500;
 
-/// Whether a ConfigMap of this name is one of these.
-pub fn is_one(name: &str) -> bool {
+/// Returns whether the ConfigMap with this name belongs to the workload.
+pub fn is_workload_config_map(name: &str) -> bool {
     name.strip_prefix('k').is_some_and(|number| number.parse::<u64>().is_ok())
 }
 
-/// What a ConfigMap holds.
+/// Returns the value stored in a ConfigMap.
 pub fn value(object: &Value) -> String {
     text(object, "/data/v").to_owned()
 }
@@ -46,45 +47,46 @@ fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
     object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// Of an object, or a list at its time; 0: it says none.
+/// Returns the `resourceVersion` of an object or list, or 0 if it has none.
 fn revision(object: &Value) -> Revision {
     text(object, "/metadata/resourceVersion").parse().unwrap_or_default()
 }
 
-/// Those of a list, by name.
+/// Returns the name and value of each of the workload's ConfigMaps in a list.
 fn items(list: &Value) -> Vec<(String, String)> {
     let all = list.get("items").and_then(Value::as_array).into_iter().flatten();
-    let named = all.map(|item| (text(item, "/metadata/name"), item)).filter(|(name, _)| is_one(name));
+    let named = all.map(|item| (text(item, "/metadata/name"), item)).filter(|(name, _)| is_workload_config_map(name));
     named.map(|(name, item)| (format!("{SCOPE}{name}"), value(item))).collect()
 }
 
-pub async fn run(world: Arc<World>, mut random: Random) {
-    let follower = follow(world.clone(), random.fork());
+/// Runs the ConfigMap clients and the watcher until the workloads are stopped.
+pub async fn run(cluster: Arc<SimCluster>, mut random: SeededRng) {
+    let follower = follow(cluster.clone(), random.fork());
     let clients = (1..=CLIENTS).map(|number| {
-        let client = Client {
-            world: world.clone(),
+        let client = SimConfigMapClient {
+            world: cluster.clone(),
             name: format!("k{number}"),
             random: random.fork(),
             known: BTreeMap::new(),
-            made: 0,
+            write_count: 0,
         };
         client.run()
     });
     tokio::join!(follower, join_all(clients.collect::<Vec<_>>()));
 }
 
-struct Client {
-    world: Arc<World>,
+struct SimConfigMapClient {
+    world: Arc<SimCluster>,
     name: String,
-    random: Random,
-    /// Value and revision of each, as this client saw it last.
+    random: SeededRng,
+    /// The value and revision of each ConfigMap, as this client last saw it.
     known: BTreeMap<String, (String, Revision)>,
-    made: u64,
+    write_count: u64,
 }
 
-impl Client {
+impl SimConfigMapClient {
     async fn run(mut self) {
-        while !self.world.quiet.is_cancelled() {
+        while !self.world.stop_workloads.is_cancelled() {
             let config = format!("k{}", self.random.between(1, CONFIGS + 1));
             let processes = self.world.processes();
             if let Some((_, process)) = self.random.pick(&processes) {
@@ -94,41 +96,48 @@ impl Client {
         }
     }
 
-    async fn call(&mut self, process: &Process, config: &str) {
-        self.made += 1;
-        let fresh = format!("{}-{}", self.name, self.made);
-        let one = format!("{ALL}/{config}");
+    async fn call(&mut self, process: &SimMasterProcess, config: &str) {
+        self.write_count += 1;
+        let fresh = format!("{}-{}", self.name, self.write_count);
+        let one = format!("{COLLECTION_PATH}/{config}");
         let known = self.known.get(config).cloned();
         let (call, method, path, body) = match (self.random.between(0, 100), known) {
-            (0..15, _) => (Call::List, Method::GET, ALL, None),
+            (0..15, _) => (RegisterRequest::List, Method::GET, COLLECTION_PATH, None),
             (15..45, Some((before, revision))) => {
                 let body = object(config, &fresh, Some(revision));
-                (Call::Swap(before, fresh), Method::PUT, one.as_str(), Some(body))
+                (RegisterRequest::Swap(before, fresh), Method::PUT, one.as_str(), Some(body))
             }
-            (45..65, _) => (Call::Create(fresh.clone()), Method::POST, ALL, Some(object(config, &fresh, None))),
-            (65..80, _) => (Call::Delete, Method::DELETE, one.as_str(), None),
-            _ => (Call::Read, Method::GET, one.as_str(), None),
+            (45..65, _) => (
+                RegisterRequest::Create(fresh.clone()),
+                Method::POST,
+                COLLECTION_PATH,
+                Some(object(config, &fresh, None)),
+            ),
+            (65..80, _) => (RegisterRequest::Delete, Method::DELETE, one.as_str(), None),
+            _ => (RegisterRequest::Read, Method::GET, one.as_str(), None),
         };
-        let name = if call == Call::List { SCOPE.to_owned() } else { format!("{SCOPE}{config}") };
-        let number = self.world.laws.begin(&self.name, &name, call.clone());
-        let (status, told) = tokio::select! {
+        let name = if call == RegisterRequest::List { SCOPE.to_owned() } else { format!("{SCOPE}{config}") };
+        let number = self.world.checker.begin(&self.name, &name, call.clone());
+        let (status, response_body) = tokio::select! {
             biased;
             // The connection is lost.
-            () = process.gone.cancelled() => (0, Value::Null),
-            answer = process.control.request(method, path, body.as_ref()) => answer,
+            () = process.shutdown.cancelled() => (0, Value::Null),
+            response = process.control_plane.request(method, path, body.as_ref()) => response,
         };
         if status == 507 {
-            self.world.note_full();
+            self.world.record_over_quota();
         }
-        let answer = answer(&call, status, &told);
-        match &answer {
-            Answer::Done(_) | Answer::Saw(Some(_)) => {
-                self.known.insert(config.to_owned(), (value(&told), revision(&told)));
+        let response = classify_response(&call, status, &response_body);
+        match &response {
+            RegisterResponse::Done(_) | RegisterResponse::ValueWithoutRevision(Some(_)) => {
+                self.known.insert(config.to_owned(), (value(&response_body), revision(&response_body)));
             }
-            Answer::Saw(None) | Answer::Made => drop(self.known.remove(config)),
+            RegisterResponse::ValueWithoutRevision(None) | RegisterResponse::DoneWithoutRevision => {
+                drop(self.known.remove(config))
+            }
             _ => {}
         }
-        self.world.laws.end(number, answer);
+        self.world.checker.end(number, response);
     }
 }
 
@@ -142,66 +151,70 @@ fn object(name: &str, value: &str, revision: Option<Revision>) -> Value {
     object
 }
 
-/// What an answer of the API says of the call. A refusal says that nothing was done, and some also say why: what the call
-/// asks for did not hold. A server that did nothing for want of a leader, a seat or room says so: 503 and 429 with the time
-/// to come again after, 507. Whatever else comes, or does not come, leaves all open.
-fn answer(call: &Call, status: u16, body: &Value) -> Answer {
-    let again = body.pointer("/details/retryAfterSeconds").is_some();
+/// Classifies an API response for the history. A 4xx rejection means that nothing was done, and some also show that a
+/// precondition failed. A server without a leader, capacity or space reports that it did nothing: 503 or 429 with a
+/// retry delay, or 507. Anything else, or no response, is an unknown outcome.
+fn classify_response(call: &RegisterRequest, status: u16, body: &Value) -> RegisterResponse {
+    let retry_after = body.pointer("/details/retryAfterSeconds").is_some();
     match (call, status) {
-        (Call::Read, 200) => Answer::Saw(Some(value(body))),
-        (Call::Read, 404) => Answer::Saw(None),
-        (Call::List, 200) => Answer::All(items(body), revision(body)),
-        (Call::Create(_), 201) | (Call::Swap(..), 200) => Answer::Done(revision(body)),
-        (Call::Delete, 200) => Answer::Made,
-        (Call::Create(_), 409) | (Call::Swap(..), 404 | 409) | (Call::Delete, 404) => Answer::Declined,
-        // Of a namespace that is not there, or being deleted; of an object that others kept changing.
-        (_, 403 | 404 | 409 | 507) => Answer::Failed,
-        (_, 429 | 503) if again => Answer::Failed,
-        _ => Answer::Unknown,
+        (RegisterRequest::Read, 200) => RegisterResponse::ValueWithoutRevision(Some(value(body))),
+        (RegisterRequest::Read, 404) => RegisterResponse::ValueWithoutRevision(None),
+        (RegisterRequest::List, 200) => RegisterResponse::Listed(items(body), revision(body)),
+        (RegisterRequest::Create(_), 201) | (RegisterRequest::Swap(..), 200) => RegisterResponse::Done(revision(body)),
+        (RegisterRequest::Delete, 200) => RegisterResponse::DoneWithoutRevision,
+        (RegisterRequest::Create(_), 409) | (RegisterRequest::Swap(..), 404 | 409) | (RegisterRequest::Delete, 404) => {
+            RegisterResponse::RejectedWithoutRevision
+        }
+        // The namespace is missing or terminating, or concurrent writes kept changing the object.
+        (_, 403 | 404 | 409 | 507) => RegisterResponse::Failed,
+        (_, 429 | 503) if retry_after => RegisterResponse::Failed,
+        _ => RegisterResponse::Unknown,
     }
 }
 
-/// Follows all of them, each watch at another master, going on where the last one ended.
-async fn follow(world: Arc<World>, mut random: Random) {
-    while !world.quiet.is_cancelled() {
-        let processes = world.processes();
+/// Watches the ConfigMaps, each time through a random master and resuming where the last watch ended.
+async fn follow(cluster: Arc<SimCluster>, mut random: SeededRng) {
+    while !cluster.stop_workloads.is_cancelled() {
+        let processes = cluster.processes();
         if let Some((_, process)) = random.pick(&processes) {
-            let seconds = random.between(WATCH_S.0, WATCH_S.1);
+            let seconds = random.between(WATCH_SECONDS.0, WATCH_SECONDS.1);
             tokio::select! {
                 biased;
-                () = world.quiet.cancelled() => {}
-                () = process.gone.cancelled() => {}
-                () = watch(&world, process, seconds) => {}
+                () = cluster.stop_workloads.cancelled() => {}
+                () = process.shutdown.cancelled() => {}
+                () = watch(&cluster, process, seconds) => {}
             }
         }
-        world.think(random.between(1, REST_MS)).await;
+        cluster.think(random.between(1, WATCH_PAUSE_MS)).await;
     }
 }
 
-async fn watch(world: &World, process: &Process, seconds: u64) {
-    let position = world.laws.position(FOLLOWER);
-    // 0 would ask for what is at hand.
+async fn watch(cluster: &SimCluster, process: &SimMasterProcess, seconds: u64) {
+    let position = cluster.checker.watch_position(WATCHER_NAME);
+    // A `resourceVersion` of 0 would start at an arbitrary state, so list first.
     if position == 0 {
-        return list(world, process).await;
+        return list(cluster, process).await;
     }
-    let path = format!("{ALL}?watch=true&allowWatchBookmarks=true&timeoutSeconds={seconds}&resourceVersion={position}");
-    let (status, body) = process.control.open(Method::GET, &path, None).await;
+    let path = format!(
+        "{COLLECTION_PATH}?watch=true&allowWatchBookmarks=true&timeoutSeconds={seconds}&resourceVersion={position}"
+    );
+    let (status, body) = process.control_plane.request_stream(Method::GET, &path, None).await;
     match status {
-        200 => frames(world, process, body).await,
-        410 => list(world, process).await,
+        200 => frames(cluster, process, body).await,
+        410 => list(cluster, process).await,
         _ => {}
     }
 }
 
-/// What lies before a list was missed.
-async fn list(world: &World, process: &Process) {
-    let (status, list) = process.control.request(Method::GET, ALL, None).await;
+/// Lists the ConfigMaps, and records that the watcher skipped the changes before the list's revision.
+async fn list(cluster: &SimCluster, process: &SimMasterProcess) {
+    let (status, list) = process.control_plane.request(Method::GET, COLLECTION_PATH, None).await;
     if status == 200 {
-        world.laws.skipped(FOLLOWER, revision(&list));
+        cluster.checker.record_watch_gap(WATCHER_NAME, revision(&list));
     }
 }
 
-async fn frames(world: &World, process: &Process, body: Body) {
+async fn frames(cluster: &SimCluster, process: &SimMasterProcess, body: Body) {
     let mut chunks = body.into_data_stream();
     let mut bytes = Vec::new();
     while let Some(Ok(chunk)) = chunks.next().await {
@@ -210,17 +223,17 @@ async fn frames(world: &World, process: &Process, body: Body) {
             let line: Vec<u8> = bytes.drain(..=end).collect();
             let frame: Value = serde_json::from_slice(&line).unwrap_or_default();
             let object = frame.get("object").unwrap_or(&Value::Null);
-            match seen(text(&frame, "/type"), object) {
-                Some(rows) => world.laws.followed(FOLLOWER, rows, revision(object)),
-                None if object.get("code") == Some(&json!(410)) => return list(world, process).await,
+            match parse_watch_event(text(&frame, "/type"), object) {
+                Some(rows) => cluster.checker.record_watch_events(WATCHER_NAME, rows, revision(object)),
+                None if object.get("code") == Some(&json!(410)) => return list(cluster, process).await,
                 None => return,
             }
         }
     }
 }
 
-/// The change that a frame tells of, if it is of one of these; none: it ends the watch.
-fn seen(kind: &str, object: &Value) -> Option<Vec<Seen>> {
+/// Converts a watch event into the workload's changes that it reports. Returns `None` for an event that ends the watch.
+fn parse_watch_event(kind: &str, object: &Value) -> Option<Vec<SimWatchEvent>> {
     let value = match kind {
         "ADDED" | "MODIFIED" => Some(value(object)),
         "DELETED" => None,
@@ -228,8 +241,8 @@ fn seen(kind: &str, object: &Value) -> Option<Vec<Seen>> {
         _ => return None,
     };
     let (name, revision) = (text(object, "/metadata/name"), revision(object));
-    let row = || Seen { revision, name: format!("{SCOPE}{name}"), value, broken: Vec::new() };
-    Some(is_one(name).then(row).into_iter().collect())
+    let row = || SimWatchEvent { revision, name: format!("{SCOPE}{name}"), value, violations: Vec::new() };
+    Some(is_workload_config_map(name).then(row).into_iter().collect())
 }
 
 #[cfg(test)]
@@ -237,35 +250,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_says_what_happened_what_did_not_and_what_nobody_knows() {
-        let (create, swap) = (Call::Create("b".into()), Call::Swap("a".into(), "b".into()));
+    fn responses_are_classified_as_succeeded_failed_or_unknown() {
+        let (create, swap) = (RegisterRequest::Create("b".into()), RegisterRequest::Swap("a".into(), "b".into()));
         let object = json!({"metadata": {"name": "k1", "resourceVersion": "7"}, "data": {"v": "b"}});
         let list = json!({"metadata": {"resourceVersion": "9"}, "items": [object, {"metadata": {"name": "kube"}}]});
-        let again = json!({"details": {"retryAfterSeconds": 1}});
+        let retry_after = json!({"details": {"retryAfterSeconds": 1}});
         let all = vec![("configmaps/k1".to_owned(), "b".to_owned())];
-        for (call, status, body, says) in [
-            (&create, 201, &object, Answer::Done(7)),
-            (&swap, 200, &object, Answer::Done(7)),
-            (&Call::Delete, 200, &Value::Null, Answer::Made),
-            (&Call::Read, 200, &object, Answer::Saw(Some("b".into()))),
-            (&Call::Read, 404, &Value::Null, Answer::Saw(None)),
-            (&Call::List, 200, &list, Answer::All(all, 9)),
-            (&create, 409, &Value::Null, Answer::Declined),
-            (&swap, 409, &Value::Null, Answer::Declined),
-            (&swap, 404, &Value::Null, Answer::Declined),
-            (&Call::Delete, 404, &Value::Null, Answer::Declined),
-            (&Call::Delete, 409, &Value::Null, Answer::Failed),
-            (&create, 404, &Value::Null, Answer::Failed),
-            (&create, 403, &Value::Null, Answer::Failed),
-            (&create, 507, &Value::Null, Answer::Failed),
-            (&create, 429, &again, Answer::Failed),
-            (&swap, 503, &again, Answer::Failed),
-            (&swap, 503, &Value::Null, Answer::Unknown),
-            (&swap, 504, &again, Answer::Unknown),
-            (&swap, 500, &Value::Null, Answer::Unknown),
-            (&create, 0, &Value::Null, Answer::Unknown),
+        for (call, status, body, expected) in [
+            (&create, 201, &object, RegisterResponse::Done(7)),
+            (&swap, 200, &object, RegisterResponse::Done(7)),
+            (&RegisterRequest::Delete, 200, &Value::Null, RegisterResponse::DoneWithoutRevision),
+            (&RegisterRequest::Read, 200, &object, RegisterResponse::ValueWithoutRevision(Some("b".into()))),
+            (&RegisterRequest::Read, 404, &Value::Null, RegisterResponse::ValueWithoutRevision(None)),
+            (&RegisterRequest::List, 200, &list, RegisterResponse::Listed(all, 9)),
+            (&create, 409, &Value::Null, RegisterResponse::RejectedWithoutRevision),
+            (&swap, 409, &Value::Null, RegisterResponse::RejectedWithoutRevision),
+            (&swap, 404, &Value::Null, RegisterResponse::RejectedWithoutRevision),
+            (&RegisterRequest::Delete, 404, &Value::Null, RegisterResponse::RejectedWithoutRevision),
+            (&RegisterRequest::Delete, 409, &Value::Null, RegisterResponse::Failed),
+            (&create, 404, &Value::Null, RegisterResponse::Failed),
+            (&create, 403, &Value::Null, RegisterResponse::Failed),
+            (&create, 507, &Value::Null, RegisterResponse::Failed),
+            (&create, 429, &retry_after, RegisterResponse::Failed),
+            (&swap, 503, &retry_after, RegisterResponse::Failed),
+            (&swap, 503, &Value::Null, RegisterResponse::Unknown),
+            (&swap, 504, &retry_after, RegisterResponse::Unknown),
+            (&swap, 500, &Value::Null, RegisterResponse::Unknown),
+            (&create, 0, &Value::Null, RegisterResponse::Unknown),
         ] {
-            assert_eq!(answer(call, status, body), says, "{call:?} {status}");
+            assert_eq!(classify_response(call, status, body), expected, "{call:?} {status}");
         }
     }
 
@@ -274,13 +287,13 @@ mod tests {
         let object = json!({"metadata": {"name": "k1", "resourceVersion": "7"}, "data": {"v": "b"}});
         let row = |value: Option<&str>| {
             let value = value.map(str::to_owned);
-            Some(vec![Seen { revision: 7, name: "configmaps/k1".into(), value, broken: Vec::new() }])
+            Some(vec![SimWatchEvent { revision: 7, name: "configmaps/k1".into(), value, violations: Vec::new() }])
         };
-        assert_eq!(seen("ADDED", &object), row(Some("b")));
-        assert_eq!(seen("MODIFIED", &object), row(Some("b")));
-        assert_eq!(seen("DELETED", &object), row(None));
-        assert_eq!(seen("ADDED", &json!({"metadata": {"name": "kube-root-ca.crt"}})), Some(Vec::new()));
-        assert_eq!(seen("BOOKMARK", &object), Some(Vec::new()));
-        assert_eq!(seen("ERROR", &json!({"code": 410})), None);
+        assert_eq!(parse_watch_event("ADDED", &object), row(Some("b")));
+        assert_eq!(parse_watch_event("MODIFIED", &object), row(Some("b")));
+        assert_eq!(parse_watch_event("DELETED", &object), row(None));
+        assert_eq!(parse_watch_event("ADDED", &json!({"metadata": {"name": "kube-root-ca.crt"}})), Some(Vec::new()));
+        assert_eq!(parse_watch_event("BOOKMARK", &object), Some(Vec::new()));
+        assert_eq!(parse_watch_event("ERROR", &json!({"code": 410})), None);
     }
 }

@@ -1,60 +1,66 @@
-//! Deployments that are made, scaled, rolled and removed through any master's API server; one of them has one pod, which runs at
-//! most once.
+//! The `deployments` workload: Deployments are created, scaled, rolled out and deleted through any master's API server.
+//! One of them has a single at-most-once pod.
 
 use std::sync::Arc;
 
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::Random;
-use crate::sim::nodes::{IMAGES, ONCE};
-use crate::sim::world::World;
+use crate::SeededRng;
+use crate::sim::cluster::SimCluster;
+use crate::sim::nodes::{AT_MOST_ONCE_CONTAINER, IMAGES};
 
 const DEPLOYMENTS: u64 = 3;
-const REPLICAS_MAX: u64 = 5;
+const MAX_REPLICAS: u64 = 5;
 const THINK_MS: u64 = 1500;
-const ALL: &str = "/apis/apps/v1/namespaces/default/deployments";
+const COLLECTION_PATH: &str = "/apis/apps/v1/namespaces/default/deployments";
 
-pub async fn run(world: Arc<World>, mut random: Random) {
-    while !world.quiet.is_cancelled() && !world.nodes.ids().is_empty() {
+/// Changes random Deployments until the workloads are stopped. Does nothing in a cluster without nodes.
+pub async fn run(cluster: Arc<SimCluster>, mut random: SeededRng) {
+    while !cluster.stop_workloads.is_cancelled() && !cluster.nodes.ids().is_empty() {
         let number = random.between(0, DEPLOYMENTS + 1);
-        let name = if number == 0 { ONCE.to_owned() } else { format!("d{number}") };
-        let one = format!("{ALL}/{name}");
-        let replicas = random.between(0, REPLICAS_MAX + 1);
+        let name = if number == 0 { AT_MOST_ONCE_CONTAINER.to_owned() } else { format!("d{number}") };
+        let one = format!("{COLLECTION_PATH}/{name}");
+        let replicas = random.between(0, MAX_REPLICAS + 1);
         let image = random.pick(&IMAGES).copied().unwrap_or_default();
         let (method, path, body) = match random.between(0, 10) {
-            0..7 if name == ONCE => (Method::POST, ALL, Some(once(image, replicas))),
-            _ if name == ONCE => (Method::PATCH, one.as_str(), Some(once(image, replicas))),
-            0..4 => (Method::POST, ALL, Some(deployment(&name, replicas, image))),
+            0..7 if name == AT_MOST_ONCE_CONTAINER => {
+                (Method::POST, COLLECTION_PATH, Some(at_most_once_deployment(image, replicas)))
+            }
+            _ if name == AT_MOST_ONCE_CONTAINER => {
+                (Method::PATCH, one.as_str(), Some(at_most_once_deployment(image, replicas)))
+            }
+            0..4 => (Method::POST, COLLECTION_PATH, Some(deployment(&name, replicas, image))),
             4..7 => (Method::PATCH, one.as_str(), Some(json!({"spec": {"replicas": replicas}}))),
-            7..9 => (Method::PATCH, one.as_str(), Some(rolled(image))),
+            7..9 => (Method::PATCH, one.as_str(), Some(image_patch(image))),
             _ => (Method::DELETE, one.as_str(), None),
         };
-        let processes = world.processes();
+        let processes = cluster.processes();
         if let Some((id, process)) = random.pick(&processes) {
-            let answer = tokio::select! {
+            let response = tokio::select! {
                 biased;
-                () = process.gone.cancelled() => None,
-                answer = process.control.request(method.clone(), path, body.as_ref()) => Some(answer.0),
+                () = process.shutdown.cancelled() => None,
+                response = process.control_plane.request(method.clone(), path, body.as_ref()) => Some(response.0),
             };
-            world.trace.say(format_args!("{method} {name} at m{id}: {answer:?}"));
+            cluster.trace.log(format_args!("{method} {name} at m{id}: {response:?}"));
         }
-        world.think(random.between(0, THINK_MS)).await;
+        cluster.think(random.between(0, THINK_MS)).await;
     }
 }
 
-/// It leaves a silent node at once, and its grants are longer than the silence: nothing but the fence keeps two apart.
-fn once(image: &str, longer_s: u64) -> Value {
-    let mut once = deployment(ONCE, 1, image);
+/// Returns the at-most-once Deployment. Its pod is evicted from an unreachable node at once and its fencing lease
+/// outlasts the node's grace period, so only fencing prevents two instances.
+fn at_most_once_deployment(image: &str, longer_s: u64) -> Value {
+    let mut once = deployment(AT_MOST_ONCE_CONTAINER, 1, image);
     let template = &mut once["spec"]["template"];
     let seconds = (5 + 2 * longer_s).to_string();
     template["metadata"]["annotations"] = json!({"hactl.io/at-most-once": "true", "hactl.io/grant-seconds": seconds});
-    template["spec"]["containers"][0]["name"] = json!(ONCE);
+    template["spec"]["containers"][0]["name"] = json!(AT_MOST_ONCE_CONTAINER);
     template["spec"]["tolerations"] = json!([{"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 0}]);
     once
 }
 
-fn rolled(image: &str) -> Value {
+fn image_patch(image: &str) -> Value {
     json!({"spec": {"template": {"spec": {"containers": [{"name": "c", "image": image}]}}}})
 }
 

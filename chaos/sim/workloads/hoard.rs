@@ -1,55 +1,57 @@
-//! Fills the store until its quota refuses more, then gives the room back. Only where the quota is small.
+//! The `hoard` workload: fills the store until its quota rejects writes, and then frees the space. It runs only if the
+//! quota is small.
 
 use std::sync::Arc;
 
-use state::{Command, Op, Refusal};
+use state::{ApplyError, Command, CommandOp};
 
 use super::{key, put};
-use crate::Random;
-use crate::sim::world::World;
+use crate::SeededRng;
+use crate::sim::cluster::SimCluster;
 
-const THING_BYTES: usize = 256 << 10;
-const THINGS: usize = 64;
+const OBJECT_BYTES: usize = 256 << 10;
+const OBJECT_COUNT: usize = 64;
 const THINK_MS: u64 = 15_000;
 
-pub async fn run(world: Arc<World>, mut random: Random) {
+/// Repeatedly fills and empties the store until the workloads are stopped.
+pub async fn run(cluster: Arc<SimCluster>, mut random: SeededRng) {
     let mut round = 0;
-    while !world.quiet.is_cancelled() && world.quota() > 0 {
-        world.think(random.between(0, THINK_MS)).await;
+    while !cluster.stop_workloads.is_cancelled() && cluster.quota() > 0 {
+        cluster.think(random.between(0, THINK_MS)).await;
         round += 1;
-        fill(&world, &mut random, round).await;
-        world.think(random.between(0, 2000)).await;
-        for number in 0..THINGS {
-            empty(&world, &mut random, &format!("hoard-{number}")).await;
+        fill(&cluster, &mut random, round).await;
+        cluster.think(random.between(0, 2000)).await;
+        for number in 0..OBJECT_COUNT {
+            delete_with_retries(&cluster, &mut random, &format!("hoard-{number}")).await;
         }
     }
 }
 
-/// Until something is refused or goes wrong.
-async fn fill(world: &World, random: &mut Random, round: u64) {
-    for number in 0..THINGS {
-        let processes = world.processes();
+/// Writes large objects until one is rejected or fails.
+async fn fill(cluster: &SimCluster, random: &mut SeededRng, round: u64) {
+    for number in 0..OBJECT_COUNT {
+        let processes = cluster.processes();
         let Some((_, process)) = random.pick(&processes) else { return };
-        let value = format!("h{round}-{number}-{}", "x".repeat(THING_BYTES));
+        let value = format!("h{round}-{number}-{}", "x".repeat(OBJECT_BYTES));
         let outcome = process.replica.propose(put(&format!("hoard-{number}"), &value)).await;
-        if outcome.as_ref().is_ok_and(|outcome| matches!(outcome.refusal, Some(Refusal::OverQuota(_)))) {
-            world.note_full();
+        if outcome.as_ref().is_ok_and(|outcome| matches!(outcome.rejection, Some(ApplyError::StoreFull(_)))) {
+            cluster.record_over_quota();
         }
-        if !outcome.is_ok_and(|outcome| outcome.refusal.is_none()) || world.quiet.is_cancelled() {
+        if !outcome.is_ok_and(|outcome| outcome.rejection.is_none()) || cluster.stop_workloads.is_cancelled() {
             return;
         }
     }
 }
 
-/// However often it takes, for as long as the world goes on.
-async fn empty(world: &World, random: &mut Random, name: &str) {
+/// Deletes one object, retrying until that succeeds.
+async fn delete_with_retries(cluster: &SimCluster, random: &mut SeededRng, name: &str) {
     loop {
-        let processes = world.processes();
+        let processes = cluster.processes();
         if let Some((_, process)) = random.pick(&processes) {
-            if process.replica.root().get(&key(name)).is_none() && world.quiet.is_cancelled() {
+            if process.replica.local_state().get(&key(name)).is_none() && cluster.stop_workloads.is_cancelled() {
                 return;
             }
-            let command = Command { ops: vec![Op::delete(key(name))], ..Command::default() };
+            let command = Command { ops: vec![CommandOp::delete(key(name))], ..Command::default() };
             if process.replica.propose(command).await.is_ok() {
                 return;
             }

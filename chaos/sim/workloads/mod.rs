@@ -1,4 +1,5 @@
-//! What clients and leaders do while faults happen. To add one: a file and a row.
+//! The registry of simulated workloads: what clients and leaders do while faults are injected. To add one, write a file
+//! and add an entry to `ALL`.
 
 pub mod configs;
 mod deployments;
@@ -13,71 +14,73 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use state::{Command, Header, Key, Op, Put, Record};
+use state::{Command, CommandOp, Key, PutOp, Record, RecordHeader};
 
+use super::cluster::SimCluster;
 use super::observe::{GROUP, RESOURCE};
-use super::world::World;
-use crate::Random;
+use crate::SeededRng;
 
-/// Runs until the world is quiet.
-pub struct Workload {
+/// A client workload of the simulation. It runs until the workloads are stopped.
+pub struct SimWorkload {
     pub name: &'static str,
     pub about: &'static str,
-    pub run: fn(Arc<World>, Random) -> BoxFuture<'static, ()>,
+    pub run: fn(Arc<SimCluster>, SeededRng) -> BoxFuture<'static, ()>,
 }
 
-pub const ALL: &[Workload] = &[
-    Workload {
+/// All workloads that run in every simulation.
+pub const ALL: &[SimWorkload] = &[
+    SimWorkload {
         name: "registers",
         about: "clients read, write, create, swap and delete a few keys through any master",
         run: |world, random| Box::pin(registers::run(world, random)),
     },
-    Workload {
+    SimWorkload {
         name: "configs",
-        about: "ConfigMaps are made, read, listed, replaced, removed and followed through any master's API server",
+        about: "ConfigMaps are created, read, listed, replaced, deleted and watched through any master's API server",
         run: |world, random| Box::pin(configs::run(world, random)),
     },
-    Workload {
+    SimWorkload {
         name: "deployments",
-        about: "deployments are made, scaled, rolled and removed through any master's API server",
+        about: "deployments are created, scaled, rolled out and deleted through any master's API server",
         run: |world, random| Box::pin(deployments::run(world, random)),
     },
-    Workload {
+    SimWorkload {
         name: "services",
-        about: "services that ask for the same addresses and ports are made and removed through any master's API server",
+        about: "services that compete for addresses and ports are created and deleted through any master's API server",
         run: |world, random| Box::pin(services::run(world, random)),
     },
-    Workload {
+    SimWorkload {
         name: "hoard",
-        about: "where the quota is small, the store is filled until it is refused, and emptied",
+        about: "if the store quota is small, the store is filled until writes are rejected, and emptied",
         run: |world, random| Box::pin(hoard::run(world, random)),
     },
-    Workload {
+    SimWorkload {
         name: "terms",
-        about: "whoever leads writes its term, in its term",
+        about: "each leader writes its term, fenced by that term",
         run: |world, random| Box::pin(terms::run(world, random)),
     },
-    Workload {
+    SimWorkload {
         name: "quotas",
-        about: "more is asked for than a ResourceQuota leaves, through any master's API server, while it is changed",
+        about: "clients request more than a ResourceQuota allows, through any master's API server, while it is changed",
         run: |world, random| Box::pin(quotas::run(world, random)),
     },
 ];
 
+/// Returns the store key of the test object with the given name.
 pub fn key(name: &str) -> Key {
     Key::new(GROUP, RESOURCE, "", name)
 }
 
-/// A command that creates or replaces a thing.
+/// Returns a command that creates or replaces a test object.
 pub fn put(name: &str, value: &str) -> Command {
     const BEFORE: &str = "{\"metadata\":{\"resourceVersion\":";
     let body: Bytes = format!("{BEFORE}}},\"value\":\"{value}\"}}").into();
-    let header = Header { uid: format!("uid-{name}"), ..Header::default() };
-    let put = Put { key: key(name), header, body, split: BEFORE.len() as u32, managed_fields: Bytes::new() };
-    Command { ops: vec![Op::put(put)], ..Command::default() }
+    let header = RecordHeader { uid: format!("uid-{name}"), ..RecordHeader::default() };
+    let put = PutOp { key: key(name), header, body, split: BEFORE.len() as u32, managed_fields: Bytes::new() };
+    Command { ops: vec![CommandOp::put(put)], ..Command::default() }
 }
 
-/// The value of a thing.
+/// Returns the value of a test object.
 pub fn value(record: &Record) -> String {
     let body = String::from_utf8_lossy(&record.body);
     body.rsplit('"').nth(1).unwrap_or_default().to_owned()

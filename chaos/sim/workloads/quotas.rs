@@ -1,55 +1,60 @@
-//! Several clients make and remove ConfigMaps through any master's API server in a namespace whose ResourceQuota leaves room
-//! for fewer than they want, and is itself changed now and then.
+//! The `quotas` workload: several clients create and delete ConfigMaps through any master's API server. The namespace's
+//! ResourceQuota allows fewer than they request, and is itself changed occasionally.
 
 use std::sync::Arc;
 
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::Random;
-use crate::sim::world::World;
+use crate::SeededRng;
+use crate::sim::cluster::SimCluster;
 
 const CLIENTS: usize = 3;
 const MAPS: u64 = 8;
-const ROOM_MAX: u64 = 4;
+const MAX_QUOTA: u64 = 4;
 const THINK_MS: u64 = 3000;
-/// Of so many steps one is about the quota.
+/// One in this many requests changes the quota.
 const QUOTA_ONE_IN: u64 = 8;
-const ALL: &str = "/api/v1/namespaces/default/configmaps";
-const QUOTAS: &str = "/api/v1/namespaces/default/resourcequotas";
+const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/default/configmaps";
+const QUOTAS_PATH: &str = "/api/v1/namespaces/default/resourcequotas";
 
-pub async fn run(world: Arc<World>, mut random: Random) {
-    if world.nodes.ids().is_empty() {
+/// Runs the quota clients until the workloads are stopped. Does nothing in a cluster without nodes.
+pub async fn run(cluster: Arc<SimCluster>, mut random: SeededRng) {
+    if cluster.nodes.ids().is_empty() {
         return;
     }
-    let clients = (0..CLIENTS).map(|_| client(world.clone(), random.fork()));
+    let clients = (0..CLIENTS).map(|_| client(cluster.clone(), random.fork()));
     futures::future::join_all(clients.collect::<Vec<_>>()).await;
 }
 
-async fn client(world: Arc<World>, mut random: Random) {
-    while !world.quiet.is_cancelled() {
+async fn client(cluster: Arc<SimCluster>, mut random: SeededRng) {
+    while !cluster.stop_workloads.is_cancelled() {
         let (method, path, body) = step(&mut random);
-        let processes = world.processes();
+        let processes = cluster.processes();
         if let Some((id, process)) = random.pick(&processes) {
-            let answer = tokio::select! {
+            let response = tokio::select! {
                 biased;
-                () = process.gone.cancelled() => None,
-                answer = process.control.request(method.clone(), &path, body.as_ref()) => Some(answer.0),
+                () = process.shutdown.cancelled() => None,
+                response = process.control_plane.request(method.clone(), &path, body.as_ref()) => Some(response.0),
             };
-            world.trace.say(format_args!("{method} {path} at m{id}: {answer:?}"));
+            cluster.trace.log(format_args!("{method} {path} at m{id}: {response:?}"));
         }
-        world.think(random.between(0, THINK_MS)).await;
+        cluster.think(random.between(0, THINK_MS)).await;
     }
 }
 
-fn step(random: &mut Random) -> (Method, String, Option<Value>) {
+fn step(random: &mut SeededRng) -> (Method, String, Option<Value>) {
     let one = format!("m{}", random.between(1, MAPS + 1));
     let quota =
-        |room: u64| json!({ "metadata": { "name": "few" }, "spec": { "hard": { "configmaps": room.to_string() } } });
+        |limit: u64| json!({ "metadata": { "name": "few" }, "spec": { "hard": { "configmaps": limit.to_string() } } });
     match random.between(0, QUOTA_ONE_IN) {
-        0 if random.between(0, 2) == 0 => (Method::POST, QUOTAS.to_owned(), Some(quota(ROOM_MAX))),
-        0 => (Method::PATCH, format!("{QUOTAS}/few"), Some(quota(random.between(1, ROOM_MAX + 1)))),
-        1 | 2 => (Method::DELETE, format!("{ALL}/{one}"), None),
-        _ => (Method::POST, ALL.to_owned(), Some(json!({ "metadata": { "name": one }, "data": { "k": "v" } }))),
+        0 if random.between(0, 2) == 0 => (Method::POST, QUOTAS_PATH.to_owned(), Some(quota(MAX_QUOTA))),
+        0 => (Method::PATCH, format!("{QUOTAS_PATH}/few"), Some(quota(random.between(1, MAX_QUOTA + 1)))),
+        1 | 2 => (Method::DELETE, format!("{CONFIG_MAPS_PATH}/{one}"), None),
+        _ => (
+            Method::POST,
+            CONFIG_MAPS_PATH.to_owned(),
+            Some(json!({ "metadata": { "name": one }, "data": { "k": "v" } })),
+        ),
     }
 }

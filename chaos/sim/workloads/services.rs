@@ -1,58 +1,60 @@
-//! Services that are made and removed through any master's API server: several at once ask for one address or port.
+//! The `services` workload: clients create and delete Services through any master's API server, competing for the same
+//! addresses and ports.
 
 use std::sync::Arc;
 
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::Random;
-use crate::sim::world::World;
+use crate::SeededRng;
+use crate::sim::cluster::SimCluster;
 
 const CLIENTS: usize = 2;
 const SERVICES: u64 = 6;
-/// Few, so that they are often taken.
+/// Number of distinct ClusterIPs and node ports that clients request. It is small, so that they often conflict.
 const PORTS: u64 = 4;
-const PORT_FIRST: u64 = 30_000;
+const FIRST_NODE_PORT: u64 = 30_000;
 const THINK_MS: u64 = 4000;
-const ALL: &str = "/api/v1/namespaces/default/services";
+const COLLECTION_PATH: &str = "/api/v1/namespaces/default/services";
 
-pub async fn run(world: Arc<World>, mut random: Random) {
-    if world.nodes.ids().is_empty() {
+/// Runs the Service clients until the workloads are stopped. Does nothing in a cluster without nodes.
+pub async fn run(cluster: Arc<SimCluster>, mut random: SeededRng) {
+    if cluster.nodes.ids().is_empty() {
         return;
     }
-    let clients = (0..CLIENTS).map(|_| client(world.clone(), random.fork()));
+    let clients = (0..CLIENTS).map(|_| client(cluster.clone(), random.fork()));
     futures::future::join_all(clients.collect::<Vec<_>>()).await;
 }
 
-async fn client(world: Arc<World>, mut random: Random) {
-    while !world.quiet.is_cancelled() {
+async fn client(cluster: Arc<SimCluster>, mut random: SeededRng) {
+    while !cluster.stop_workloads.is_cancelled() {
         let name = format!("s{}", random.between(1, SERVICES + 1));
-        let one = format!("{ALL}/{name}");
+        let one = format!("{COLLECTION_PATH}/{name}");
         let (method, path, body) = match random.between(0, 3) {
             0 => (Method::DELETE, one.as_str(), None),
-            _ => (Method::POST, ALL, Some(service(&name, &mut random))),
+            _ => (Method::POST, COLLECTION_PATH, Some(service(&name, &mut random))),
         };
-        let processes = world.processes();
+        let processes = cluster.processes();
         if let Some((id, process)) = random.pick(&processes) {
-            let answer = tokio::select! {
+            let response = tokio::select! {
                 biased;
-                () = process.gone.cancelled() => None,
-                answer = process.control.request(method.clone(), path, body.as_ref()) => Some(answer.0),
+                () = process.shutdown.cancelled() => None,
+                response = process.control_plane.request(method.clone(), path, body.as_ref()) => Some(response.0),
             };
-            world.trace.say(format_args!("{method} {name} at m{id}: {answer:?}"));
+            cluster.trace.log(format_args!("{method} {name} at m{id}: {response:?}"));
         }
-        world.think(random.between(0, THINK_MS)).await;
+        cluster.think(random.between(0, THINK_MS)).await;
     }
 }
 
-fn service(name: &str, random: &mut Random) -> Value {
+fn service(name: &str, random: &mut SeededRng) -> Value {
     let mut spec = json!({ "selector": { "app": name }, "ports": [{ "port": 80 }] });
     match random.between(0, 4) {
         0 => spec["clusterIP"] = format!("10.96.7.{}", random.between(1, PORTS + 1)).into(),
         1 => spec["type"] = "NodePort".into(),
         2 => {
             spec["type"] = "NodePort".into();
-            spec["ports"][0]["nodePort"] = (PORT_FIRST + random.between(0, PORTS)).into();
+            spec["ports"][0]["nodePort"] = (FIRST_NODE_PORT + random.between(0, PORTS)).into();
         }
         _ => {}
     }

@@ -6,25 +6,25 @@ use http::Method;
 use serde_json::{Value, json};
 use state::Record;
 
+use crate::sim::cluster::SimCluster;
 use crate::sim::nodes::IMAGES;
-use crate::sim::world::World;
 
-/// A Deployment. The name of each application is also the name of its container.
+/// Name of the test Deployment. Each application's name is also the name of its container.
 pub const STATELESS: &str = "web";
-/// A StatefulSet with default settings.
+/// Name of the test StatefulSet with default settings.
 pub const STATEFUL: &str = "db";
-/// A StatefulSet with one pod, which opts in to a fencing lease of the default duration.
+/// Name of the test StatefulSet with one pod, which opts in to a fencing lease of the default duration.
 pub const FENCED: &str = "writer";
 
 const MAX_REPLICAS: usize = 3;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The number of pods of an application: one per node, within a limit.
-pub fn replicas(world: &World, name: &str) -> usize {
-    if name == FENCED { 1 } else { world.nodes.ids().len().min(MAX_REPLICAS) }
+/// Returns the number of pods of an application: one per node, within a limit.
+pub fn replicas(cluster: &SimCluster, name: &str) -> usize {
+    if name == FENCED { 1 } else { cluster.nodes.ids().len().min(MAX_REPLICAS) }
 }
 
-/// Whether the pod belongs to one of these applications.
+/// Returns whether the pod belongs to one of the steady applications.
 pub fn owns(pod: &Record) -> bool {
     pod.header.labels.get("app").is_some_and(|name| [STATELESS, STATEFUL, FENCED].contains(&name))
 }
@@ -33,24 +33,24 @@ pub fn owns(pod: &Record) -> bool {
 ///
 /// # Errors
 /// If that fails or takes too long, although no fault is active.
-pub async fn deploy(world: &World) -> Result<(), String> {
-    let master = world.process(1).ok_or("the first master does not run")?;
+pub async fn deploy(cluster: &SimCluster) -> Result<(), String> {
+    let master = cluster.process(1).ok_or("the first master does not run")?;
     let ready = |resource: &str| {
-        let state = master.replica.root();
-        state.list("", resource, None).filter(|(_, record)| control::emit::is_ready(record)).count()
+        let state = master.replica.local_state();
+        state.list("", resource, None).filter(|(_, record)| control::object::emit::is_ready(record)).count()
     };
     // Otherwise all pods would go to the node that registers first.
-    world.wait_until("all nodes are Ready", START_TIMEOUT, || ready("nodes") == world.nodes.ids().len()).await?;
+    cluster.wait_until("all nodes are Ready", START_TIMEOUT, || ready("nodes") == cluster.nodes.ids().len()).await?;
     let mut pods = 0;
     for (kind, name) in [("Deployment", STATELESS), ("StatefulSet", STATEFUL), ("StatefulSet", FENCED)] {
         let path = format!("/apis/apps/v1/namespaces/default/{}s", kind.to_lowercase());
-        let manifest = manifest(kind, name, replicas(world, name));
-        let (status, response) = master.control.request(Method::POST, &path, Some(&manifest)).await;
+        let manifest = manifest(kind, name, replicas(cluster, name));
+        let (status, response) = master.control_plane.request(Method::POST, &path, Some(&manifest)).await;
         if status != 201 {
             return Err(format!("failed to create {kind} {name}: {response}"));
         }
-        pods += replicas(world, name);
-        world.wait_until(&format!("{name} is Ready"), START_TIMEOUT, || ready("pods") == pods).await?;
+        pods += replicas(cluster, name);
+        cluster.wait_until(&format!("{name} is Ready"), START_TIMEOUT, || ready("pods") == pods).await?;
     }
     Ok(())
 }

@@ -1,41 +1,56 @@
-//! The API over a store in memory, on plain HTTP, with every caller as `system:masters`: for trying clients by hand.
+//! Serves the API from an in-memory store over plain HTTP, with every caller in `system:masters`. Use it to try clients
+//! by hand.
 //!
 //! ```sh
 //! cargo run -p apiserver --example memory -- 127.0.0.1:8001
 //! kubectl --server http://127.0.0.1:8001 get namespaces
 //! ```
 //!
-//! With a directory as second argument, the body of each write is kept there: how `tests/golden/requests` was made.
+//! With a directory as the second argument, each request body is saved there. This is how `tests/golden/requests` is
+//! recorded.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use apiserver::{Check, Config, Health, Link, LogOptions, LogStream, PodRef, Session, StreamError, Streams};
+use apiserver::{
+    Config, HealthCheckResult, HealthChecker, NodeStreamError, NodeStreams, PodLogOptions, PodLogStream, PodStream,
+    PodStreamRequest, StreamTargetPod,
+};
 use axum::extract::Request;
 use axum::middleware::{self, Next};
-use control::authz::{MASTERS, User};
+use control::auth::authorizer::{MASTERS_GROUP, UserIdentity};
 use http_body_util::BodyExt;
 
-struct Nobody;
+struct StubBackend;
 
-impl Health for Nobody {
-    fn live(&self) -> Vec<Check> {
+impl HealthChecker for StubBackend {
+    fn liveness(&self) -> Vec<HealthCheckResult> {
         Vec::new()
     }
 
-    fn ready(&self) -> Vec<Check> {
-        vec![Check { name: "leader", result: Ok(()) }]
+    fn readiness(&self) -> Vec<HealthCheckResult> {
+        vec![HealthCheckResult { name: "leader", result: Ok(()) }]
     }
 }
 
 #[async_trait::async_trait]
-impl Streams for Nobody {
-    async fn logs(&self, _: &User, pod: PodRef, _: LogOptions) -> Result<LogStream, StreamError> {
-        Err(StreamError::Unavailable(format!("node {:?} is not connected", pod.node)))
+impl NodeStreams for StubBackend {
+    async fn logs(
+        &self,
+        _: &UserIdentity,
+        pod: StreamTargetPod,
+        _: PodLogOptions,
+    ) -> Result<PodLogStream, NodeStreamError> {
+        Err(NodeStreamError::Unavailable(format!("node {:?} is not connected", pod.node)))
     }
 
-    async fn open(&self, _: &User, pod: PodRef, _: Session) -> Result<Link, StreamError> {
-        Err(StreamError::Unavailable(format!("node {:?} is not connected", pod.node)))
+    async fn open(
+        &self,
+        _: &UserIdentity,
+        pod: StreamTargetPod,
+        _: PodStreamRequest,
+    ) -> Result<PodStream, NodeStreamError> {
+        Err(NodeStreamError::Unavailable(format!("node {:?} is not connected", pod.node)))
     }
 }
 
@@ -43,7 +58,7 @@ impl Streams for Nobody {
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
     let address = arguments.next().unwrap_or_else(|| "127.0.0.1:0".into());
-    let keep = arguments.next();
+    let record_dir = arguments.next();
     let replica = replica::memory::start();
     for name in ["default", "kube-system", "kube-public", "kube-node-lease"] {
         seed(&replica, name).await?;
@@ -51,13 +66,13 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let config = Config {
         replica,
         settings: Arc::default(),
-        streams: Arc::new(Nobody),
+        streams: Arc::new(StubBackend),
         usages: Arc::new(()),
         tokens: None,
         audit: None,
-        health: Arc::new(Nobody),
+        health: Arc::new(StubBackend),
         metrics: None,
-        limits: apiserver::Limits::default(),
+        limits: apiserver::ApiServerLimits::default(),
         now: Arc::new(jiff::Timestamp::now),
         seed: jiff::Timestamp::now().as_nanosecond() as u64,
         version: env!("CARGO_PKG_VERSION").into(),
@@ -66,14 +81,14 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
     let number = Arc::new(AtomicU32::new(0));
     let everyone = middleware::from_fn(move |request: Request, next: Next| {
-        let (keep, number) = (keep.clone(), number.clone());
+        let (record_dir, number) = (record_dir.clone(), number.clone());
         async move {
             let (mut parts, body) = request.into_parts();
-            parts.extensions.insert(User::authenticated("someone", vec![MASTERS.into()]));
+            parts.extensions.insert(UserIdentity::authenticated("someone", vec![MASTERS_GROUP.into()]));
             let bytes = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
             let line = format!("{} {}", parts.method, parts.uri);
             let media = parts.headers.get("content-type").and_then(|v| v.to_str().ok()).unwrap_or("-").to_owned();
-            if let (Some(directory), false) = (&keep, bytes.is_empty()) {
+            if let (Some(directory), false) = (&record_dir, bytes.is_empty()) {
                 let n = number.fetch_add(1, Ordering::Relaxed);
                 let _ = std::fs::write(format!("{directory}/{n:03}.body"), &bytes);
                 let _ = std::fs::write(format!("{directory}/{n:03}.head"), format!("{line}\n{media}\n"));
@@ -106,8 +121,8 @@ async fn seed(replica: &replica::Replica, name: &str) -> Result<(), Box<dyn std:
         "metadata": {"name": name, "uid": name, "creationTimestamp": "2026-01-01T00:00:00Z"},
         "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"},
     });
-    let put = control::record::put(kind, &object)?;
-    let command = state::Command { ops: vec![state::Op::put(put)], ..state::Command::default() };
+    let put = control::object::record::put(kind, &object)?;
+    let command = state::Command { ops: vec![state::CommandOp::put(put)], ..state::Command::default() };
     replica.propose(command).await?;
     Ok(())
 }

@@ -1,45 +1,51 @@
-//! Bodies in all three encodings, and the life of the object that one holds, up to the store.
+//! Fuzz targets for JSON, YAML and protobuf bodies, including the steps that a decoded object passes until it is
+//! stored.
 
-use control::record;
-use objects::{Kind, Kinds, Part, meta};
+use control::object::record;
+use objects::{Kind, Kinds, UpdateTarget, meta};
 use serde_json::Value;
 
-use crate::json::{Parsed, parse_json, parse_yaml};
-use crate::{protobuf, write, yaml};
+use crate::codec::json::{ParsedBody, parse_json, parse_yaml};
+use crate::codec::{protobuf, yaml};
+use crate::verbs::write;
 
+/// The fixed current time that the fuzz targets use.
 pub const NOW: jiff::Timestamp = jiff::Timestamp::UNIX_EPOCH;
 
-/// The kind that an object says it is of.
+/// Returns the built-in kind that an object's `apiVersion` and `kind` name.
 pub fn kind_of(object: &Value) -> Option<&'static Kind> {
     let (version, name) = (meta::text(object, &["apiVersion"]), meta::text(object, &["kind"]));
     Kinds::builtin().all().find(|kind| kind.kind == name && kind.api_version() == version)
 }
 
+/// Fuzzes the JSON decoder, and compares its result with `serde_json`.
 pub fn json(bytes: &[u8]) {
     let parsed = parse_json(bytes);
     let plain = serde_json::from_slice::<Value>(bytes);
-    if let Ok(Parsed { value, .. }) = &parsed {
-        assert_eq!(Some(value), plain.ok().as_ref(), "as any reader of JSON has it");
+    if let Ok(ParsedBody { value, .. }) = &parsed {
+        assert_eq!(Some(value), plain.ok().as_ref(), "differs from serde_json");
     }
-    let Ok(Parsed { value, .. }) = parsed else { return };
-    reads_back(&value);
-    lives(value);
+    let Ok(ParsedBody { value, .. }) = parsed else { return };
+    assert_round_trip(&value);
+    assert_write_path(value);
 }
 
+/// Fuzzes the YAML decoder.
 pub fn yaml(bytes: &[u8]) {
-    let Ok(Parsed { value, .. }) = parse_yaml(bytes) else { return };
-    reads_back(&value);
-    lives(value);
+    let Ok(ParsedBody { value, .. }) = parse_yaml(bytes) else { return };
+    assert_round_trip(&value);
+    assert_write_path(value);
 }
 
+/// Fuzzes the protobuf decoder.
 pub fn protobuf(bytes: &[u8]) {
     let Ok(object) = protobuf::decode(bytes) else { return };
     assert!(object["kind"].is_string() && object["apiVersion"].is_string(), "{object}");
-    lives(object);
+    assert_write_path(object);
 }
 
-/// What is answered in JSON and YAML says the same.
-fn reads_back(value: &Value) {
+/// Asserts that a value survives a round trip through both JSON and YAML.
+fn assert_round_trip(value: &Value) {
     let text = value.to_string();
     let again = parse_json(text.as_bytes()).expect("JSON that this server wrote");
     assert_eq!((&again.value, again.duplicates.len()), (value, 0), "{text}");
@@ -48,8 +54,9 @@ fn reads_back(value: &Value) {
     assert_eq!((&again.value, again.duplicates.len()), (value, 0), "{}", text.escape_ascii());
 }
 
-/// An object on its way into the store.
-fn lives(mut object: Value) {
+/// Passes an object through decoding, defaulting, validation and storage encoding, and asserts that these steps are
+/// idempotent and lossless.
+fn assert_write_path(mut object: Value) {
     let Some(kind) = kind_of(&object) else { return };
     if kind.decode(&mut object).is_err() {
         return;
@@ -61,19 +68,19 @@ fn lives(mut object: Value) {
     let defaulted = object.clone();
     kind.default(&mut object);
     assert_eq!(object, defaulted, "defaulted twice");
-    meta::stamp(&mut object, "uid", NOW);
+    meta::init_system_fields(&mut object, "uid", NOW);
     kind.prepare_create(&mut object);
     if !kind.validate(&object, None).is_empty() {
         return;
     }
     let Ok(put) = record::put(kind, &object) else { return };
-    let mut stored = record::parse(&write::stored(put, 7));
+    let mut stored = record::parse(&write::stored_record(put, 7));
     assert_eq!(meta::resource_version(&stored), "7", "{object}");
     meta::remove(&mut stored, &["metadata", "resourceVersion"]);
     assert_eq!(stored, object, "as it was stored");
     assert_eq!(kind.row(&object, NOW).len(), kind.columns().len());
     let mut same = object.clone();
-    kind.prepare_update(&mut same, &object, Part::Main);
-    assert_eq!(same, object, "a write of nothing changes nothing");
+    kind.prepare_update(&mut same, &object, UpdateTarget::Main);
+    assert_eq!(same, object, "a no-op update must change nothing");
     assert_eq!(kind.validate(&same, Some(&object)), Vec::new(), "{object}");
 }

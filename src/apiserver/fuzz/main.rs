@@ -1,7 +1,7 @@
-//! Looks for inputs that break a decoder, guided by the code that they reach: `make fuzz TARGET=json MINUTES=10`.
+//! Coverage-guided fuzzing of the request decoders: `make fuzz TARGET=json MINUTES=10`.
 //!
 //! ```text
-//! kept inputs ─▶ a directory ─▶ libFuzzer, in a process of its own ─▶ only those that reach something new ─▶ kept inputs
+//! corpus file ─▶ directory ─▶ libFuzzer in a child process ─▶ inputs that add coverage ─▶ corpus file
 //! ```
 
 use std::ffi::{CString, c_char, c_int};
@@ -9,18 +9,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::sync::OnceLock;
 
-use apiserver::fuzz::{TARGETS, Target};
+use apiserver::fuzz::{FuzzTarget, TARGETS};
 use libfuzzer_sys::fuzz_target;
 
-/// In the environment of a process that is to run libFuzzer: the target's name.
-const SEARCHING: &str = "HACTL_FUZZ_TARGET";
-/// Longer inputs reach nothing that shorter ones do not.
-const INPUT_BYTES_MAX: usize = 4096;
-/// An input that takes longer is a finding.
-const SECONDS_MAX: usize = 5;
-const MEGABYTES_MAX: usize = 1024;
+/// The environment variable that tells a child process to run libFuzzer on the named target.
+const TARGET_ENV_VAR: &str = "HACTL_FUZZ_TARGET";
+/// Maximum length of a fuzz input, in bytes. Longer inputs add no coverage.
+const MAX_INPUT_BYTES: usize = 4096;
+/// Time limit for one fuzz input, in seconds. A slower input counts as a failure.
+const INPUT_TIMEOUT_SECONDS: usize = 5;
+const MAX_RSS_MEGABYTES: usize = 1024;
 
-static TARGET: OnceLock<&Target> = OnceLock::new();
+static TARGET: OnceLock<&FuzzTarget> = OnceLock::new();
 
 fuzz_target!(|input: &[u8]| TARGET.get().expect("set before the search").run(input));
 
@@ -34,12 +34,12 @@ unsafe extern "C" {
 }
 
 fn main() -> ExitCode {
-    if let Some(target) = std::env::var(SEARCHING).ok().and_then(|name| Target::named(&name)) {
-        return search(target);
+    if let Some(target) = std::env::var(TARGET_ENV_VAR).ok().and_then(|name| FuzzTarget::by_name(&name)) {
+        return run_libfuzzer(target);
     }
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let given = match &arguments[..] {
-        [name, minutes] => Target::named(name).zip(minutes.parse::<u64>().ok()),
+        [name, minutes] => FuzzTarget::by_name(name).zip(minutes.parse::<u64>().ok()),
         _ => None,
     };
     let Some((target, minutes)) = given else {
@@ -47,11 +47,11 @@ fn main() -> ExitCode {
         eprintln!("usage: fuzz TARGET MINUTES, where TARGET is one of {}", names.join(", "));
         return ExitCode::from(2);
     };
-    match conduct(target, minutes) {
+    match fuzz_and_update_corpus(target, minutes) {
         Ok(0) => ExitCode::SUCCESS,
         Ok(broken) => {
             eprintln!(
-                "{}: {broken} inputs break it; they are kept, and `cargo test -p apiserver fuzz` shows them",
+                "{}: {broken} inputs fail; they were added to the corpus, and `cargo test -p apiserver fuzz` shows them",
                 target.name
             );
             ExitCode::FAILURE
@@ -63,25 +63,25 @@ fn main() -> ExitCode {
     }
 }
 
-/// libFuzzer itself, as its arguments say.
-fn search(target: &'static Target) -> ExitCode {
+/// Runs libFuzzer in this process, with this process's arguments.
+fn run_libfuzzer(target: &'static FuzzTarget) -> ExitCode {
     TARGET.get_or_init(|| target);
     let mut arguments: Vec<*mut c_char> =
         std::env::args().filter_map(|argument| CString::new(argument).ok()).map(CString::into_raw).collect();
     let mut count = arguments.len() as c_int;
     arguments.push(std::ptr::null_mut());
     let mut pointer = arguments.as_mut_ptr();
-    // SAFETY: as a C program's `main` hands them on; they live until the process ends.
+    // SAFETY: the arguments have the layout of C's `argc` and `argv`, and live until the process ends.
     let code = unsafe { LLVMFuzzerRunDriver(&mut count, &mut pointer, LLVMFuzzerTestOneInput) };
     ExitCode::from(code as u8)
 }
 
-/// One search from the inputs that are kept, and what is kept of it. How many inputs broke the target.
-fn conduct(target: &Target, minutes: u64) -> std::io::Result<usize> {
-    let root = std::env::temp_dir().join(format!("hactl-fuzz-{}", target.name));
-    let [all, few, broken] = ["all", "few", "broken"].map(|name| root.join(name));
-    let _ = std::fs::remove_dir_all(&root);
-    for directory in [&all, &few, &broken] {
+/// Fuzzes a target starting from its corpus, saves the minimized corpus, and returns the number of failing inputs.
+fn fuzz_and_update_corpus(target: &FuzzTarget, minutes: u64) -> std::io::Result<usize> {
+    let work_dir = std::env::temp_dir().join(format!("hactl-fuzz-{}", target.name));
+    let [all, minimized, broken] = ["all", "few", "broken"].map(|name| work_dir.join(name));
+    let _ = std::fs::remove_dir_all(&work_dir);
+    for directory in [&all, &minimized, &broken] {
         std::fs::create_dir_all(directory)?;
     }
     for (number, input) in target.corpus().unwrap_or_default().into_iter().enumerate() {
@@ -89,12 +89,12 @@ fn conduct(target: &Target, minutes: u64) -> std::io::Result<usize> {
     }
     let fuzzer = |arguments: &[String]| {
         let mut command = Command::new(std::env::current_exe()?);
-        command.env(SEARCHING, target.name).args(arguments).status()
+        command.env(TARGET_ENV_VAR, target.name).args(arguments).status()
     };
     let common = [
-        format!("-max_len={INPUT_BYTES_MAX}"),
-        format!("-timeout={SECONDS_MAX}"),
-        format!("-rss_limit_mb={MEGABYTES_MAX}"),
+        format!("-max_len={MAX_INPUT_BYTES}"),
+        format!("-timeout={INPUT_TIMEOUT_SECONDS}"),
+        format!("-rss_limit_mb={MAX_RSS_MEGABYTES}"),
         format!("-artifact_prefix={}/", broken.display()),
     ];
     let with = |more: &[String]| [&common[..], more].concat();
@@ -103,15 +103,15 @@ fn conduct(target: &Target, minutes: u64) -> std::io::Result<usize> {
         "-print_final_stats=1".to_owned(),
         all.display().to_string(),
     ]))?;
-    let merged = fuzzer(&with(&["-merge=1".to_owned(), few.display().to_string(), all.display().to_string()]))?;
-    let mut kept = if merged.success() { inputs(&few)? } else { inputs(&all)? };
+    let merged = fuzzer(&with(&["-merge=1".to_owned(), minimized.display().to_string(), all.display().to_string()]))?;
+    let mut corpus = if merged.success() { inputs(&minimized)? } else { inputs(&all)? };
     let found = inputs(&broken)?;
     let count = found.len();
-    kept.extend(found);
-    target.keep(kept)?;
-    std::fs::remove_dir_all(&root)?;
+    corpus.extend(found);
+    target.save_corpus(corpus)?;
+    std::fs::remove_dir_all(&work_dir)?;
     if count == 0 && !searched.success() {
-        return Err(std::io::Error::other(format!("the search ended with {searched}")));
+        return Err(std::io::Error::other(format!("libFuzzer exited with {searched}")));
     }
     Ok(count)
 }

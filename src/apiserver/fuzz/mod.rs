@@ -1,67 +1,72 @@
-//! What must hold of the decoders whatever they are given: one function of bytes for each, and the inputs that were found.
+//! Fuzz targets for the request decoders, and their corpus. Each target checks properties that must hold for any input.
 //!
 //! ```text
-//! tests/golden/fuzz/<target>.txt ─▶ ordinary test: every input again, with every `cargo test`
-//!                                └▶ main.rs: the search goes on from them (docs/fuzzing.md) ─▶ more of them
+//! tests/golden/fuzz/<target>.txt ─▶ unit test: replays every input in `cargo test`
+//!                                └▶ main.rs: fuzzes from the corpus and extends it (docs/fuzzing.md)
 //! ```
 //!
-//! Compiled for tests and for the search only.
+//! This module is compiled only for tests and for the fuzzer.
 //!
-//! **Invariant:** a target panics when a law is broken, and for no other reason.
+//! **Invariant:** a target panics only when a property is violated.
 
 mod bodies;
-mod changes;
 mod memory;
+mod patches;
 mod requests;
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-/// One decoder, or several that work on the same bytes.
-pub struct Target {
+/// A fuzz target: one decoder, or several decoders that work on the same input.
+pub struct FuzzTarget {
+    /// The name of the fuzz target, which is also the name of its corpus file.
     pub name: &'static str,
-    /// Panics if something does not hold that must.
+    /// Decodes one input, and panics if a property is violated.
     pub check: fn(&[u8]),
 }
 
-pub const TARGETS: &[Target] = &[
-    Target { name: "json", check: bodies::json },
-    Target { name: "yaml", check: bodies::yaml },
-    Target { name: "protobuf", check: bodies::protobuf },
-    Target { name: "patch", check: changes::patch },
-    Target { name: "apply", check: changes::apply },
-    Target { name: "query", check: requests::query },
-    Target { name: "selector", check: requests::selector },
-    Target { name: "spdy", check: requests::spdy },
+/// All fuzz targets of the API server.
+pub const TARGETS: &[FuzzTarget] = &[
+    FuzzTarget { name: "json", check: bodies::json },
+    FuzzTarget { name: "yaml", check: bodies::yaml },
+    FuzzTarget { name: "protobuf", check: bodies::protobuf },
+    FuzzTarget { name: "patch", check: patches::patch },
+    FuzzTarget { name: "apply", check: patches::apply },
+    FuzzTarget { name: "query", check: requests::query },
+    FuzzTarget { name: "selector", check: requests::selector },
+    FuzzTarget { name: "spdy", check: requests::spdy },
 ];
 
-/// What one input may take at a time, beside so many times its own length.
-const BYTES_FREE: usize = 8 << 20;
-const BYTES_EACH: usize = 4_000;
+/// Peak memory that any fuzz input may use, in bytes. `MEMORY_PER_INPUT_BYTE` is added for each byte of input.
+const BASE_MEMORY_BYTES: usize = 8 << 20;
+const MEMORY_PER_INPUT_BYTE: usize = 4_000;
 
-impl Target {
-    pub fn named(name: &str) -> Option<&'static Self> {
+impl FuzzTarget {
+    /// Looks up a fuzz target by name.
+    pub fn by_name(name: &str) -> Option<&'static Self> {
         TARGETS.iter().find(|target| target.name == name)
     }
 
-    /// Checks one input, and what that takes in memory.
+    /// Runs the target on one input, and panics if it violates a property or uses too much memory.
     pub fn run(&self, input: &[u8]) {
-        let most = memory::most(|| (self.check)(input));
-        let bound = BYTES_FREE + BYTES_EACH * input.len();
-        assert!(most <= bound, "{} bytes took {most} bytes of memory, more than {bound}", input.len());
+        let peak = memory::peak_bytes(|| (self.check)(input));
+        let limit = BASE_MEMORY_BYTES + MEMORY_PER_INPUT_BYTE * input.len();
+        assert!(peak <= limit, "{} bytes took {peak} bytes of memory, more than {limit}", input.len());
     }
 
-    /// The inputs that are kept.
+    /// Reads the saved inputs of this fuzz target.
     ///
     /// # Errors
-    /// When their file cannot be read.
+    /// Fails if the corpus file cannot be read.
     pub fn corpus(&self) -> std::io::Result<Vec<Vec<u8>>> {
-        Ok(std::fs::read_to_string(self.file())?.lines().map(unescaped).collect())
+        Ok(std::fs::read_to_string(self.corpus_path())?.lines().map(unescape).collect())
     }
 
+    /// Replaces the saved inputs of this fuzz target.
+    ///
     /// # Errors
-    /// When their file cannot be written.
-    pub fn keep(&self, mut inputs: Vec<Vec<u8>>) -> std::io::Result<()> {
+    /// Fails if the corpus file cannot be written.
+    pub fn save_corpus(&self, mut inputs: Vec<Vec<u8>>) -> std::io::Result<()> {
         inputs.sort_by(|a, b| (a.len(), a).cmp(&(b.len(), b)));
         inputs.dedup();
         let mut text = String::new();
@@ -69,17 +74,17 @@ impl Target {
             // Writing to a String cannot fail.
             let _ = writeln!(text, "{}", input.escape_ascii());
         }
-        std::fs::write(self.file(), text)
+        std::fs::write(self.corpus_path(), text)
     }
 
-    /// One input a line, as `escape_ascii` writes it.
-    fn file(&self) -> PathBuf {
+    /// Returns the path of the corpus file, which has one input per line in `escape_ascii` format.
+    fn corpus_path(&self) -> PathBuf {
         let directory = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/fuzz"));
         directory.join(self.name).with_extension("txt")
     }
 }
 
-fn unescaped(line: &str) -> Vec<u8> {
+fn unescape(line: &str) -> Vec<u8> {
     let mut bytes = line.bytes();
     let mut out = Vec::with_capacity(line.len());
     while let Some(byte) = bytes.next() {
@@ -106,20 +111,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_found_holds() {
+    fn corpus_passes() {
         for target in TARGETS {
-            let corpus = target.corpus().unwrap_or_else(|error| panic!("{}: {error}", target.file().display()));
+            let corpus = target.corpus().unwrap_or_else(|error| panic!("{}: {error}", target.corpus_path().display()));
             assert!(!corpus.is_empty(), "{} has inputs", target.name);
             for input in corpus {
-                let held = std::panic::catch_unwind(|| target.run(&input));
-                assert!(held.is_ok(), "{}: \"{}\"", target.name, input.escape_ascii());
+                let result = std::panic::catch_unwind(|| target.run(&input));
+                assert!(result.is_ok(), "{}: \"{}\"", target.name, input.escape_ascii());
             }
         }
     }
 
     #[test]
-    fn every_byte_is_kept() {
+    fn escaping_round_trips_every_byte() {
         let all: Vec<u8> = (0..=255).collect();
-        assert_eq!(unescaped(&all.escape_ascii().to_string()), all);
+        assert_eq!(unescape(&all.escape_ascii().to_string()), all);
     }
 }

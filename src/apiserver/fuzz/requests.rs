@@ -1,4 +1,4 @@
-//! What stands in a request beside its body, and what a client says on a connection that it has switched to SPDY.
+//! Fuzz targets for URLs, selectors, and the bytes that a client sends on a SPDY connection.
 
 use std::cell::LazyCell;
 
@@ -8,36 +8,37 @@ use http::{HeaderMap, Method, Uri};
 use objects::Kinds;
 use objects::selector::{FieldSelector, LabelSelector};
 
-use crate::query::{ListOptions, Query, Sent, Token, WriteOptions};
-use crate::route::Route;
-use crate::spdy;
+use crate::request::query::{ContinueToken, ListOptions, QueryParams, WriteOptions, WriteVerb};
+use crate::request::route::RequestInfo;
+use crate::streams::spdy;
 
-/// Path and query.
+/// Fuzzes the parsing of a request's path and query.
 pub fn query(bytes: &[u8]) {
     let Ok(uri) = Uri::try_from(bytes) else { return };
     for method in [Method::GET, Method::POST, Method::DELETE] {
-        Route::parse(&method, uri.path(), false);
+        RequestInfo::parse(&method, uri.path(), false);
     }
-    let Ok(query) = Query::parse(&uri) else { return };
-    for sent in [Sent::Create, Sent::Patch, Sent::Apply] {
-        if let Ok(options) = WriteOptions::parse(&query, &HeaderMap::new(), sent) {
+    let Ok(query) = QueryParams::parse(&uri) else { return };
+    for verb in [WriteVerb::Create, WriteVerb::Patch, WriteVerb::Apply] {
+        if let Ok(options) = WriteOptions::parse(&query, &HeaderMap::new(), verb) {
             assert!(options.manager.len() <= 128, "{}", options.manager);
         }
     }
     let pods = Kinds::builtin().by_resource("", "pods").expect("built in");
     for watch in [false, true] {
-        let Ok(options) = ListOptions::of(pods, None, &query, watch) else { continue };
-        if let Some(token) = options.token {
-            assert_eq!(Token::decode(&token.encode()).ok(), Some(token));
+        let Ok(options) = ListOptions::from_query(pods, None, &query, watch) else { continue };
+        if let Some(token) = options.continue_token {
+            assert_eq!(ContinueToken::decode(&token.encode()).ok(), Some(token));
         }
     }
 }
 
+/// Fuzzes the label and field selector parsers, and checks that printing and parsing round-trip.
 pub fn selector(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     if let Ok(labels) = LabelSelector::parse(text) {
         assert_eq!(LabelSelector::parse(&labels.to_string()).as_ref(), Ok(&labels), "{labels}");
-        labels.selects(|_| Some("a"));
+        labels.matches_with(|_| Some("a"));
     }
     if let Ok(fields) = FieldSelector::parse(text) {
         assert_eq!(FieldSelector::parse(&fields.to_string()).as_ref(), Ok(&fields), "{fields}");
@@ -50,7 +51,7 @@ thread_local! {
     });
 }
 
-/// All that one client says.
+/// Fuzzes a SPDY connection, with the input as everything that the client sends.
 pub fn spdy(bytes: &[u8]) {
     let talk = async {
         let (connection, mut streams) = spdy::open(bytes, tokio::io::sink());
@@ -60,8 +61,8 @@ pub fn spdy(bytes: &[u8]) {
                 tokio::select! {
                     stream = streams.next() => match stream {
                         Some(mut stream) => open.push(async move {
-                            while stream.from.recv().await.is_some() {}
-                            stream.to.end().await;
+                            while stream.receiver.recv().await.is_some() {}
+                            stream.sender.end().await;
                         }),
                         None => break,
                     },
@@ -70,7 +71,7 @@ pub fn spdy(bytes: &[u8]) {
             }
             while open.next().await.is_some() {}
         };
-        // Whatever it ends with: that it ends is what counts.
+        // The result does not matter; the connection only has to terminate.
         let (_, ()) = tokio::join!(connection, taking);
     };
     RUNTIME.with(|runtime| runtime.block_on(talk));

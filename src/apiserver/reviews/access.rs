@@ -1,48 +1,52 @@
-//! Who may do what: the same decision that a request meets, for a request that somebody describes.
+//! Authorization reviews, which evaluate a described request with the same authorizer as real requests.
 
-use control::authz::{Attributes, User};
-use control::rbac::{Decision, Rule};
-use objects::selector::{FieldSelector, FieldTerm};
-use objects::{FieldError, Reason, meta};
+use control::auth::authorizer::{AuthorizationAttributes, UserIdentity};
+use control::auth::rbac::{AuthorizationDecision, RbacPolicyRule};
+use objects::selector::{FieldRequirement, FieldSelector};
+use objects::{FieldError, FieldErrorType, meta};
 use serde_json::{Value, json};
 
-use super::Question;
-use crate::status::{Failure, Result};
+use super::ReviewRequest;
+use crate::response::status::{Result, StatusError};
 
-/// The status of a review of one request: of the asker's own, or of somebody else's.
-pub fn decided(question: &Question<'_>) -> Result<Value> {
-    let Question { server, review, object, user, namespace } = question;
+/// Computes the status of a SubjectAccessReview, LocalSubjectAccessReview or SelfSubjectAccessReview.
+///
+/// # Errors
+/// 422 for an invalid spec, 400 for a namespace that does not match the URL.
+pub fn subject_access_review(request: &ReviewRequest<'_>) -> Result<Value> {
+    let ReviewRequest { server, review, object, user, namespace } = request;
     let spec = object.get("spec").cloned().unwrap_or_default();
-    let own = review.kind == "SelfSubjectAccessReview";
-    let mut errors = errors(&spec);
-    if !own && meta::text(&spec, &["user"]).is_empty() && meta::list(&spec, &["groups"]).is_empty() {
+    let object_namespace = review.kind == "SelfSubjectAccessReview";
+    let mut errors = validate_attributes(&spec);
+    if !object_namespace && meta::text(&spec, &["user"]).is_empty() && meta::list(&spec, &["groups"]).is_empty() {
         errors.push(invalid("spec.user", "", "at least one of user or group must be specified"));
     }
     if review.namespaced {
         if meta::at(&spec, &["nonResourceAttributes"]).is_some() {
-            let why = "disallowed on this kind of request";
-            errors.push(invalid("spec.nonResourceAttributes", "", why));
+            let reason = "disallowed on this kind of request";
+            errors.push(invalid("spec.nonResourceAttributes", "", reason));
         }
         let within = meta::text(&spec, &["resourceAttributes", "namespace"]);
-        let own = meta::namespace(object);
-        if !own.is_empty() && own != *namespace {
-            return Err(Failure::bad_request(
+        let object_namespace = meta::namespace(object);
+        if !object_namespace.is_empty() && object_namespace != *namespace {
+            return Err(StatusError::bad_request(
                 "the namespace of the provided object does not match the namespace sent on the request",
             ));
         }
         if within != *namespace {
-            let why = "must match metadata.namespace";
-            errors.push(invalid("spec.resourceAttributes.namespace", within, why));
+            let reason = "must match metadata.namespace";
+            errors.push(invalid("spec.resourceAttributes.namespace", within, reason));
         }
     }
     if !errors.is_empty() {
-        return Err(Failure::invalid_review(review, "", &errors));
+        return Err(StatusError::invalid_review(review, "", &errors));
     }
-    let (attributes, misread) = attributes(&spec);
-    let somebody = if own { (*user).clone() } else { described(&spec) };
-    let Decision { allowed, reason } = server.authorizer.decide(&somebody, &attributes, &server.config.replica.root());
+    let (attributes, evaluation_error) = attributes_from_spec(&spec);
+    let subject = if object_namespace { (*user).clone() } else { subject_from_spec(&spec) };
+    let AuthorizationDecision { allowed, reason } =
+        server.authorizer.decide(&subject, &attributes, &server.config.replica.local_state());
     let mut status = json!({"allowed": allowed});
-    for (field, text) in [("reason", reason), ("evaluationError", misread)] {
+    for (field, text) in [("reason", reason), ("evaluationError", evaluation_error)] {
         if !text.is_empty() {
             status[field] = text.into();
         }
@@ -50,33 +54,33 @@ pub fn decided(question: &Question<'_>) -> Result<Value> {
     Ok(status)
 }
 
-fn invalid(field: &str, value: &str, why: &str) -> FieldError {
-    FieldError::new(field, Reason::Invalid, why).with_value(value.into())
+fn invalid(field: &str, value: &str, reason: &str) -> FieldError {
+    FieldError::new(field, FieldErrorType::Invalid, reason).with_value(value.into())
 }
 
-/// A review is of exactly one request: for a resource or for a path.
-fn errors(spec: &Value) -> Vec<FieldError> {
+/// Checks that a review has exactly one of `resourceAttributes` and `nonResourceAttributes`.
+fn validate_attributes(spec: &Value) -> Vec<FieldError> {
     let there = |field: &str| meta::at(spec, &[field]).is_some();
     match (there("resourceAttributes"), there("nonResourceAttributes")) {
         (true, true) => {
-            let why = "cannot be specified in combination with resourceAttributes";
-            vec![invalid("spec.nonResourceAttributes", "", why)]
+            let reason = "cannot be specified in combination with resourceAttributes";
+            vec![invalid("spec.nonResourceAttributes", "", reason)]
         }
         (false, false) => {
-            let why = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
-            vec![invalid("spec.resourceAttributes", "", why)]
+            let reason = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
+            vec![invalid("spec.resourceAttributes", "", reason)]
         }
         _ => Vec::new(),
     }
 }
 
-/// The user that a review describes. Nothing is added: who asks says which groups there are.
-fn described(spec: &Value) -> User {
+/// Returns the user that a review describes. No groups are added implicitly.
+fn subject_from_spec(spec: &Value) -> UserIdentity {
     let texts = |value: &Value| -> Vec<String> {
         value.as_array().into_iter().flatten().filter_map(|text| text.as_str().map(str::to_owned)).collect()
     };
     let extra = meta::at(spec, &["extra"]).and_then(Value::as_object).into_iter().flatten();
-    User {
+    UserIdentity {
         name: meta::text(spec, &["user"]).to_owned(),
         uid: meta::text(spec, &["uid"]).to_owned(),
         groups: meta::at(spec, &["groups"]).map(texts).unwrap_or_default(),
@@ -84,18 +88,22 @@ fn described(spec: &Value) -> User {
     }
 }
 
-/// The request that a review describes, and what of its field selector could not be read.
-fn attributes(spec: &Value) -> (Attributes, String) {
+/// Returns the request attributes that a review describes, and an error message if its field selector could not be
+/// parsed.
+fn attributes_from_spec(spec: &Value) -> (AuthorizationAttributes, String) {
     let path = |name: &str| meta::text(spec, &["nonResourceAttributes", name]).to_owned();
     let of = |name: &str| meta::text(spec, &["resourceAttributes", name]).to_owned();
     if meta::at(spec, &["nonResourceAttributes"]).is_some() {
-        return (Attributes { verb: path("verb"), path: path("path"), ..Attributes::default() }, String::new());
+        return (
+            AuthorizationAttributes { verb: path("verb"), path: path("path"), ..AuthorizationAttributes::default() },
+            String::new(),
+        );
     }
-    let (fields, misread) = match meta::at(spec, &["resourceAttributes", "fieldSelector"]) {
-        Some(selector) => selected(selector),
+    let (fields, evaluation_error) = match meta::at(spec, &["resourceAttributes", "fieldSelector"]) {
+        Some(selector) => parse_field_selector(selector),
         None => (FieldSelector::default(), String::new()),
     };
-    let attributes = Attributes {
+    let attributes = AuthorizationAttributes {
         verb: of("verb"),
         group: of("group"),
         resource: of("resource"),
@@ -105,11 +113,12 @@ fn attributes(spec: &Value) -> (Attributes, String) {
         path: String::new(),
         fields,
     };
-    (attributes, misread)
+    (attributes, evaluation_error)
 }
 
-/// A selector as text, or as requirements; those that no selector in a query can say are left out, which allows less.
-fn selected(selector: &Value) -> (FieldSelector, String) {
+/// Parses a review's field selector from text or requirements. Requirements that a query cannot express are dropped,
+/// which can only make the decision stricter.
+fn parse_field_selector(selector: &Value) -> (FieldSelector, String) {
     let raw = meta::text(selector, &["rawSelector"]);
     if !raw.is_empty() {
         return match FieldSelector::parse(raw) {
@@ -128,21 +137,24 @@ fn selected(selector: &Value) -> (FieldSelector, String) {
         };
         let [value] = meta::list(requirement, &["values"]) else { return None };
         let field = meta::text(requirement, &["key"]).to_owned();
-        Some(FieldTerm { field, equal, value: value.as_str()?.to_owned() })
+        Some(FieldRequirement { field, equal, value: value.as_str()?.to_owned() })
     };
     let terms = meta::list(selector, &["requirements"]).iter().filter_map(term).collect();
     (FieldSelector { terms }, String::new())
 }
 
-/// The status of a review of all that the asker may do in a namespace.
-pub fn rules(question: &Question<'_>) -> Result<Value> {
-    let Question { server, object, user, .. } = question;
+/// Computes the status of a SelfSubjectRulesReview: everything that the user may do in a namespace.
+///
+/// # Errors
+/// 400 if the review names no namespace.
+pub fn self_subject_rules_review(request: &ReviewRequest<'_>) -> Result<Value> {
+    let ReviewRequest { server, object, user, .. } = request;
     let namespace = meta::text(object, &["spec", "namespace"]);
     if namespace.is_empty() {
-        return Err(Failure::bad_request("no namespace on request"));
+        return Err(StatusError::bad_request("no namespace on request"));
     }
-    let rules = server.authorizer.rules_for(user, namespace, &server.config.replica.root());
-    let list = |rules: &[Rule]| -> Value { rules.iter().map(|rule| json!(rule)).collect() };
+    let rules = server.authorizer.rules_for(user, namespace, &server.config.replica.local_state());
+    let list = |rules: &[RbacPolicyRule]| -> Value { rules.iter().map(|rule| json!(rule)).collect() };
     let mut status = json!({
         "resourceRules": list(&rules.resources),
         "nonResourceRules": list(&rules.paths),
@@ -159,11 +171,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_request_that_is_described() {
+    fn attributes_are_read_from_the_spec() {
         let selector = |selector: Value| json!({"resourceAttributes": {"verb": "list", "resource": "pods", "fieldSelector": selector}});
         let requirement =
             |operator: &str, values: &[&str]| json!({"key": "spec.nodeName", "operator": operator, "values": values});
-        for (spec, fields, misread) in [
+        for (spec, fields, evaluation_error) in [
             (selector(json!({"rawSelector": "spec.nodeName=n1"})), "spec.nodeName=n1", false),
             (selector(json!({"rawSelector": "spec.nodeName"})), "", true),
             (selector(json!({"requirements": [requirement("In", &["n1"])]})), "spec.nodeName=n1", false),
@@ -171,11 +183,16 @@ mod tests {
             (selector(json!({"requirements": [requirement("In", &["n1", "n2"])]})), "", false),
             (selector(json!({"requirements": [requirement("Exists", &[])]})), "", false),
         ] {
-            let (attributes, why) = attributes(&spec);
+            let (attributes, reason) = attributes_from_spec(&spec);
             assert_eq!((attributes.verb.as_str(), attributes.resource.as_str()), ("list", "pods"));
-            assert_eq!((attributes.fields.to_string().as_str(), !why.is_empty()), (fields, misread), "{spec}");
+            assert_eq!(
+                (attributes.fields.to_string().as_str(), !reason.is_empty()),
+                (fields, evaluation_error),
+                "{spec}"
+            );
         }
-        let (attributes, _) = attributes(&json!({"nonResourceAttributes": {"verb": "get", "path": "/metrics"}}));
+        let (attributes, _) =
+            attributes_from_spec(&json!({"nonResourceAttributes": {"verb": "get", "path": "/metrics"}}));
         assert_eq!((attributes.verb.as_str(), attributes.path.as_str()), ("get", "/metrics"));
     }
 }

@@ -1,30 +1,34 @@
-//! Who somebody is: oneself, as this server sees it, or the bearer of a token.
+//! Authentication reviews: SelfSubjectReview and TokenReview.
 
 use objects::meta;
 use serde_json::{Value, json};
 
-use super::Question;
-use crate::audit::described;
-use crate::authn;
-use crate::status::{Failure, Result};
+use super::ReviewRequest;
+use crate::filters::audit::user_info;
+use crate::filters::authn;
+use crate::response::status::{Result, StatusError};
 
-pub fn of_oneself(question: &Question<'_>) -> Value {
-    json!({"userInfo": described(question.user)})
+/// Computes the status of a SelfSubjectReview, which describes the requesting user.
+pub fn self_subject_review(request: &ReviewRequest<'_>) -> Value {
+    json!({"userInfo": user_info(request.user)})
 }
 
-/// By the same code that judges the token of a request.
-pub async fn of_a_token(question: &Question<'_>) -> Result<Value> {
-    let spec = &question.object["spec"];
+/// Computes the status of a TokenReview, with the same code that authenticates requests.
+///
+/// # Errors
+/// 400 if the token is empty. Also fails if the token cannot be checked now.
+pub async fn token_review(request: &ReviewRequest<'_>) -> Result<Value> {
+    let spec = &request.object["spec"];
     let token = meta::text(spec, &["token"]);
     if token.is_empty() {
-        return Err(Failure::bad_request("token is required for TokenReview in authentication"));
+        return Err(StatusError::bad_request("token is required for TokenReview in authentication"));
     }
-    let asked = meta::list(spec, &["audiences"]);
-    let audiences: Vec<String> = asked.iter().filter_map(|text| text.as_str().map(str::to_owned)).collect();
-    Ok(match authn::holder(question.server, token, &audiences).await? {
+    let requested = meta::list(spec, &["audiences"]);
+    let audiences: Vec<String> = requested.iter().filter_map(|text| text.as_str().map(str::to_owned)).collect();
+    Ok(match authn::verify_token(request.server, token, &audiences).await? {
         Ok(holder) => json!({
-            "authenticated": true, "user": described(&holder.user), "audiences": holder.audiences,
+            "authenticated": true, "user": user_info(&holder.user), "audiences": holder.audiences,
         }),
-        Err(why) => json!({"user": {}, "error": format!("[invalid bearer token, {why}]")}),
+        Err(reason) => json!({"user": {}, "error": format!("[invalid bearer token, {reason}]")}),
     })
 }

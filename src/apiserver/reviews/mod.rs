@@ -1,6 +1,7 @@
-//! Reviews: questions that are answered and forgotten. Who may do what ([`access`]), who somebody is ([`identity`]).
+//! Review resources, which are evaluated but never stored: authorization reviews (`access`) and authentication reviews
+//! (`identity`).
 //!
-//! A review takes the same path as an object that is created, up to the point where that would be stored.
+//! A review is decoded like an object that is created, and is returned with its `status` filled in.
 
 mod access;
 mod identity;
@@ -9,73 +10,81 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
-use control::authz::User;
+use control::auth::authorizer::UserIdentity;
 use http::{Request, StatusCode};
-use objects::{Review, meta};
+use objects::{ReviewKind, meta};
 use serde_json::Value;
 
-use crate::query::{Query, Sent, WriteOptions};
-use crate::respond::Answer;
-use crate::route::Resource;
-use crate::server::Server;
-use crate::status::{Failure, Result};
-use crate::warnings::Warnings;
-use crate::workers::Work;
-use crate::{body, negotiate, write};
+use crate::request::query::{QueryParams, WriteOptions, WriteVerb};
+use crate::request::route::ResourceRequestInfo;
+use crate::request::{body, negotiate};
+use crate::response::encode::ResponseEncoder;
+use crate::response::status::{Result, StatusError};
+use crate::response::warnings::WarningRecorder;
+use crate::server::ApiServer;
+use crate::verbs::write;
+use crate::workers::WorkerHandle;
 
-/// One question, decoded.
-struct Question<'a> {
-    server: &'a Server,
-    review: &'static Review,
-    /// Of the path; empty where the kind has none.
+/// A decoded request for a review, such as a SubjectAccessReview or a TokenReview.
+struct ReviewRequest<'a> {
+    server: &'a ApiServer,
+    review: &'static ReviewKind,
+    /// The namespace in the URL, or empty for a cluster-scoped review.
     namespace: &'a str,
-    /// Who asks.
-    user: &'a User,
+    /// The user who requested the review.
+    user: &'a UserIdentity,
     object: Value,
 }
 
-pub async fn answer(
-    server: &Arc<Server>,
-    review: &'static Review,
-    resource: &Resource,
-    query: &Query,
-    (user, warnings): (&User, &Warnings),
-    work: &Work,
+/// Evaluates a review and responds with the review object and its status.
+///
+/// # Errors
+/// 405 for a verb other than create, 404 for the wrong scope, 400 or 422 for an invalid review.
+pub async fn serve(
+    server: &Arc<ApiServer>,
+    review: &'static ReviewKind,
+    resource: &ResourceRequestInfo,
+    query: &QueryParams,
+    (user, warnings): (&UserIdentity, &WarningRecorder),
+    work: &WorkerHandle,
     request: Request<Body>,
 ) -> Result<Response> {
     if review.namespaced == resource.namespace.is_empty() {
-        return Err(Failure::no_such_path());
+        return Err(StatusError::no_such_path());
     }
     if !resource.name.is_empty() || resource.verb != "create" {
-        return Err(Failure::method_not_allowed());
+        return Err(StatusError::method_not_allowed());
     }
     let (parts, body) = request.into_parts();
     let headers = parts.headers;
-    let options = WriteOptions::parse(query, &headers, Sent::Create)?;
-    let bytes = body::read_of(server, user, body).await?;
+    let options = WriteOptions::parse(query, &headers, WriteVerb::Create)?;
+    let bytes = body::read_for_user(server, user, body).await?;
     work.reserve(body::decoding_cost(&headers, &bytes)).await?;
     let parsed = body::decode(&headers, &bytes)?;
     let (mut object, unknown) = decode(review, parsed.value)?;
     let of = (review.api_version(), review.kind);
-    warnings.add(body::judge(options.field_validation, (&of.0, of.1), &parsed.duplicates, &unknown)?);
+    warnings.add(body::check_field_validation(options.field_validation, (&of.0, of.1), &parsed.duplicates, &unknown)?);
     meta::remove(&mut object, &["status"]);
-    let question = Question { server, review, namespace: &resource.namespace, user, object };
+    let review_request = ReviewRequest { server, review, namespace: &resource.namespace, user, object };
     let status = match review.kind {
-        "SelfSubjectReview" => identity::of_oneself(&question),
-        "TokenReview" => identity::of_a_token(&question).await?,
-        "SelfSubjectRulesReview" => access::rules(&question)?,
-        _ => access::decided(&question)?,
+        "SelfSubjectReview" => identity::self_subject_review(&review_request),
+        "TokenReview" => identity::token_review(&review_request).await?,
+        "SelfSubjectRulesReview" => access::self_subject_rules_review(&review_request)?,
+        _ => access::subject_access_review(&review_request)?,
     };
-    let mut object = question.object;
+    let mut object = review_request.object;
     meta::set(&mut object, &["status"], status);
-    let encoding = negotiate::accepted(&headers, false)?.encoding;
-    let answer = Answer { headers: &headers, encoding };
-    answer.json(StatusCode::CREATED, object.to_string().into_bytes())
+    let encoding = negotiate::negotiate_response(&headers, false)?.encoding;
+    let encoder = ResponseEncoder { headers: &headers, encoding };
+    encoder.json(StatusCode::CREATED, object.to_string().into_bytes())
 }
 
-/// Passes a body through its type; the paths of unknown fields.
-pub fn decode(review: &'static Review, mut object: Value) -> Result<(Value, Vec<String>)> {
+/// Decodes a review through its typed struct, and returns it with the paths of its unknown fields.
+///
+/// # Errors
+/// 400 if the kind does not match or a value has the wrong type.
+pub fn decode(review: &'static ReviewKind, mut object: Value) -> Result<(Value, Vec<String>)> {
     write::check_kind(&review.api_version(), review.kind, &object)?;
-    let unknown = review.decode(&mut object).map_err(|error| Failure::bad_request(error.message))?;
+    let unknown = review.decode(&mut object).map_err(|error| StatusError::bad_request(error.message))?;
     Ok((object, unknown))
 }

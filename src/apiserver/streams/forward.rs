@@ -1,55 +1,57 @@
-//! Connections to ports of a pod, many in one connection of the client.
+//! Port forwarding: multiplexes many connections to the ports of a pod over one client connection.
 //!
-//! Over SPDY each is a pair of streams, `error` and `data`, with one `requestid`. Over `v4.channel.k8s.io` each is a pair of
-//! channels, 2i for data and 2i + 1 for errors, one for each port of the query, and each begins with its port.
+//! Over SPDY, each connection is an `error` stream and a `data` stream with the same `requestid`. Over
+//! `v4.channel.k8s.io`, port number i of the query uses channel 2i for data and 2i + 1 for errors, and each channel
+//! starts with its port number.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use axum::extract::ws::{Message, WebSocket};
 use bytes::Bytes;
-use control::authz::User;
+use control::auth::authorizer::UserIdentity;
 use futures::stream::{FuturesUnordered, SelectAll};
 use futures::{SinkExt, StreamExt, future};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::websocket::{self, PONG_EVERY, Said, message, said};
-use crate::limits::{Pool, Seat};
-use crate::link::{Input, Inputs, Link, Output, Session};
-use crate::server::Server;
-use crate::spdy::{self, Event, Gone};
-use crate::{PodRef, StreamError};
+use super::websocket::{self, PONG_INTERVAL, WebSocketChannelMessage, channel_message, parse_message};
+use crate::filters::limits::{InflightPermit, PermitPool};
+use crate::server::ApiServer;
+use crate::streams::pod_stream::{PodInputSink, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest};
+use crate::streams::spdy::{self, SpdyConnectionClosed, SpdyStreamEvent};
+use crate::{NodeStreamError, StreamTargetPod};
 
-/// The way to one pod's ports.
-pub struct Pod {
-    server: Arc<Server>,
-    user: User,
-    pod: PodRef,
-    /// The place of the request itself, which stands for one connection.
-    first: Pool,
+/// Opens connections to the ports of one pod on behalf of a user.
+pub struct PodPortDialer {
+    server: Arc<ApiServer>,
+    user: UserIdentity,
+    pod: StreamTargetPod,
+    /// A single permit that lets one connection use the permit that the request itself already holds.
+    request_permit: PermitPool,
 }
 
-impl Pod {
-    pub fn new(server: Arc<Server>, user: User, pod: PodRef) -> Self {
-        Self { server, user, pod, first: Pool::new(("", 1), ("", 1)) }
+impl PodPortDialer {
+    /// Creates a dialer for the ports of a pod.
+    pub fn new(server: Arc<ApiServer>, user: UserIdentity, pod: StreamTargetPod) -> Self {
+        Self { server, user, pod, request_permit: PermitPool::new(("", 1), ("", 1)) }
     }
 
-    /// A connection, and its place among the streams of its user: each is one of those that a node has open.
-    async fn connect(&self, port: u16) -> Result<(Link, Seat), StreamError> {
-        let seat = self.first.take("").or_else(|_| self.server.gates.stream(&self.user));
-        let seat = seat.map_err(|failure| StreamError::Unavailable(failure.message))?;
-        let session = Session::Connect { port, tls: false, asked: None };
-        let link = self.server.config.streams.open(&self.user, self.pod.clone(), session).await?;
-        Ok((link, seat))
+    /// Connects to a port of the pod. Each connection counts against the user's limit of open streams.
+    async fn connect(&self, port: u16) -> Result<(PodStream, InflightPermit), NodeStreamError> {
+        let permit = self.request_permit.try_acquire("").or_else(|_| self.server.limiter.acquire_stream(&self.user));
+        let permit = permit.map_err(|error| NodeStreamError::Unavailable(error.message))?;
+        let session = PodStreamRequest::Connect { port, tls: false, proxy_request: None };
+        let pod_stream = self.server.config.streams.open(&self.user, self.pod.clone(), session).await?;
+        Ok((pod_stream, permit))
     }
 
-    fn failed(&self, port: impl std::fmt::Display, why: &impl std::fmt::Display) -> Bytes {
-        Bytes::from(format!("error forwarding port {port} to pod {}, uid {}: {why}", self.pod.name, self.pod.uid))
+    fn error_message(&self, port: impl std::fmt::Display, reason: &impl std::fmt::Display) -> Bytes {
+        Bytes::from(format!("error forwarding port {port} to pod {}, uid {}: {reason}", self.pod.name, self.pod.uid))
     }
 }
 
-/// Until the client ends the connection.
-pub async fn over_spdy<R, W>(reader: R, writer: W, pod: Pod)
+/// Serves port forwarding over SPDY until the client closes the connection.
+pub async fn over_spdy<R, W>(reader: R, writer: W, pod: PodPortDialer)
 where
     R: AsyncRead + Unpin + Send,
     W: AsyncWrite + Unpin + Send,
@@ -57,17 +59,17 @@ where
     let (connection, streams) = spdy::open(reader, writer);
     let ended = tokio::select! {
         ended = connection => ended,
-        () = take(streams, &pod) => Ok(()),
+        () = accept_streams(streams, &pod) => Ok(()),
     };
     if let Err(error) = ended {
-        tracing::debug!(%error, "a client's SPDY connection ended");
+        tracing::debug!(%error, "SPDY connection closed with an error");
     }
 }
 
-/// Pairs the streams as they open, and carries what goes over each pair.
-async fn take(mut streams: spdy::Streams, pod: &Pod) {
-    // As many as streams can be open at most.
-    let mut errors: HashMap<String, spdy::Stream> = HashMap::new();
+/// Pairs the error and data streams as the client opens them, and forwards a connection for each pair.
+async fn accept_streams(mut streams: spdy::SpdyStreamAcceptor, pod: &PodPortDialer) {
+    // The size of this map is limited by the maximum number of open streams.
+    let mut errors: HashMap<String, spdy::SpdyStream> = HashMap::new();
     let mut pairs = FuturesUnordered::new();
     loop {
         let stream = tokio::select! {
@@ -80,7 +82,7 @@ async fn take(mut streams: spdy::Streams, pod: &Pod) {
             "error" => drop(errors.insert(request, stream)),
             "data" => {
                 if let Some(error) = errors.remove(&request) {
-                    pairs.push(pair(pod, error, stream));
+                    pairs.push(forward_pair(pod, error, stream));
                 }
             }
             _ => {}
@@ -89,53 +91,53 @@ async fn take(mut streams: spdy::Streams, pod: &Pod) {
     while let Some(()) = pairs.next().await {}
 }
 
-async fn pair(pod: &Pod, error: spdy::Stream, data: spdy::Stream) {
+async fn forward_pair(pod: &PodPortDialer, error: spdy::SpdyStream, data: spdy::SpdyStream) {
     let port = data.headers.get("port").to_owned();
     let opened = match port.parse() {
         Ok(port) => pod.connect(port).await,
-        Err(_) => Err(StreamError::BadRequest(format!("{port:?} is no port"))),
+        Err(_) => Err(NodeStreamError::BadRequest(format!("{port:?} is not a valid port"))),
     };
-    let told = match opened {
-        Ok((link, _seat)) => carry(link, data).await,
+    let result = match opened {
+        Ok((pod_stream, _seat)) => copy_data(pod_stream, data).await,
         Err(error) => {
-            data.to.end().await;
+            data.sender.end().await;
             Err(error)
         }
     };
-    // A client that is gone hears nothing.
-    if let Err(why) = told {
-        let _ = error.to.send(pod.failed(port, &why)).await;
+    // Sending fails only if the client has disconnected.
+    if let Err(reason) = result {
+        let _ = error.sender.send(pod.error_message(port, &reason)).await;
     }
-    error.to.end().await;
+    error.sender.end().await;
 }
 
-/// Until the pod's side has ended, or the client has reset the stream.
-async fn carry(link: Link, data: spdy::Stream) -> Result<(), StreamError> {
-    let Link { mut input, mut output } = link;
-    let spdy::Stream { mut from, to, .. } = data;
+/// Copies data in both directions until the pod closes the connection or the client resets the stream.
+async fn copy_data(pod_stream: PodStream, data: spdy::SpdyStream) -> Result<(), NodeStreamError> {
+    let PodStream { mut input, mut output } = pod_stream;
+    let spdy::SpdyStream { receiver: mut from, sender: to, .. } = data;
     let up = async {
         loop {
             match from.recv().await {
-                Some(Event::Data(bytes)) => input.send(Input::Data(bytes)).await?,
-                Some(Event::End) => {
-                    input.send(Input::End).await?;
-                    // The pod may go on for as long as it likes.
+                Some(SpdyStreamEvent::Data(bytes)) => input.send(PodStreamInput::Data(bytes)).await?,
+                Some(SpdyStreamEvent::End) => {
+                    input.send(PodStreamInput::End).await?;
+                    // After a half-close, the pod may keep sending for any length of time.
                     std::future::pending::<()>().await;
                 }
-                None => return Ok::<_, StreamError>(()),
+                None => return Ok::<_, NodeStreamError>(()),
             }
         }
     };
     let down = async {
         let ended = loop {
             match output.next().await {
-                Some(Ok(Output::Data(bytes))) => {
-                    if let Err(Gone) = to.send(bytes).await {
+                Some(Ok(PodStreamOutput::Data(bytes))) => {
+                    if let Err(SpdyConnectionClosed) = to.send(bytes).await {
                         break Ok(());
                     }
                 }
-                // Clients close their side only once this one is over, errors too.
-                Some(Ok(Output::End)) | None => break Ok(()),
+                // Clients close their side only after this stream and its error stream are closed.
+                Some(Ok(PodStreamOutput::End)) | None => break Ok(()),
                 Some(Ok(_)) => {}
                 Some(Err(error)) => break Err(error),
             }
@@ -148,29 +150,29 @@ async fn carry(link: Link, data: spdy::Stream) -> Result<(), StreamError> {
         ended = &mut down => ended,
         sent = up => match sent {
             Ok(()) => Ok(()),
-            // What the pod said before it stopped listening is still on its way.
+            // The pod stopped reading, but its remaining output must still be delivered.
             Err(_) => down.as_mut().await,
         },
     }
 }
 
-/// Until all connections have ended, or the client has.
-pub async fn over_websocket(socket: WebSocket, ports: Vec<u16>, pod: Pod) {
+/// Serves port forwarding over WebSocket channels until all connections have ended or the client disconnects.
+pub async fn over_websocket(socket: WebSocket, ports: Vec<u16>, pod: PodPortDialer) {
     let (mut to, mut from) = socket.split();
-    let mut inputs: Vec<Option<(Inputs, Seat)>> = Vec::new();
+    let mut inputs: Vec<Option<(PodInputSink, InflightPermit)>> = Vec::new();
     let mut outputs = SelectAll::new();
     let opening = async {
         for (at, port) in (0u8..).zip(ports) {
             for channel in [2 * at, 2 * at + 1] {
-                to.send(message(channel, &port.to_le_bytes())).await?;
+                to.send(channel_message(channel, &port.to_le_bytes())).await?;
             }
             let (input, output) = match pod.connect(port).await {
-                Ok((Link { input, output }, seat)) => (Some((input, seat)), output),
+                Ok((PodStream { input, output }, permit)) => (Some((input, permit)), output),
                 Err(error) => (None, futures::stream::once(async move { Err(error) }).boxed()),
             };
             inputs.push(input);
-            // This protocol has no half-close: what the pod closes is closed.
-            let open = output.take_while(|output| future::ready(!matches!(output, Ok(Output::End))));
+            // This protocol has no half-close, so the connection ends when the pod closes its side.
+            let open = output.take_while(|output| future::ready(!matches!(output, Ok(PodStreamOutput::End))));
             outputs.push(open.map(move |output| (at, port, output)).boxed());
         }
         Ok::<_, axum::Error>(())
@@ -178,40 +180,42 @@ pub async fn over_websocket(socket: WebSocket, ports: Vec<u16>, pod: Pod) {
     if opening.await.is_err() {
         return;
     }
-    let listening = async {
+    let receiving = async {
         while let Some(Ok(message)) = from.next().await {
-            let Some(Said::Data(channel, bytes)) = said(message) else { continue };
-            let Some(place) = inputs.get_mut(usize::from(channel / 2)).filter(|_| channel % 2 == 0) else { continue };
-            if let Some((input, _)) = place
-                && input.send(Input::Data(bytes)).await.is_err()
+            let Some(WebSocketChannelMessage::Data(channel, bytes)) = parse_message(message) else { continue };
+            let Some(slot) = inputs.get_mut(usize::from(channel / 2)).filter(|_| channel % 2 == 0) else { continue };
+            if let Some((input, _)) = slot
+                && input.send(PodStreamInput::Data(bytes)).await.is_err()
             {
-                *place = None;
+                *slot = None;
             }
         }
     };
-    let telling = async {
-        let mut silence = tokio::time::interval(PONG_EVERY);
+    let sending = async {
+        let mut keepalive = tokio::time::interval(PONG_INTERVAL);
         loop {
             let next = tokio::select! {
                 next = outputs.next() => next,
-                _ = silence.tick() => {
+                _ = keepalive.tick() => {
                     to.send(Message::Pong(Bytes::new())).await?;
                     continue;
                 }
             };
             match next {
-                Some((at, _, Ok(Output::Data(bytes)))) => to.send(message(2 * at, &bytes)).await?,
+                Some((at, _, Ok(PodStreamOutput::Data(bytes)))) => to.send(channel_message(2 * at, &bytes)).await?,
                 Some((_, _, Ok(_))) => {}
-                Some((at, port, Err(error))) => to.send(message(2 * at + 1, &pod.failed(port, &error))).await?,
+                Some((at, port, Err(error))) => {
+                    to.send(channel_message(2 * at + 1, &pod.error_message(port, &error))).await?
+                }
                 None => return Ok::<_, axum::Error>(()),
             }
         }
     };
-    let told = tokio::select! {
-        () = listening => return,
-        told = telling => told,
+    let result = tokio::select! {
+        () = receiving => return,
+        result = sending => result,
     };
-    if told.is_ok() {
+    if result.is_ok() {
         websocket::close(to, from).await;
     }
 }

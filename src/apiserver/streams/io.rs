@@ -1,4 +1,4 @@
-//! Bytes over what is not a byte stream: a WebSocket's messages, a link's data.
+//! Adapters that present a WebSocket or a pod stream as a byte stream.
 
 use std::io;
 
@@ -8,15 +8,15 @@ use futures::{SinkExt, StreamExt, future};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::io::{CopyToBytes, SinkWriter, StreamReader};
 
-use crate::link::{Input, Link, Output};
+use crate::streams::pod_stream::{PodStream, PodStreamInput, PodStreamOutput};
 
-/// A WebSocket whose binary messages are one sequence of bytes, however they are split.
+/// Presents the binary messages of a WebSocket as one byte stream, ignoring message boundaries.
 pub fn tunnel(socket: WebSocket) -> (impl AsyncRead + Send + Unpin, impl AsyncWrite + Send + Unpin) {
     let (to, from) = socket.split();
     let bytes = from.filter_map(|message| {
         future::ready(match message {
             Ok(Message::Binary(bytes)) => Some(Ok(bytes)),
-            Ok(Message::Text(_)) => Some(Err(io::Error::new(io::ErrorKind::InvalidData, "text in a tunnel"))),
+            Ok(Message::Text(_)) => Some(Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected text message"))),
             Ok(_) => None,
             Err(error) => Some(Err(io::Error::other(error))),
         })
@@ -27,19 +27,19 @@ pub fn tunnel(socket: WebSocket) -> (impl AsyncRead + Send + Unpin, impl AsyncWr
     (StreamReader::new(bytes), SinkWriter::new(CopyToBytes::new(sink)))
 }
 
-/// A link as one connection.
-pub fn over_link(link: Link) -> impl AsyncRead + AsyncWrite + Send + Unpin {
-    let until_end = link.output.take_while(|output| future::ready(!matches!(output, Ok(Output::End))));
+/// Presents a stream to a pod as a bidirectional byte stream.
+pub fn pod_stream_io(pod_stream: PodStream) -> impl AsyncRead + AsyncWrite + Send + Unpin {
+    let until_end = pod_stream.output.take_while(|output| future::ready(!matches!(output, Ok(PodStreamOutput::End))));
     let bytes = until_end.filter_map(|output| {
         future::ready(match output {
-            Ok(Output::Data(bytes)) => Some(Ok(bytes)),
+            Ok(PodStreamOutput::Data(bytes)) => Some(Ok(bytes)),
             Ok(_) => None,
             Err(error) => Some(Err(io::Error::other(error))),
         })
     });
-    let sink = link
+    let sink = pod_stream
         .input
         .sink_map_err(io::Error::other)
-        .with(|bytes: Bytes| future::ready(Ok::<_, io::Error>(Input::Data(bytes))));
+        .with(|bytes: Bytes| future::ready(Ok::<_, io::Error>(PodStreamInput::Data(bytes))));
     tokio::io::join(StreamReader::new(bytes), SinkWriter::new(CopyToBytes::new(sink)))
 }

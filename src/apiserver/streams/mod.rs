@@ -1,25 +1,29 @@
-//! Streams into pods as clients speak them: a connection that was HTTP until its request was answered with 101.
+//! The client-facing protocols for streams to pods, spoken on a connection after it was upgraded with HTTP 101.
 //!
 //! ```text
 //!              WebSocket v5/v4.channel.k8s.io ─▶ remote::over_websocket ─┐
-//! exec, attach ┤                                                        ├─▶ one Link
+//! exec, attach ┤                                                        ├─▶ one PodStream
 //!              SPDY/3.1 v4.channel.k8s.io ─────▶ remote::over_spdy ──────┘
 //!              WebSocket v4.channel.k8s.io ────▶ forward::over_websocket ┐
-//! portforward ─┤ SPDY/3.1 inside a WebSocket ──▶ forward::over_spdy ─────┼─▶ a Link for each connection
+//! portforward ─┤ SPDY/3.1 inside a WebSocket ──▶ forward::over_spdy ─────┼─▶ a PodStream per connection
 //!              SPDY/3.1 ───────────────────────▶ forward::over_spdy ─────┘
-//! watch, log ── WebSocket ─▶ pieces::send          proxy ── whatever the program behind it speaks
+//! watch, log ── WebSocket ─▶ messages::send        proxy ── the backend's own protocol
 //! ```
 //!
-//! Not here: which pod, and whether the user may (`verbs`).
+//! Finding the pod and container is up to `verbs`.
 //!
-//! **Invariant:** whichever side ends first ends the other, and nothing is kept for either but bounded queues.
+//! **Invariant:** when either side closes, the other side is closed too, and only bounded queues lie between them.
 
 pub mod forward;
 mod io;
-pub mod pieces;
+pub mod messages;
+pub(crate) mod pod_stream;
 pub mod remote;
+pub(crate) mod spdy;
 mod upgrade;
 mod websocket;
 
-pub use io::{over_link, tunnel};
-pub use upgrade::{Connection, Offer, PORT_FORWARD, REMOTE_COMMAND, Switched, switch};
+pub use io::{pod_stream_io, tunnel};
+pub use upgrade::{
+    ClientConnectionHandle, PORT_FORWARD, PendingUpgrade, REMOTE_COMMAND, UpgradedConnection, take_on_upgrade,
+};

@@ -1,4 +1,4 @@
-//! The streams of a program in a container, for exec and attach.
+//! The remote command protocol for exec and attach: stdin, stdout, stderr, terminal size and exit status.
 
 use std::time::Duration;
 
@@ -8,11 +8,13 @@ use futures::{SinkExt, StreamExt};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::websocket::{self, PONG_EVERY, Said, message, said};
-use crate::StreamError;
-use crate::link::{Input, Inputs, Link, Output, Outputs, Stdio};
-use crate::spdy::{self, Event};
-use crate::status::Failure;
+use super::websocket::{self, PONG_INTERVAL, WebSocketChannelMessage, channel_message, parse_message};
+use crate::NodeStreamError;
+use crate::response::status::StatusError;
+use crate::streams::pod_stream::{
+    PodInputSink, PodOutputStream, PodStream, PodStreamInput, PodStreamOutput, RemoteCommandStdio,
+};
+use crate::streams::spdy::{self, SpdyStreamEvent};
 
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
@@ -20,19 +22,19 @@ const STDERR: u8 = 2;
 const STATUS: u8 = 3;
 const RESIZE: u8 = 4;
 
-/// Larger input is passed on in parts.
-const PART_BYTES_MAX: usize = 32 * 1024;
-/// How long a client of SPDY has to open its streams.
-const OPEN_LIMIT: Duration = Duration::from_secs(30);
-/// How long it has to take the end.
-const CLOSE_LIMIT: Duration = Duration::from_secs(10);
+/// Maximum size of one chunk of stdin that is sent to the node, in bytes.
+const MAX_CHUNK_BYTES: usize = 32 * 1024;
+/// Time limit for a SPDY client to open all of its streams.
+const STREAM_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time limit for a SPDY client to read the remaining output and close the connection.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the client hears at last.
-fn status(ended: Option<Result<Output, StreamError>>) -> Value {
+/// Builds the final `Status` that reports the exit code or the error to the client.
+fn exit_status(ended: Option<Result<PodStreamOutput, NodeStreamError>>) -> Value {
     let success = json!({"metadata": {}, "status": "Success"});
     match ended {
-        Some(Ok(Output::Exit(0))) => success,
-        Some(Ok(Output::Exit(code))) => json!({
+        Some(Ok(PodStreamOutput::Exit(0))) => success,
+        Some(Ok(PodStreamOutput::Exit(code))) => json!({
             "metadata": {},
             "status": "Failure",
             "message": format!("command terminated with non-zero exit code: exit status {code}"),
@@ -40,87 +42,87 @@ fn status(ended: Option<Result<Output, StreamError>>) -> Value {
             "details": {"causes": [{"reason": "ExitCode", "message": code.to_string()}]},
         }),
         Some(Ok(_)) => success,
-        Some(Err(error)) => Failure::internal(error).body(),
-        None => Failure::internal("the stream of the node ended early").body(),
+        Some(Err(error)) => StatusError::internal(error).to_status(),
+        None => StatusError::internal("the stream of the node ended early").to_status(),
     }
 }
 
-/// `{"Width": 80, "Height": 24}`; anything else is passed over.
-fn resize(bytes: &[u8]) -> Option<Input> {
+/// Parses a terminal resize message, `{"Width": 80, "Height": 24}`. Returns `None` for anything else.
+fn parse_resize(bytes: &[u8]) -> Option<PodStreamInput> {
     let size: Value = serde_json::from_slice(bytes).ok()?;
     let side = |name: &str| size[name].as_u64().and_then(|side| u16::try_from(side).ok());
-    Some(Input::Resize { width: side("Width")?, height: side("Height")? })
+    Some(PodStreamInput::Resize { width: side("Width")?, height: side("Height")? })
 }
 
-async fn give(input: &mut Inputs, mut bytes: Bytes) -> Result<(), StreamError> {
+async fn send_stdin(input: &mut PodInputSink, mut bytes: Bytes) -> Result<(), NodeStreamError> {
     while !bytes.is_empty() {
-        input.send(Input::Data(bytes.split_to(bytes.len().min(PART_BYTES_MAX)))).await?;
+        input.send(PodStreamInput::Data(bytes.split_to(bytes.len().min(MAX_CHUNK_BYTES)))).await?;
     }
     Ok(())
 }
 
-/// Until the program or the client has ended.
-pub async fn over_websocket(socket: WebSocket, link: Link) {
+/// Serves exec or attach over a WebSocket until the process exits or the client disconnects.
+pub async fn over_websocket(socket: WebSocket, pod_stream: PodStream) {
     let (mut to, mut from) = socket.split();
-    let Link { mut input, output } = link;
-    let listening = async {
+    let PodStream { mut input, output } = pod_stream;
+    let receiving = async {
         while let Some(Ok(message)) = from.next().await {
-            let given = match said(message) {
-                Some(Said::Data(STDIN, bytes)) => give(&mut input, bytes).await,
-                Some(Said::End(STDIN)) => input.send(Input::End).await,
-                Some(Said::Data(RESIZE, bytes)) => match resize(&bytes) {
+            let sent = match parse_message(message) {
+                Some(WebSocketChannelMessage::Data(STDIN, bytes)) => send_stdin(&mut input, bytes).await,
+                Some(WebSocketChannelMessage::End(STDIN)) => input.send(PodStreamInput::End).await,
+                Some(WebSocketChannelMessage::Data(RESIZE, bytes)) => match parse_resize(&bytes) {
                     Some(size) => input.send(size).await,
                     None => Ok(()),
                 },
                 _ => Ok(()),
             };
-            if given.is_err() {
-                // The program is ending; how is about to be said.
+            if sent.is_err() {
+                // The process is exiting; wait for the output side to report its status.
                 std::future::pending::<()>().await;
             }
         }
     };
-    let told = tokio::select! {
-        () = listening => return,
-        told = tell(&mut to, output) => told,
+    let result = tokio::select! {
+        () = receiving => return,
+        result = send_output(&mut to, output) => result,
     };
     drop(input);
-    if told.is_ok() {
+    if result.is_ok() {
         websocket::close(to, from).await;
     }
 }
 
-async fn tell(to: &mut websocket::ToClient, mut output: Outputs) -> Result<(), axum::Error> {
-    let mut silence = tokio::time::interval(PONG_EVERY);
+async fn send_output(to: &mut websocket::WebSocketSender, mut output: PodOutputStream) -> Result<(), axum::Error> {
+    let mut keepalive = tokio::time::interval(PONG_INTERVAL);
     loop {
         let next = tokio::select! {
             next = output.next() => next,
-            _ = silence.tick() => {
+            _ = keepalive.tick() => {
                 to.send(Message::Pong(Bytes::new())).await?;
                 continue;
             }
         };
         match next {
-            Some(Ok(Output::Data(bytes))) => to.send(message(STDOUT, &bytes)).await?,
-            Some(Ok(Output::Stderr(bytes))) => to.send(message(STDERR, &bytes)).await?,
-            Some(Ok(Output::End)) => {}
-            ended => return to.send(message(STATUS, status(ended).to_string().as_bytes())).await,
+            Some(Ok(PodStreamOutput::Data(bytes))) => to.send(channel_message(STDOUT, &bytes)).await?,
+            Some(Ok(PodStreamOutput::Stderr(bytes))) => to.send(channel_message(STDERR, &bytes)).await?,
+            Some(Ok(PodStreamOutput::End)) => {}
+            ended => return to.send(channel_message(STATUS, exit_status(ended).to_string().as_bytes())).await,
         }
     }
 }
 
-/// The streams that a client of SPDY opens for one session.
+/// The SPDY streams that a client opens for one exec or attach session.
 #[derive(Default)]
-struct Opened {
-    error: Option<spdy::Stream>,
-    stdin: Option<spdy::Stream>,
-    stdout: Option<spdy::Stream>,
-    stderr: Option<spdy::Stream>,
-    resize: Option<spdy::Stream>,
+struct RemoteCommandStreams {
+    error: Option<spdy::SpdyStream>,
+    stdin: Option<spdy::SpdyStream>,
+    stdout: Option<spdy::SpdyStream>,
+    stderr: Option<spdy::SpdyStream>,
+    resize: Option<spdy::SpdyStream>,
 }
 
-impl Opened {
-    fn place(&mut self, kind: &str) -> Option<&mut Option<spdy::Stream>> {
+impl RemoteCommandStreams {
+    fn slot_for(&mut self, kind: &str) -> Option<&mut Option<spdy::SpdyStream>> {
         Some(match kind {
             "error" => &mut self.error,
             "stdin" => &mut self.stdin,
@@ -131,7 +133,7 @@ impl Opened {
         })
     }
 
-    fn complete(&self, stdio: Stdio) -> bool {
+    fn is_complete(&self, stdio: RemoteCommandStdio) -> bool {
         self.error.is_some()
             && (self.stdin.is_some() || !stdio.stdin)
             && (self.stdout.is_some() || !stdio.stdout)
@@ -140,8 +142,8 @@ impl Opened {
     }
 }
 
-/// Until the program or the client has ended.
-pub async fn over_spdy<R, W>(reader: R, writer: W, stdio: Stdio, link: Link)
+/// Serves exec or attach over SPDY until the process exits or the client disconnects.
+pub async fn over_spdy<R, W>(reader: R, writer: W, stdio: RemoteCommandStdio, pod_stream: PodStream)
 where
     R: AsyncRead + Unpin + Send,
     W: AsyncWrite + Unpin + Send,
@@ -150,100 +152,110 @@ where
     tokio::pin!(connection);
     let session = async {
         let opening = async {
-            let mut opened = Opened::default();
-            while !opened.complete(stdio) {
+            let mut opened = RemoteCommandStreams::default();
+            while !opened.is_complete(stdio) {
                 let stream = streams.next().await?;
-                let place = opened.place(stream.headers.get("streamtype"))?;
-                *place = Some(stream);
+                let slot = opened.slot_for(stream.headers.get("streamtype"))?;
+                *slot = Some(stream);
             }
             Some(opened)
         };
-        if let Ok(Some(opened)) = tokio::time::timeout(OPEN_LIMIT, opening).await {
-            run(opened, link).await;
+        if let Ok(Some(opened)) = tokio::time::timeout(STREAM_CREATION_TIMEOUT, opening).await {
+            run(opened, pod_stream).await;
         }
     };
-    let over = tokio::select! {
-        over = &mut connection => Some(over),
+    let closed = tokio::select! {
+        closed = &mut connection => Some(closed),
         () = session => None,
     };
-    // A client that hears the end of the connection before it has taken all from its streams loses the rest.
-    let over = match over {
-        None => tokio::time::timeout(CLOSE_LIMIT, connection).await.unwrap_or(Ok(())),
-        Some(over) => over,
+    // Let the client close first: it loses unread stream data if the server closes the connection.
+    let closed = match closed {
+        None => tokio::time::timeout(CLOSE_TIMEOUT, connection).await.unwrap_or(Ok(())),
+        Some(closed) => closed,
     };
-    if let Err(error) = over {
-        tracing::debug!(%error, "a client's SPDY connection ended");
+    if let Err(error) = closed {
+        tracing::debug!(%error, "SPDY connection closed with an error");
     }
 }
 
-async fn run(opened: Opened, link: Link) {
-    let Opened { error, stdin, stdout, stderr, resize } = opened;
-    let (stdin, stdin_to) = stdin.map(|stream| (stream.from, stream.to)).unzip();
-    let (resize, resize_to) = resize.map(|stream| (stream.from, stream.to)).unzip();
-    let Link { input, mut output } = link;
-    let telling = async {
+async fn run(opened: RemoteCommandStreams, pod_stream: PodStream) {
+    let RemoteCommandStreams { error, stdin, stdout, stderr, resize } = opened;
+    let (stdin, stdin_to) = stdin.map(|stream| (stream.receiver, stream.sender)).unzip();
+    let (resize, resize_to) = resize.map(|stream| (stream.receiver, stream.sender)).unzip();
+    let PodStream { input, mut output } = pod_stream;
+    let sending = async {
         loop {
             match output.next().await {
-                Some(Ok(Output::Data(bytes))) => {
+                Some(Ok(PodStreamOutput::Data(bytes))) => {
                     if let Some(stdout) = &stdout {
-                        stdout.to.send(bytes).await?;
+                        stdout.sender.send(bytes).await?;
                     }
                 }
-                Some(Ok(Output::Stderr(bytes))) => {
+                Some(Ok(PodStreamOutput::Stderr(bytes))) => {
                     if let Some(stderr) = &stderr {
-                        stderr.to.send(bytes).await?;
+                        stderr.sender.send(bytes).await?;
                     }
                 }
-                Some(Ok(Output::End)) => {}
-                ended => return Ok::<_, spdy::Gone>(status(ended)),
+                Some(Ok(PodStreamOutput::End)) => {}
+                ended => return Ok::<_, spdy::SpdyConnectionClosed>(exit_status(ended)),
             }
         }
     };
     let status = tokio::select! {
-        told = telling => told,
-        () = listen(input, stdin, resize) => return,
+        result = sending => result,
+        () = forward_input(input, stdin, resize) => return,
     };
     let (Ok(status), Some(error)) = (status, error) else { return };
-    let _ = error.to.send(Bytes::from(status.to_string())).await;
-    let ends = [Some(error.to), stdin_to, resize_to, stdout.map(|stream| stream.to), stderr.map(|stream| stream.to)];
+    let _ = error.sender.send(Bytes::from(status.to_string())).await;
+    let ends = [
+        Some(error.sender),
+        stdin_to,
+        resize_to,
+        stdout.map(|stream| stream.sender),
+        stderr.map(|stream| stream.sender),
+    ];
     for end in ends.into_iter().flatten() {
         end.end().await;
     }
 }
 
-type Events = tokio::sync::mpsc::Receiver<Event>;
+type SpdyEventReceiver = tokio::sync::mpsc::Receiver<SpdyStreamEvent>;
 
-/// Passes input on. Returns when the client resets its stdin, and otherwise never.
-async fn listen(mut input: Inputs, mut stdin: Option<Events>, mut sizes: Option<Events>) {
+/// Forwards stdin and terminal sizes to the pod. Returns only if the client resets its stdin stream.
+async fn forward_input(
+    mut input: PodInputSink,
+    mut stdin: Option<SpdyEventReceiver>,
+    mut sizes: Option<SpdyEventReceiver>,
+) {
     loop {
-        let given = tokio::select! {
+        let sent = tokio::select! {
             event = next(&mut stdin) => match event {
-                Some(Event::Data(bytes)) => give(&mut input, bytes).await,
-                Some(Event::End) => {
+                Some(SpdyStreamEvent::Data(bytes)) => send_stdin(&mut input, bytes).await,
+                Some(SpdyStreamEvent::End) => {
                     stdin = None;
-                    input.send(Input::End).await
+                    input.send(PodStreamInput::End).await
                 }
                 None => return,
             },
             event = next(&mut sizes) => match event {
-                Some(Event::Data(bytes)) => match resize(&bytes) {
+                Some(SpdyStreamEvent::Data(bytes)) => match parse_resize(&bytes) {
                     Some(size) => input.send(size).await,
                     None => Ok(()),
                 },
-                Some(Event::End) | None => {
+                Some(SpdyStreamEvent::End) | None => {
                     sizes = None;
                     Ok(())
                 }
             },
         };
-        if given.is_err() {
-            // The program is ending; how is about to be said.
+        if sent.is_err() {
+            // The process is exiting; wait for the output side to report its status.
             std::future::pending::<()>().await;
         }
     }
 }
 
-async fn next(events: &mut Option<Events>) -> Option<Event> {
+async fn next(events: &mut Option<SpdyEventReceiver>) -> Option<SpdyStreamEvent> {
     match events {
         Some(events) => events.recv().await,
         None => std::future::pending().await,
@@ -255,23 +267,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_word_is_as_kubernetes_puts_it() {
-        assert_eq!(status(Some(Ok(Output::Exit(0))))["status"], "Success");
-        let failed = status(Some(Ok(Output::Exit(3))));
+    fn exit_status_matches_kubernetes() {
+        assert_eq!(exit_status(Some(Ok(PodStreamOutput::Exit(0))))["status"], "Success");
+        let failed = exit_status(Some(Ok(PodStreamOutput::Exit(3))));
         assert_eq!((&failed["status"], &failed["reason"]), (&json!("Failure"), &json!("NonZeroExitCode")));
         assert_eq!(failed["details"]["causes"][0], json!({"reason": "ExitCode", "message": "3"}));
-        assert_eq!(status(None)["status"], "Failure");
-        let broken = status(Some(Err(StreamError::Internal("Docker is down".into()))));
+        assert_eq!(exit_status(None)["status"], "Failure");
+        let broken = exit_status(Some(Err(NodeStreamError::Internal("Docker is down".into()))));
         assert!(broken["message"].as_str().is_some_and(|text| text.contains("Docker is down")), "{broken}");
     }
 
     #[test]
-    fn sizes_are_read_and_nonsense_is_passed_over() {
-        assert_eq!(resize(br#"{"Width":80,"Height":24}"#), Some(Input::Resize { width: 80, height: 24 }));
+    fn resize_messages_are_parsed_and_invalid_ones_ignored() {
+        assert_eq!(
+            parse_resize(br#"{"Width":80,"Height":24}"#),
+            Some(PodStreamInput::Resize { width: 80, height: 24 })
+        );
         for nonsense in
             ["", "{}", "[]", r#"{"Width":80}"#, r#"{"Width":70000,"Height":1}"#, r#"{"Width":-1,"Height":1}"#]
         {
-            assert_eq!(resize(nonsense.as_bytes()), None, "{nonsense}");
+            assert_eq!(parse_resize(nonsense.as_bytes()), None, "{nonsense}");
         }
     }
 }

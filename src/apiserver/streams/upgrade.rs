@@ -1,4 +1,4 @@
-//! How a client asks for another protocol on its connection, and the answer that switches to it.
+//! Negotiates HTTP upgrades to WebSocket or SPDY, and sends the 101 response.
 
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
@@ -16,206 +16,225 @@ use hyper_util::rt::TokioIo;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::authn;
-use crate::limits::Stay;
-use crate::server::Call;
-use crate::status::{Failure, Result};
+use crate::filters::authn;
+use crate::filters::limits::UpgradePermit;
+use crate::response::status::{Result, StatusError};
+use crate::server::RequestContext;
 
-/// One message of a client; what is in it is passed on in parts.
-const MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// Maximum size of one WebSocket message from a client, in bytes.
+const MAX_MESSAGE_BYTES: usize = 1 << 20;
 const READ_BUFFER_BYTES: usize = 32 * 1024;
 
 const SPDY: &str = "SPDY/3.1";
 const SPDY_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
 
-/// A connection that requests came by, as whoever accepted it follows it beyond HTTP. A request without one as an extension
-/// is nobody's.
+/// A request extension that links a request to its client connection, so that the listener can track and close the
+/// connection even after an upgrade.
 #[derive(Clone, Default)]
-pub struct Connection {
-    /// Its client is better off with another master: it is told to open no more requests here.
-    pub dismissed: CancellationToken,
-    /// What still goes on on it.
+pub struct ClientConnectionHandle {
+    /// Cancelled to make the listener send GOAWAY, because the client should move to another master.
+    pub goaway: CancellationToken,
+    /// Tracks the upgraded sessions that still run on the connection.
     pub tasks: TaskTracker,
-    /// Ends those tasks, and closes the connection.
-    pub ended: CancellationToken,
+    /// Cancelled to end the upgraded sessions and close the connection.
+    pub close: CancellationToken,
 }
 
-/// What is spoken for one kind of stream, the best first.
-pub struct Spoken {
+/// The WebSocket and SPDY subprotocols that are supported for one kind of stream, in order of preference.
+pub struct Subprotocols {
     websocket: &'static [&'static str],
     spdy: &'static str,
 }
 
-pub const REMOTE_COMMAND: Spoken =
-    Spoken { websocket: &["v5.channel.k8s.io", "v4.channel.k8s.io"], spdy: "v4.channel.k8s.io" };
-const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
-pub const PORT_FORWARD: Spoken = Spoken { websocket: &[TUNNEL, "v4.channel.k8s.io"], spdy: "portforward.k8s.io" };
+/// The subprotocols for exec and attach.
+pub const REMOTE_COMMAND: Subprotocols =
+    Subprotocols { websocket: &["v5.channel.k8s.io", "v4.channel.k8s.io"], spdy: "v4.channel.k8s.io" };
+const SPDY_TUNNEL_PROTOCOL: &str = "SPDY/3.1+portforward.k8s.io";
+/// The subprotocols for port forwarding.
+pub const PORT_FORWARD: Subprotocols =
+    Subprotocols { websocket: &[SPDY_TUNNEL_PROTOCOL, "v4.channel.k8s.io"], spdy: "portforward.k8s.io" };
 
-/// A connection that speaks what was asked for.
-pub enum Switched {
+/// A client connection after a protocol upgrade.
+pub enum UpgradedConnection {
+    /// A WebSocket that uses a Kubernetes subprotocol.
     WebSocket(WebSocket),
-    /// SPDY inside a WebSocket.
+    /// A WebSocket that tunnels SPDY.
     Tunnel(WebSocket),
-    /// What the answer named: SPDY, or whatever a program behind a proxy speaks.
-    Bytes(TokioIo<Upgraded>),
+    /// A raw byte stream, which carries SPDY or the protocol of a proxied backend.
+    Raw(TokioIo<Upgraded>),
 }
 
-/// What a client asked for, and will get unless something speaks against it.
-pub struct Offer {
-    way: Way,
-    connection: Connection,
-    over: BoxFuture<'static, ()>,
+/// A protocol upgrade that has been negotiated but not yet confirmed with a 101 response.
+pub struct PendingUpgrade {
+    transport: UpgradeTransport,
+    connection: ClientConnectionHandle,
+    cancelled: BoxFuture<'static, ()>,
 }
 
-enum Way {
+enum UpgradeTransport {
     WebSocket(Box<WebSocketUpgrade>),
-    Bytes { switch: OnUpgrade, answer: Response },
+    Raw { on_upgrade: OnUpgrade, response: Response },
 }
 
-impl Offer {
-    /// # Errors
-    /// When the request asks for no other protocol, or for none that is spoken.
-    pub async fn read(call: &Call, mut parts: Parts, spoken: &Spoken) -> Result<Self> {
-        parts.headers = call.headers.clone();
-        let asked = parts.headers.get(header::UPGRADE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        let spdy = asked.eq_ignore_ascii_case(SPDY);
-        if !spdy && !asked.eq_ignore_ascii_case("websocket") {
-            return Err(Failure::bad_request("Upgrade request required: this is spoken over WebSocket or SPDY/3.1"));
-        }
-        let way = if spdy { spoken.spdy(&mut parts)? } else { spoken.websocket(&mut parts).await? };
-        Ok(Self { way, connection: call.connection.clone(), over: call.over() })
-    }
-
-    /// To pass on what a program behind a proxy has answered with 101. `switch` is the client's connection.
-    pub fn passed_on(call: &Call, switch: OnUpgrade, answer: Response) -> Self {
-        Self { way: Way::Bytes { switch, answer }, connection: call.connection.clone(), over: call.over() }
-    }
-
-    /// A WebSocket on which only this server speaks, and its protocol; `None`: the request asks for no other protocol.
-    /// Where none are `spoken` any will do, since what is sent is always the same.
+impl PendingUpgrade {
+    /// Negotiates a WebSocket or SPDY upgrade with one of the supported subprotocols.
     ///
     /// # Errors
-    /// When it asks for another than these.
-    pub async fn one_way(call: &Call, mut parts: Parts, spoken: &[&'static str]) -> Result<Option<(Self, String)>> {
+    /// 400 if the request is not an upgrade, or offers no supported subprotocol.
+    pub async fn negotiate(call: &RequestContext, mut parts: Parts, supported: &Subprotocols) -> Result<Self> {
         parts.headers = call.headers.clone();
-        let asked = parts.headers.get(header::UPGRADE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        if !asked.eq_ignore_ascii_case("websocket") {
+        let requested = parts.headers.get(header::UPGRADE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        let spdy = requested.eq_ignore_ascii_case(SPDY);
+        if !spdy && !requested.eq_ignore_ascii_case("websocket") {
+            return Err(StatusError::bad_request("Upgrade request required: use WebSocket or SPDY/3.1"));
+        }
+        let transport = if spdy { supported.spdy(&mut parts)? } else { supported.websocket(&mut parts).await? };
+        Ok(Self { transport, connection: call.connection.clone(), cancelled: call.cancelled() })
+    }
+
+    /// Creates the upgrade that relays a proxied backend's 101 response to the client.
+    pub fn from_backend(call: &RequestContext, on_upgrade: OnUpgrade, response: Response) -> Self {
+        Self {
+            transport: UpgradeTransport::Raw { on_upgrade, response },
+            connection: call.connection.clone(),
+            cancelled: call.cancelled(),
+        }
+    }
+
+    /// Negotiates a WebSocket on which only the server sends, and returns it with the selected subprotocol. Returns
+    /// `None` if the request is not a WebSocket upgrade. An empty `supported` list accepts any subprotocol.
+    ///
+    /// # Errors
+    /// 400 if the client offers only unsupported subprotocols.
+    pub async fn negotiate_send_only(
+        call: &RequestContext,
+        mut parts: Parts,
+        supported: &[&'static str],
+    ) -> Result<Option<(Self, String)>> {
+        parts.headers = call.headers.clone();
+        let requested = parts.headers.get(header::UPGRADE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        if !requested.eq_ignore_ascii_case("websocket") {
             return Ok(None);
         }
-        let mut offered = listed(&parts.headers, &header::SEC_WEBSOCKET_PROTOCOL);
-        offered.retain(|protocol| !protocol.starts_with(authn::PROTOCOL));
-        let chosen = offered.iter().find(|protocol| spoken.is_empty() || spoken.contains(&protocol.as_str()));
+        let mut offered = offered_protocols(&parts.headers, &header::SEC_WEBSOCKET_PROTOCOL);
+        offered.retain(|protocol| !protocol.starts_with(authn::BEARER_PROTOCOL_PREFIX));
+        let chosen = offered.iter().find(|protocol| supported.is_empty() || supported.contains(&protocol.as_str()));
         if chosen.is_none() && !offered.is_empty() {
-            return Err(not_spoken(spoken));
+            return Err(unsupported_subprotocol(supported));
         }
         let chosen = chosen.cloned();
-        let upgrade = accepted(&mut parts).await?.protocols(chosen.clone());
-        let way = Way::WebSocket(Box::new(upgrade));
-        let offer = Self { way, connection: call.connection.clone(), over: call.over() };
-        Ok(Some((offer, chosen.unwrap_or_default())))
+        let upgrade = websocket_upgrade(&mut parts).await?.protocols(chosen.clone());
+        let transport = UpgradeTransport::WebSocket(Box::new(upgrade));
+        let pending = Self { transport, connection: call.connection.clone(), cancelled: call.cancelled() };
+        Ok(Some((pending, chosen.unwrap_or_default())))
     }
 
-    /// Whether the client names the ports in the query: over SPDY its streams do.
-    pub fn names_ports(&self) -> bool {
-        matches!(&self.way, Way::WebSocket(upgrade) if upgrade.selected_protocol().is_some_and(|name| name != TUNNEL))
+    /// Returns whether the forwarded ports must be given in the query. Over SPDY, the stream headers name them instead.
+    pub fn needs_ports_in_query(&self) -> bool {
+        matches!(&self.transport, UpgradeTransport::WebSocket(upgrade) if upgrade.selected_protocol().is_some_and(|name| name != SPDY_TUNNEL_PROTOCOL))
     }
 
-    /// Answers 101, and runs the session on the connection until it, the connection, whoever asked or this server ends.
-    pub fn switch<F, S>(self, session: S) -> Response
+    /// Returns the 101 response and runs `session` on the upgraded connection. The session is cancelled when the
+    /// connection closes, the token expires or the server shuts down.
+    pub fn accept<F, S>(self, session: S) -> Response
     where
-        S: FnOnce(Switched) -> F + Send + 'static,
+        S: FnOnce(UpgradedConnection) -> F + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
-        let stay = Stay::default();
-        let held = (stay.clone(), self.connection.tasks.token());
-        let (ended, over) = (self.connection.ended, self.over);
-        let run = move |switched: Switched| async move {
-            let _held = held;
+        let permit = UpgradePermit::default();
+        let guards = (permit.clone(), self.connection.tasks.token());
+        let (ended, cancelled) = (self.connection.close, self.cancelled);
+        let run = move |upgraded: UpgradedConnection| async move {
+            let _held = guards;
             tokio::select! {
-                outcome = AssertUnwindSafe(session(switched)).catch_unwind() => {
+                outcome = AssertUnwindSafe(session(upgraded)).catch_unwind() => {
                     if outcome.is_err() {
                         crate::record_panic("upgraded connection");
                     }
                 }
                 () = ended.cancelled() => {}
-                () = over => {}
+                () = cancelled => {}
             }
         };
-        let mut response = match self.way {
-            Way::WebSocket(upgrade) => {
-                let tunnel = upgrade.selected_protocol().is_some_and(|protocol| protocol == TUNNEL);
+        let mut response = match self.transport {
+            UpgradeTransport::WebSocket(upgrade) => {
+                let tunnel = upgrade.selected_protocol().is_some_and(|protocol| protocol == SPDY_TUNNEL_PROTOCOL);
                 (*upgrade)
-                    .max_message_size(MESSAGE_BYTES_MAX)
-                    .max_frame_size(MESSAGE_BYTES_MAX)
+                    .max_message_size(MAX_MESSAGE_BYTES)
+                    .max_frame_size(MAX_MESSAGE_BYTES)
                     .read_buffer_size(READ_BUFFER_BYTES)
                     .on_upgrade(move |socket| {
-                        run(if tunnel { Switched::Tunnel(socket) } else { Switched::WebSocket(socket) })
+                        run(if tunnel {
+                            UpgradedConnection::Tunnel(socket)
+                        } else {
+                            UpgradedConnection::WebSocket(socket)
+                        })
                     })
             }
-            Way::Bytes { switch, answer } => {
+            UpgradeTransport::Raw { on_upgrade, response: answer } => {
                 tokio::spawn(async move {
-                    match switch.await {
-                        Ok(upgraded) => run(Switched::Bytes(TokioIo::new(upgraded))).await,
-                        Err(error) => tracing::debug!(%error, "a client did not go on after 101"),
+                    match on_upgrade.await {
+                        Ok(upgraded) => run(UpgradedConnection::Raw(TokioIo::new(upgraded))).await,
+                        Err(error) => tracing::debug!(%error, "connection upgrade failed"),
                     }
                 });
                 answer
             }
         };
-        response.extensions_mut().insert(stay);
+        response.extensions_mut().insert(permit);
         response
     }
 }
 
-impl Spoken {
-    async fn websocket(&self, parts: &mut Parts) -> Result<Way> {
-        // Only what is spoken is ever sent back: a client may put its bearer token beside it.
-        let upgrade = accepted(parts).await?.protocols(self.websocket.iter().copied());
+impl Subprotocols {
+    async fn websocket(&self, parts: &mut Parts) -> Result<UpgradeTransport> {
+        // Echo only a supported subprotocol, because the client's list may also contain its bearer token.
+        let upgrade = websocket_upgrade(parts).await?.protocols(self.websocket.iter().copied());
         if upgrade.selected_protocol().is_none() {
-            return Err(not_spoken(self.websocket));
+            return Err(unsupported_subprotocol(self.websocket));
         }
-        Ok(Way::WebSocket(Box::new(upgrade)))
+        Ok(UpgradeTransport::WebSocket(Box::new(upgrade)))
     }
 
-    fn spdy(&self, parts: &mut Parts) -> Result<Way> {
-        let offered = listed(&parts.headers, &SPDY_PROTOCOL);
+    fn spdy(&self, parts: &mut Parts) -> Result<UpgradeTransport> {
+        let offered = offered_protocols(&parts.headers, &SPDY_PROTOCOL);
         if !offered.iter().any(|protocol| protocol == self.spdy) {
-            return Err(Failure::bad_request(format!(
+            return Err(StatusError::bad_request(format!(
                 "unable to upgrade: unable to negotiate protocol: client supports [{}], server accepts [{}]",
                 offered.join(" "),
                 self.spdy
             )));
         }
-        Ok(Way::Bytes { switch: switch(parts)?, answer: switching(self.spdy) })
+        Ok(UpgradeTransport::Raw { on_upgrade: take_on_upgrade(parts)?, response: spdy_upgrade_response(self.spdy) })
     }
 }
 
-/// The connection of a request, for what follows its answer.
+/// Takes the handle that yields the raw connection after the 101 response.
 ///
 /// # Errors
-/// When others share it.
-pub fn switch(parts: &mut Parts) -> Result<OnUpgrade> {
-    let switch = parts.extensions.remove::<OnUpgrade>();
-    switch.ok_or_else(|| Failure::bad_request("unable to upgrade: the connection is not HTTP/1.1"))
+/// 400 if the connection is not HTTP/1.1, and so cannot be upgraded.
+pub fn take_on_upgrade(parts: &mut Parts) -> Result<OnUpgrade> {
+    let on_upgrade = parts.extensions.remove::<OnUpgrade>();
+    on_upgrade.ok_or_else(|| StatusError::bad_request("unable to upgrade: the connection is not HTTP/1.1"))
 }
 
-async fn accepted(parts: &mut Parts) -> Result<WebSocketUpgrade> {
+async fn websocket_upgrade(parts: &mut Parts) -> Result<WebSocketUpgrade> {
     let upgrade = WebSocketUpgrade::from_request_parts(parts, &()).await;
-    upgrade.map_err(|rejection| Failure::bad_request(rejection.body_text()))
+    upgrade.map_err(|rejection| StatusError::bad_request(rejection.body_text()))
 }
 
-fn not_spoken(spoken: &[&str]) -> Failure {
-    let spoken = spoken.join(", ");
-    Failure::bad_request(format!("unable to negotiate a subprotocol: this server speaks {spoken}"))
+fn unsupported_subprotocol(supported: &[&str]) -> StatusError {
+    let supported = supported.join(", ");
+    StatusError::bad_request(format!("unable to negotiate a subprotocol: this server supports {supported}"))
 }
 
-/// The protocols that a client offers: one header for each, or several in one.
-fn listed(headers: &HeaderMap, name: &HeaderName) -> Vec<String> {
+/// Returns the protocols that a client offers, in repeated headers or as a comma-separated list.
+fn offered_protocols(headers: &HeaderMap, name: &HeaderName) -> Vec<String> {
     let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).map(|protocol| protocol.trim().to_owned()).collect()
 }
 
-fn switching(protocol: &'static str) -> Response {
+fn spdy_upgrade_response(protocol: &'static str) -> Response {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let headers = response.headers_mut();

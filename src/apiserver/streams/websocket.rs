@@ -1,4 +1,5 @@
-//! Messages of `v4.channel.k8s.io` and `v5.channel.k8s.io`: the first byte is a channel. And the end of a WebSocket.
+//! The framing of `v4.channel.k8s.io` and `v5.channel.k8s.io`, where the first byte of a message is its channel, and
+//! the WebSocket close handshake.
 
 use std::time::Duration;
 
@@ -7,26 +8,31 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt, StreamExt};
 
-pub type ToClient = SplitSink<WebSocket, Message>;
-pub type FromClient = SplitStream<WebSocket>;
+/// The sending half of a client's WebSocket.
+pub type WebSocketSender = SplitSink<WebSocket, Message>;
+/// The receiving half of a client's WebSocket.
+pub type WebSocketReceiver = SplitStream<WebSocket>;
 
-/// How often the client hears something. Go's clients give a connection up on which no pong came for a minute, and the one that
-/// answers their pings waits while the pod takes no input; and only writing shows that a client is gone.
-pub const PONG_EVERY: Duration = Duration::from_secs(10);
-/// How long a client has to take the end.
-const CLOSE_LIMIT: Duration = Duration::from_secs(5);
-/// With this in the first byte, the second is the channel that ends. Only v5 has it.
+/// The interval between unsolicited pongs. Go clients drop a connection after a minute without a pong, and their pings
+/// are not read while the pod accepts no input. Writing is also the only way to detect that a client is gone.
+pub const PONG_INTERVAL: Duration = Duration::from_secs(10);
+/// Time limit for the client to complete the WebSocket close handshake.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The first byte of a v5 message that half-closes the channel given in the second byte.
 const HALF_CLOSE: u8 = 255;
 
+/// A message that a client sent on one channel of a WebSocket.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Said {
+pub enum WebSocketChannelMessage {
+    /// Data on the given channel.
     Data(u8, Bytes),
+    /// The client half-closed the given channel.
     End(u8),
 }
 
-/// What a client's message says; `None`: nothing.
-pub fn said(message: Message) -> Option<Said> {
-    // Some clients in browsers send text for text.
+/// Parses a client's WebSocket message. Returns `None` for a control message or an empty one.
+pub fn parse_message(message: Message) -> Option<WebSocketChannelMessage> {
+    // Some browser clients send text messages instead of binary ones.
     let mut bytes = match message {
         Message::Binary(bytes) => bytes,
         Message::Text(text) => Bytes::from(text),
@@ -35,27 +41,28 @@ pub fn said(message: Message) -> Option<Said> {
     let channel = *bytes.first()?;
     let bytes = bytes.split_off(1);
     if channel == HALF_CLOSE {
-        return bytes.first().map(|channel| Said::End(*channel));
+        return bytes.first().map(|channel| WebSocketChannelMessage::End(*channel));
     }
-    Some(Said::Data(channel, bytes))
+    Some(WebSocketChannelMessage::Data(channel, bytes))
 }
 
-pub fn message(channel: u8, bytes: &[u8]) -> Message {
+/// Builds a binary WebSocket message for a channel.
+pub fn channel_message(channel: u8, bytes: &[u8]) -> Message {
     let mut message = BytesMut::with_capacity(1 + bytes.len());
     message.put_u8(channel);
     message.extend_from_slice(bytes);
     Message::Binary(message.freeze())
 }
 
-/// Says that this was all, and waits for the client to say the same.
-pub async fn close(mut to: ToClient, mut from: FromClient) {
+/// Sends a normal close frame and waits, with a timeout, for the client to close as well.
+pub async fn close(mut to: WebSocketSender, mut from: WebSocketReceiver) {
     let end = CloseFrame { code: close_code::NORMAL, reason: "".into() };
     let closing = async {
         if to.send(Message::Close(Some(end))).await.is_ok() {
             while let Some(Ok(_)) = from.next().await {}
         }
     };
-    let _ = tokio::time::timeout(CLOSE_LIMIT, closing).await;
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, closing).await;
 }
 
 #[cfg(test)]
@@ -64,13 +71,13 @@ mod tests {
 
     #[test]
     fn the_first_byte_is_the_channel() {
-        let binary = |bytes: &'static [u8]| said(Message::Binary(Bytes::from_static(bytes)));
-        assert_eq!(binary(&[0, 1, 2]), Some(Said::Data(0, Bytes::from_static(&[1, 2]))));
-        assert_eq!(binary(&[4]), Some(Said::Data(4, Bytes::new())));
-        assert_eq!(binary(&[255, 0]), Some(Said::End(0)));
+        let binary = |bytes: &'static [u8]| parse_message(Message::Binary(Bytes::from_static(bytes)));
+        assert_eq!(binary(&[0, 1, 2]), Some(WebSocketChannelMessage::Data(0, Bytes::from_static(&[1, 2]))));
+        assert_eq!(binary(&[4]), Some(WebSocketChannelMessage::Data(4, Bytes::new())));
+        assert_eq!(binary(&[255, 0]), Some(WebSocketChannelMessage::End(0)));
         assert_eq!(binary(&[255]), None);
         assert_eq!(binary(&[]), None);
-        assert_eq!(said(Message::Ping(Bytes::from_static(b"\0a"))), None);
-        assert_eq!(message(1, b"ab"), Message::Binary(Bytes::from_static(b"\x01ab")));
+        assert_eq!(parse_message(Message::Ping(Bytes::from_static(b"\0a"))), None);
+        assert_eq!(channel_message(1, b"ab"), Message::Binary(Bytes::from_static(b"\x01ab")));
     }
 }

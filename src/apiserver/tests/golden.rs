@@ -1,6 +1,6 @@
-//! Protobuf bodies that real clients sent, against the JSON they stand for (`tests/golden/requests`).
+//! Decodes protobuf bodies recorded from real clients and compares them with their JSON (`tests/golden/requests`).
 //!
-//! `UPDATE_GOLDEN=1` writes the JSON of new recordings; look at it before you keep it.
+//! `UPDATE_GOLDEN=1` writes the JSON for new recordings. Review it before you commit it.
 
 use std::path::Path;
 
@@ -16,7 +16,8 @@ fn recorded_bodies_become_their_json() {
     assert!(bodies.len() >= 10, "{} recordings", bodies.len());
     for path in bodies {
         let body = std::fs::read(&path).expect("readable");
-        let got = apiserver::protobuf::decode(&body).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+        let got =
+            apiserver::codec::protobuf::decode(&body).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         let text = serde_json::to_string_pretty(&got).expect("a value") + "\n";
         let json = path.with_extension("json");
         if std::env::var_os("UPDATE_GOLDEN").is_some() {

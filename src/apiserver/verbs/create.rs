@@ -1,83 +1,100 @@
-//! POST: a new object.
+//! The create verb (POST).
 
 use axum::body::Body;
 use axum::response::Response;
 use http::StatusCode;
 use objects::meta;
 use serde_json::Value;
-use state::{Expect, Op, Put, Refusal, State};
+use state::{ApplyError, CommandOp, Precondition, PutOp, State};
 
-use crate::body;
-use crate::query::{Sent, WriteOptions};
-use crate::reply::{Reply, Written};
-use crate::server::Call;
-use crate::status::{Failure, Result};
-use crate::write::{self, ATTEMPTS_MAX, Writer};
+use crate::request::body;
+use crate::request::query::{WriteOptions, WriteVerb};
+use crate::response::object::{ObjectResponder, WriteResult};
+use crate::response::status::{Result, StatusError};
+use crate::server::RequestContext;
+use crate::verbs::write::{self, MAX_ATTEMPTS, RequestFieldManager};
 
-/// A generated name that is taken is drawn again this often.
-const GENERATE_ATTEMPTS_MAX: usize = 8;
+/// Maximum number of attempts to find a free name for an object with `generateName`.
+const MAX_GENERATE_NAME_ATTEMPTS: usize = 8;
 
-pub async fn create(call: &Call, body: Body) -> Result<Response> {
-    let reply = Reply::new(call)?;
-    let options = WriteOptions::parse(&call.query, &call.headers, Sent::Create)?;
+/// Creates an object from the request body.
+///
+/// # Errors
+/// Fails if the body is invalid, admission rejects it, the name exists, or the write fails.
+pub async fn create(call: &RequestContext, body: Body) -> Result<Response> {
+    let responder = ObjectResponder::new(call)?;
+    let options = WriteOptions::parse(&call.query, &call.headers, WriteVerb::Create)?;
     let bytes = body::read(call, body).await?;
     let parsed = body::decode(&call.headers, &bytes)?;
     let object = write::decode(call, parsed.value, &parsed.duplicates, &options)?;
-    let writer = Writer { manager: &options.manager, subresource: "", applies: false };
-    reply.written(store(call, object, &writer, &options).await?)
+    let field_manager = RequestFieldManager { manager: &options.manager, subresource: "", is_apply: false };
+    responder.write_result(create_object(call, object, &field_manager, &options).await?)
 }
 
-/// Admits and stores a decoded object; also what an apply does to an absent name, and PUT with some kinds.
-pub async fn store(call: &Call, decoded: Value, writer: &Writer<'_>, options: &WriteOptions) -> Result<Written> {
+/// Admits and stores a decoded new object. Also used when an apply, or a PUT of some kinds, names an object that does
+/// not exist.
+///
+/// # Errors
+/// Fails if admission or validation rejects the object, the name exists, or the write fails.
+pub async fn create_object(
+    call: &RequestContext,
+    decoded: Value,
+    field_manager: &RequestFieldManager<'_>,
+    options: &WriteOptions,
+) -> Result<WriteResult> {
     let base = meta::text(&decoded, &["metadata", "generateName"]).to_owned();
     let generated = meta::name(&decoded).is_empty() && !base.is_empty();
     if !matches!(meta::resource_version(&decoded), "" | "0") {
-        return Err(Failure::bad_request("resourceVersion should not be set on objects to be created"));
+        return Err(StatusError::bad_request("resourceVersion should not be set on objects to be created"));
     }
-    let attempts = if generated { GENERATE_ATTEMPTS_MAX } else { ATTEMPTS_MAX };
+    let attempts = if generated { MAX_GENERATE_NAME_ATTEMPTS } else { MAX_ATTEMPTS };
     let mut attempt = 0;
-    // The local root may be behind: only what a fresh one refuses is refused.
+    // The local state may be stale, so a 403 or 404 is checked again after a linearizable read.
     let mut fresh = false;
     loop {
         attempt += 1;
         let mut cx = call.server.context();
         let mut object = decoded.clone();
         if generated {
-            meta::generate_name(&mut object, cx.draw());
+            meta::generate_name(&mut object, cx.next_random());
         }
         let name = meta::name(&object).to_owned();
-        let root = write::root(call, fresh).await?;
-        match write::admit_create(call, &mut object, writer, &mut cx, &root) {
-            Err(failure) if !fresh && matches!(failure.code, 403 | 404) => {
+        let state = write::read_state(call, fresh).await?;
+        match write::admit_create(call, &mut object, field_manager, &mut cx, &state) {
+            Err(error) if !fresh && matches!(error.code, 403 | 404) => {
                 fresh = true;
                 continue;
             }
             admitted => admitted?,
         }
-        let put = write::put(call.kind, &object)?;
+        let put = write::encode_put(call.kind, &object)?;
         if options.dry_run {
-            precheck(call, &put, &root)?;
-            return Ok(Written { status: StatusCode::CREATED, json: object.to_string().into_bytes() });
+            check_dry_run(call, &put, &state)?;
+            return Ok(WriteResult { status: StatusCode::CREATED, json: object.to_string().into_bytes() });
         }
         let key = put.key.clone();
-        let outcome = write::propose(call, &cx, vec![Expect::absent(key)], vec![Op::put(put.clone())]).await?;
-        match outcome.refusal {
+        let outcome =
+            write::propose(call, &cx, vec![Precondition::absent(key)], vec![CommandOp::put(put.clone())]).await?;
+        match outcome.rejection {
             None => {
                 let revision = outcome.revisions.first().copied().unwrap_or(outcome.revision);
-                return Ok(Written { status: StatusCode::CREATED, json: write::stored(put, revision).json() });
+                return Ok(WriteResult {
+                    status: StatusCode::CREATED,
+                    json: write::stored_record(put, revision).json(),
+                });
             }
-            // Another one drew the same name; or took the address that admission chose: choose again.
-            Some(Refusal::AlreadyExists(_)) if generated && attempt < attempts => {}
-            Some(Refusal::Claimed(_)) if attempt < attempts => {}
-            Some(refusal) => return Err(write::refused(call, &name, refusal)),
+            // Retry if the generated name, or the address that admission allocated, was taken concurrently.
+            Some(ApplyError::AlreadyExists(_)) if generated && attempt < attempts => {}
+            Some(ApplyError::AlreadyAllocated(_)) if attempt < attempts => {}
+            Some(rejection) => return Err(write::rejection_error(call, &name, rejection)),
         }
     }
 }
 
-/// What `apply` would refuse, for a dry run.
-fn precheck(call: &Call, put: &Put, root: &State) -> Result<()> {
-    if root.get(&put.key).is_some() {
-        return Err(Failure::already_exists(call.kind, &put.key.name));
+/// Runs the name and quota checks of the state machine, for a dry run.
+fn check_dry_run(call: &RequestContext, put: &PutOp, state: &State) -> Result<()> {
+    if state.get(&put.key).is_some() {
+        return Err(StatusError::already_exists(call.kind, &put.key.name));
     }
-    write::within_quota(call, put, root)
+    write::check_quota(call, put, state)
 }

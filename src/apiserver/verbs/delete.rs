@@ -1,67 +1,75 @@
-//! DELETE of one object: removed at once, or marked and left to a kubelet, a controller or whoever owns a finalizer.
+//! The delete verb. An object is either removed at once, or marked with a `deletionTimestamp` until its kubelet and
+//! finalizers are done.
 
 use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
-use control::admission::Operation;
+use control::admission::AdmissionOperation;
 use control::eviction;
 use http::StatusCode;
-use objects::{FieldError, Kind, Reason, meta};
+use objects::{FieldError, FieldErrorType, Kind, meta};
 use serde_json::{Value, json};
-use state::{Expect, Key, Op, Record, Refusal};
+use state::{ApplyError, CommandOp, Key, Precondition, Record};
 
-use crate::body;
-use crate::query::{self, Query};
-use crate::reply::Reply;
-use crate::server::Call;
-use crate::status::{self, Failure, Result};
+use crate::request::body;
+use crate::request::query::{self, QueryParams};
+use crate::response::object::ObjectResponder;
+use crate::response::status::{self, Result, StatusError};
+use crate::server::RequestContext;
+use crate::verbs::write::{self, MAX_ATTEMPTS};
 use crate::workers::record_bytes;
-use crate::write::{self, ATTEMPTS_MAX};
 
-/// Waits for dependents with `blockOwnerDeletion`.
-const FOREGROUND: &str = "foregroundDeletion";
-/// Lets dependents go before the owner does.
-const ORPHAN: &str = "orphan";
-/// All pods of a node may be evicted at once and share a budget, which takes one after the other.
-const EVICTION_ATTEMPTS_MAX: usize = 200;
-/// When a budget that is being written by others may be asked again.
-const BUDGET_BUSY_S: u32 = 10;
-/// `terminationGracePeriodSeconds` of a pod that says nothing.
-const GRACE_DEFAULT_S: i64 = 30;
+/// The finalizer that keeps an owner until its dependents with `blockOwnerDeletion` are deleted.
+const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
+/// The finalizer that keeps an owner until its dependents have been orphaned.
+const ORPHAN_FINALIZER: &str = "orphan";
+/// Maximum number of attempts for an eviction. It is high because all pods of a node may be evicted at once and
+/// conflict on one PodDisruptionBudget.
+const MAX_EVICTION_ATTEMPTS: usize = 200;
+/// The `Retry-After` value for an eviction whose PodDisruptionBudget is still being processed, in seconds.
+const BUDGET_RETRY_AFTER_SECONDS: u32 = 10;
+/// The grace period of a pod without `terminationGracePeriodSeconds`, in seconds.
+const DEFAULT_GRACE_PERIOD_SECONDS: i64 = 30;
 
-/// What a DELETE asks for, from its body or its query.
+/// The options of a delete request, from its body or its query, as in Kubernetes' `DeleteOptions`.
 #[derive(Clone, Debug, Default)]
 pub struct DeleteOptions {
+    /// Whether the deletion is only checked and not persisted.
     pub dry_run: bool,
-    /// It is an eviction: disruption budgets have their say.
-    pub evicts: bool,
+    /// Whether the deletion is an eviction, which must respect PodDisruptionBudgets.
+    pub is_eviction: bool,
     grace_seconds: Option<i64>,
-    policy: Option<Policy>,
+    policy: Option<DeletionPropagation>,
     uid: String,
     resource_version: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Policy {
+enum DeletionPropagation {
     Background,
     Foreground,
     Orphan,
 }
 
 impl DeleteOptions {
-    /// A body wins over the query.
-    pub fn parse(query: &Query, body: Option<&Value>) -> Result<Self> {
+    /// Parses delete options. Values in the body take precedence over the query.
+    ///
+    /// # Errors
+    /// 400 for a body of the wrong kind, 422 for an invalid option.
+    pub fn parse(query: &QueryParams, body: Option<&Value>) -> Result<Self> {
         let Some(body) = body else { return Self::from_query(query) };
         let kind = meta::text(body, &["kind"]);
         if !matches!(kind, "" | "DeleteOptions") {
-            return Err(Failure::bad_request(format!("expected a body of kind DeleteOptions, got {kind:?}")));
+            return Err(StatusError::bad_request(format!("expected a body of kind DeleteOptions, got {kind:?}")));
         }
         let dry_run = meta::list(body, &["dryRun"]).iter().map(|value| value.as_str().unwrap_or("?"));
         Ok(Self {
-            dry_run: query::dry_run(dry_run)? || query::dry_run(query.all("dryRun"))?,
-            grace_seconds: grace(meta::int(body, &["gracePeriodSeconds"]).or(query.number("gracePeriodSeconds")?))?,
-            policy: policy(
+            dry_run: query::parse_dry_run(dry_run)? || query::parse_dry_run(query.all("dryRun"))?,
+            grace_seconds: validate_grace_period(
+                meta::int(body, &["gracePeriodSeconds"]).or(query.number("gracePeriodSeconds")?),
+            )?,
+            policy: parse_propagation(
                 match meta::text(body, &["propagationPolicy"]) {
                     "" => query.get("propagationPolicy"),
                     text => text,
@@ -70,15 +78,15 @@ impl DeleteOptions {
             )?,
             uid: meta::text(body, &["preconditions", "uid"]).to_owned(),
             resource_version: meta::text(body, &["preconditions", "resourceVersion"]).to_owned(),
-            evicts: false,
+            is_eviction: false,
         })
     }
 
-    fn from_query(query: &Query) -> Result<Self> {
+    fn from_query(query: &QueryParams) -> Result<Self> {
         Ok(Self {
-            dry_run: query::dry_run(query.all("dryRun"))?,
-            grace_seconds: grace(query.number("gracePeriodSeconds")?)?,
-            policy: policy(
+            dry_run: query::parse_dry_run(query.all("dryRun"))?,
+            grace_seconds: validate_grace_period(query.number("gracePeriodSeconds")?)?,
+            policy: parse_propagation(
                 query.get("propagationPolicy"),
                 query.has("orphanDependents").then(|| query.flag("orphanDependents")),
             )?,
@@ -87,150 +95,164 @@ impl DeleteOptions {
     }
 }
 
-fn grace(seconds: Option<i64>) -> Result<Option<i64>> {
+fn validate_grace_period(seconds: Option<i64>) -> Result<Option<i64>> {
     match seconds {
         Some(seconds) if seconds < 0 => {
-            let error = FieldError::new("gracePeriodSeconds", Reason::Invalid, "must be greater than or equal to 0");
-            Err(Failure::invalid_options("DeleteOptions", &[error.with_value(seconds.into())]))
+            let error =
+                FieldError::new("gracePeriodSeconds", FieldErrorType::Invalid, "must be greater than or equal to 0");
+            Err(StatusError::invalid_options("DeleteOptions", &[error.with_value(seconds.into())]))
         }
         seconds => Ok(seconds),
     }
 }
 
-fn policy(text: &str, orphan: Option<bool>) -> Result<Option<Policy>> {
+fn parse_propagation(text: &str, orphan: Option<bool>) -> Result<Option<DeletionPropagation>> {
     let named = match text {
         "" => None,
-        "Background" => Some(Policy::Background),
-        "Foreground" => Some(Policy::Foreground),
-        "Orphan" => Some(Policy::Orphan),
+        "Background" => Some(DeletionPropagation::Background),
+        "Foreground" => Some(DeletionPropagation::Foreground),
+        "Orphan" => Some(DeletionPropagation::Orphan),
         other => {
             let message = "supported values: \"Foreground\", \"Background\", \"Orphan\"";
-            let error = FieldError::new("propagationPolicy", Reason::NotSupported, message).with_value(other.into());
-            return Err(Failure::invalid_options("DeleteOptions", &[error]));
+            let error =
+                FieldError::new("propagationPolicy", FieldErrorType::NotSupported, message).with_value(other.into());
+            return Err(StatusError::invalid_options("DeleteOptions", &[error]));
         }
     };
     match (named, orphan) {
         (Some(_), Some(_)) => {
             let message = "orphanDependents and deletionPropagation cannot be both set";
-            let error = FieldError::new("propagationPolicy", Reason::Invalid, message).with_value(text.into());
-            Err(Failure::invalid_options("DeleteOptions", &[error]))
+            let error = FieldError::new("propagationPolicy", FieldErrorType::Invalid, message).with_value(text.into());
+            Err(StatusError::invalid_options("DeleteOptions", &[error]))
         }
-        (None, Some(true)) => Ok(Some(Policy::Orphan)),
-        (None, Some(false)) => Ok(Some(Policy::Background)),
+        (None, Some(true)) => Ok(Some(DeletionPropagation::Orphan)),
+        (None, Some(false)) => Ok(Some(DeletionPropagation::Background)),
         (named, None) => Ok(named),
     }
 }
 
-pub async fn delete(call: &Call, body: Body) -> Result<Response> {
-    let reply = Reply::new(call)?;
+/// Deletes the named object. Responds with a `Status` if it was removed, or with the object if it is terminating.
+///
+/// # Errors
+/// Fails for invalid options, a missing object, a failed precondition, or a rejection by admission.
+pub async fn delete(call: &RequestContext, body: Body) -> Result<Response> {
+    let responder = ObjectResponder::new(call)?;
     let bytes = body::read(call, body).await?;
-    let options = DeleteOptions::parse(&call.query, body::optional(&call.headers, &bytes)?.as_ref())?;
-    match remove(call, &call.key(), &options).await? {
-        Removal::Gone { uid } => reply.status(StatusCode::OK, &status::success(call.kind, &call.resource.name, &uid)),
-        Removal::Marked { object } => reply.object(object.to_string().into_bytes()),
+    let options = DeleteOptions::parse(&call.query, body::decode_optional(&call.headers, &bytes)?.as_ref())?;
+    match delete_object(call, &call.key(), &options).await? {
+        DeleteOutcome::Removed { uid } => {
+            responder.status(StatusCode::OK, &status::success(call.kind, &call.resource.name, &uid))
+        }
+        DeleteOutcome::Terminating { object } => responder.object(object.to_string().into_bytes()),
     }
 }
 
-/// What a deletion did.
-pub enum Removal {
-    Gone {
-        uid: String,
-    },
-    /// It is being deleted, or was already.
-    Marked {
-        object: Value,
-    },
+/// The result of a successful delete request.
+pub enum DeleteOutcome {
+    /// The object with this UID was removed from the store.
+    Removed { uid: String },
+    /// The object has a `deletionTimestamp`, set by this request or an earlier one.
+    Terminating { object: Value },
 }
 
-/// Deletes one object; on a lost race it looks again.
-pub async fn remove(call: &Call, key: &Key, options: &DeleteOptions) -> Result<Removal> {
-    // What a budget allows is known of the newest state only.
-    let mut fresh = options.evicts;
-    let attempts = if options.evicts { EVICTION_ATTEMPTS_MAX } else { ATTEMPTS_MAX };
+/// Deletes one object, and retries after a conflicting write.
+///
+/// # Errors
+/// Fails for a missing object, a failed precondition, a blocked eviction, or too many conflicts.
+pub async fn delete_object(call: &RequestContext, key: &Key, options: &DeleteOptions) -> Result<DeleteOutcome> {
+    // An eviction needs the most recent state of the PodDisruptionBudget.
+    let mut fresh = options.is_eviction;
+    let attempts = if options.is_eviction { MAX_EVICTION_ATTEMPTS } else { MAX_ATTEMPTS };
     let mut attempt = 0;
     loop {
         attempt += 1;
-        let root = write::root(call, fresh).await?;
-        let failure = match root.get(key) {
-            None => Failure::not_found(call.kind, &key.name),
-            Some(record) => match step(call, key, &root, record, options).await {
+        let state = write::read_state(call, fresh).await?;
+        let error = match state.get(key) {
+            None => StatusError::not_found(call.kind, &key.name),
+            Some(record) => match try_delete(call, key, &state, record, options).await {
                 Ok(Some(removal)) => return Ok(removal),
-                Ok(None) => Failure::modified(call.kind, &key.name),
-                Err(failure) if !fresh && matches!(failure.code, 404 | 409) => failure,
-                Err(failure) => return Err(failure),
+                Ok(None) => StatusError::modified(call.kind, &key.name),
+                Err(error) if !fresh && matches!(error.code, 404 | 409) => error,
+                Err(error) => return Err(error),
             },
         };
-        if fresh && (failure.code == 404 || attempt >= attempts) {
-            return Err(failure);
+        if fresh && (error.code == 404 || attempt >= attempts) {
+            return Err(error);
         }
         fresh = true;
     }
 }
 
-/// One attempt on one version; `None` when another write came between.
-async fn step(
-    call: &Call,
+/// Tries to delete one version of an object. Returns `None` if a concurrent write changed it.
+async fn try_delete(
+    call: &RequestContext,
     key: &Key,
-    root: &state::State,
+    state: &state::State,
     record: &Arc<Record>,
     options: &DeleteOptions,
-) -> Result<Option<Removal>> {
+) -> Result<Option<DeleteOutcome>> {
     check_preconditions(call.kind, key, record, options)?;
     call.work.reserve(record_bytes(record)).await?;
-    let old = control::record::parse(&*call.opened(record)?);
+    let old = control::object::record::parse(&*call.decrypt(record)?);
     let mut cx = call.server.context();
-    let mut judged = old.clone();
-    write::permit(call, Operation::Delete, &mut judged, Some(&old), &mut cx, root)?;
-    let next = plan(call.kind, &old, options, cx.now);
+    let mut admitted = old.clone();
+    write::validating_admission(call, AdmissionOperation::Delete, &mut admitted, Some(&old), &mut cx, state)?;
+    let next = plan_deletion(call.kind, &old, options, cx.now);
     let (op, removal) = match next {
-        Next::Nothing => return Ok(Some(Removal::Marked { object: old })),
-        Next::Remove => (Op::delete(key.clone()), Removal::Gone { uid: record.header.uid.clone() }),
-        Next::Mark(mut object) => {
-            if options.evicts {
-                eviction::note_target(&mut object, &cx);
+        DeleteAction::Nothing => return Ok(Some(DeleteOutcome::Terminating { object: old })),
+        DeleteAction::Remove => {
+            (CommandOp::delete(key.clone()), DeleteOutcome::Removed { uid: record.header.uid.clone() })
+        }
+        DeleteAction::MarkTerminating(mut object) => {
+            if options.is_eviction {
+                eviction::set_disruption_target(&mut object, &cx);
             }
-            (Op::put(write::put(call.kind, &object)?), Removal::Marked { object })
+            (CommandOp::put(write::encode_put(call.kind, &object)?), DeleteOutcome::Terminating { object })
         }
     };
-    let charged = if options.evicts { eviction::charge(root, key, record, &cx).map_err(kept)? } else { None };
+    let charged = if options.is_eviction {
+        eviction::decrement_budget(state, key, record, &cx).map_err(eviction_error)?
+    } else {
+        None
+    };
     if options.dry_run {
         return Ok(Some(removal));
     }
-    let mut command = control::emit::command(vec![Expect::revision(key.clone(), record.revision)], op);
-    // The pod goes and its budget is charged, or neither.
-    command = control::emit::told(command, charged);
-    let outcome = write::propose(call, &cx, command.expects, command.ops).await?;
-    Ok(match (outcome.refusal, removal) {
-        (None, Removal::Marked { mut object }) => {
+    let mut command = control::object::emit::command(vec![Precondition::revision(key.clone(), record.revision)], op);
+    // The pod's deletion and the update of its PodDisruptionBudget are one atomic command.
+    command = control::object::emit::combine(command, charged);
+    let outcome = write::propose(call, &cx, command.preconditions, command.ops).await?;
+    Ok(match (outcome.rejection, removal) {
+        (None, DeleteOutcome::Terminating { mut object }) => {
             let revision = outcome.revisions.first().copied().unwrap_or(outcome.revision);
             meta::set(&mut object, &["metadata", "resourceVersion"], revision.to_string().into());
-            Some(Removal::Marked { object })
+            Some(DeleteOutcome::Terminating { object })
         }
         (None, removal) => Some(removal),
-        (Some(Refusal::Conflict(_) | Refusal::NotFound(_)), _) => None,
-        (Some(refusal), _) => return Err(write::refused(call, &key.name, refusal)),
+        (Some(ApplyError::Conflict(_) | ApplyError::NotFound(_)), _) => None,
+        (Some(rejection), _) => return Err(write::rejection_error(call, &key.name, rejection)),
     })
 }
 
-/// Why a pod is not evicted, as an answer.
-fn kept(refused: eviction::Refused) -> Failure {
-    match refused {
-        eviction::Refused::Budget(why) => Failure::disruption(why, 0),
-        eviction::Refused::Pending(budget) => {
-            let why = format!("The disruption budget {budget} is still being processed by the server.");
-            Failure::disruption(why, BUDGET_BUSY_S)
+/// Converts the reason why an eviction is blocked to an API error.
+fn eviction_error(rejected: eviction::EvictionError) -> StatusError {
+    match rejected {
+        eviction::EvictionError::DisruptionNotAllowed(reason) => StatusError::disruption_budget_violated(reason, 0),
+        eviction::EvictionError::BudgetNotObserved(budget) => {
+            let reason = format!("The disruption budget {budget} is still being processed by the server.");
+            StatusError::disruption_budget_violated(reason, BUDGET_RETRY_AFTER_SECONDS)
         }
-        eviction::Refused::Several => Failure::several_budgets(),
+        eviction::EvictionError::MultipleBudgets => StatusError::multiple_disruption_budgets(),
     }
 }
 
 fn check_preconditions(kind: &Kind, key: &Key, record: &Record, options: &DeleteOptions) -> Result<()> {
-    let failed = |what: &str, asked: &str, found: &str| {
-        let why = format!(
-            "the {what} in the precondition ({asked}) does not match the {what} in record ({found}). The object might \
+    let failed = |what: &str, requested: &str, found: &str| {
+        let reason = format!(
+            "the {what} in the precondition ({requested}) does not match the {what} in record ({found}). The object might \
              have been deleted and then recreated"
         );
-        Err(Failure::conflict(kind, &key.name, why))
+        Err(StatusError::conflict(kind, &key.name, reason))
     };
     if !options.uid.is_empty() && options.uid != record.header.uid {
         return failed("UID", &options.uid, &record.header.uid);
@@ -242,64 +264,69 @@ fn check_preconditions(kind: &Kind, key: &Key, record: &Record, options: &Delete
     Ok(())
 }
 
-/// What becomes of the object.
-enum Next {
+/// The change that a delete request makes to an object.
+enum DeleteAction {
     Nothing,
     Remove,
-    Mark(Value),
+    MarkTerminating(Value),
 }
 
-fn plan(kind: &Kind, old: &Value, options: &DeleteOptions, now: jiff::Timestamp) -> Next {
-    let grace = if kind.graceful { pod_grace(old, options.grace_seconds) } else { 0 };
+fn plan_deletion(kind: &Kind, old: &Value, options: &DeleteOptions, now: jiff::Timestamp) -> DeleteAction {
+    let grace = if kind.graceful_deletion { pod_grace_period(old, options.grace_seconds) } else { 0 };
     let mut object = old.clone();
-    let finalizers_changed = choose_finalizers(&mut object, options.policy.or_else(|| default_policy(kind, old)));
+    let finalizers_changed = set_gc_finalizers(&mut object, options.policy.or_else(|| default_policy(kind, old)));
     let deleting = meta::is_deleting(old);
-    let present = meta::int(old, &["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0);
-    // The time that is left may only become shorter.
-    let shorter = kind.graceful && grace < present;
+    let current = meta::int(old, &["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0);
+    // The grace period of a terminating object may only be shortened.
+    let shorter = kind.graceful_deletion && grace < current;
     if !deleting || shorter {
         kind.mark_deleted(&mut object, now, Some(grace));
-    } else if !finalizers_changed && !is_over(kind, &object) {
-        return Next::Nothing;
+    } else if !finalizers_changed && !is_ready_for_removal(kind, &object) {
+        return DeleteAction::Nothing;
     }
     if kind.group.is_empty() && kind.plural == "namespaces" {
         meta::set(&mut object, &["status", "phase"], "Terminating".into());
     }
-    if is_over(kind, &object) { Next::Remove } else { Next::Mark(object) }
+    if is_ready_for_removal(kind, &object) { DeleteAction::Remove } else { DeleteAction::MarkTerminating(object) }
 }
 
-/// What a request means that names no policy; finalizers that say what to do with dependents say it still.
-fn default_policy(kind: &Kind, old: &Value) -> Option<Policy> {
-    let said = meta::finalizers(old).iter().any(|f| f == FOREGROUND || f == ORPHAN);
-    (kind.orphans && !said && !meta::is_deleting(old)).then_some(Policy::Orphan)
+/// Returns the propagation policy for a request that specifies none. An existing garbage collection finalizer takes
+/// precedence over the kind's default.
+fn default_policy(kind: &Kind, old: &Value) -> Option<DeletionPropagation> {
+    let has_gc_finalizer = meta::finalizers(old).iter().any(|f| f == FOREGROUND_FINALIZER || f == ORPHAN_FINALIZER);
+    (kind.orphans_by_default && !has_gc_finalizer && !meta::is_deleting(old)).then_some(DeletionPropagation::Orphan)
 }
 
-/// Seconds a pod has to stop: none if it never started or has finished.
-fn pod_grace(pod: &Value, asked: Option<i64>) -> i64 {
+/// Returns the grace period for deleting a pod, in seconds. It is zero if the pod is unscheduled or finished.
+fn pod_grace_period(pod: &Value, requested: Option<i64>) -> i64 {
     let phase = meta::text(pod, &["status", "phase"]);
     if meta::text(pod, &["spec", "nodeName"]).is_empty() || matches!(phase, "Succeeded" | "Failed") {
         return 0;
     }
-    // Without grace it would be gone, and replaced, before it has stopped: of one that runs at most once that must be asked for.
-    let least = i64::from(meta::annotation(pod, objects::kinds::annotations::AT_MOST_ONCE) == "true");
-    asked
+    // With no grace period, a pod could be replaced before it has stopped. For an at-most-once pod, the client must
+    // request that explicitly.
+    let minimum = i64::from(meta::annotation(pod, objects::kinds::annotations::AT_MOST_ONCE) == "true");
+    requested
         .unwrap_or_else(|| {
-            meta::int(pod, &["spec", "terminationGracePeriodSeconds"]).unwrap_or(GRACE_DEFAULT_S).max(least)
+            meta::int(pod, &["spec", "terminationGracePeriodSeconds"])
+                .unwrap_or(DEFAULT_GRACE_PERIOD_SECONDS)
+                .max(minimum)
         })
         .max(0)
 }
 
-/// Foreground and Orphan are carried out by the garbage collector, which these finalizers make the object wait for.
-fn choose_finalizers(object: &mut Value, policy: Option<Policy>) -> bool {
+/// Sets the garbage collection finalizer for a propagation policy, and returns whether the finalizers changed.
+fn set_gc_finalizers(object: &mut Value, policy: Option<DeletionPropagation>) -> bool {
     let before = meta::finalizers(object);
-    let wanted = match policy {
+    let finalizer = match policy {
         None => return false,
-        Some(Policy::Background) => None,
-        Some(Policy::Foreground) => Some(FOREGROUND),
-        Some(Policy::Orphan) => Some(ORPHAN),
+        Some(DeletionPropagation::Background) => None,
+        Some(DeletionPropagation::Foreground) => Some(FOREGROUND_FINALIZER),
+        Some(DeletionPropagation::Orphan) => Some(ORPHAN_FINALIZER),
     };
-    let mut after: Vec<String> = before.iter().filter(|f| *f != FOREGROUND && *f != ORPHAN).cloned().collect();
-    after.extend(wanted.map(str::to_owned));
+    let mut after: Vec<String> =
+        before.iter().filter(|f| *f != FOREGROUND_FINALIZER && *f != ORPHAN_FINALIZER).cloned().collect();
+    after.extend(finalizer.map(str::to_owned));
     if after == before {
         return false;
     }
@@ -311,11 +338,11 @@ fn choose_finalizers(object: &mut Value, policy: Option<Policy>) -> bool {
     true
 }
 
-/// Whether nothing keeps an object any more that is being deleted.
-pub fn is_over(kind: &Kind, object: &Value) -> bool {
+/// Returns whether a terminating object can be removed, because it has no finalizers and no grace period left.
+pub fn is_ready_for_removal(kind: &Kind, object: &Value) -> bool {
     let namespace = kind.group.is_empty() && kind.plural == "namespaces";
     meta::is_deleting(object)
         && meta::finalizers(object).is_empty()
-        && (!kind.graceful || meta::int(object, &["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0) == 0)
+        && (!kind.graceful_deletion || meta::int(object, &["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0) == 0)
         && (!namespace || meta::list(object, &["spec", "finalizers"]).is_empty())
 }

@@ -1,17 +1,21 @@
-//! GET of one object, of its status, of its scale.
+//! The get verb, for an object and for its `status` and `scale` subresources.
 
 use axum::response::Response;
 
-use crate::read;
-use crate::reply::Reply;
-use crate::server::Call;
-use crate::status::{Failure, Result};
+use crate::response::object::ObjectResponder;
+use crate::response::status::{Result, StatusError};
+use crate::server::RequestContext;
+use crate::verbs::read;
 use crate::workers::record_bytes;
 
-pub async fn get(call: &Call) -> Result<Response> {
-    let reply = Reply::new(call)?;
-    let version = read::object_version(&call.query)?;
-    let root = read::at(call.replica(), version).await?;
-    let record = root.get(&call.key()).ok_or_else(|| Failure::not_found(call.kind, &call.resource.name))?;
-    call.work.run(record_bytes(record), || reply.object(call.opened(record)?.json())).await
+/// Responds with the named object.
+///
+/// # Errors
+/// 404 if it does not exist. Also fails if the requested revision cannot be read.
+pub async fn get(call: &RequestContext) -> Result<Response> {
+    let responder = ObjectResponder::new(call)?;
+    let version = read::get_consistency(&call.query)?;
+    let state = read::state_for(call.replica(), version).await?;
+    let record = state.get(&call.key()).ok_or_else(|| StatusError::not_found(call.kind, &call.resource.name))?;
+    call.work.run(record_bytes(record), || responder.object(call.decrypt(record)?.json())).await
 }

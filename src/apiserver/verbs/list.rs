@@ -1,75 +1,90 @@
-//! LIST: which state, which page, which objects.
+//! The list verb, with selectors, pagination and exact revisions.
 
 use std::sync::Arc;
 
 use axum::response::Response;
 use state::{Key, Record, Revision};
 
-use crate::negotiate;
-use crate::query::{ListOptions, Token, Version};
-use crate::read;
-use crate::respond::Items;
-use crate::rows::Rows;
-use crate::server::Call;
-use crate::shape::{ListMeta, Shape};
-use crate::status::{Failure, Result};
+use crate::request::negotiate;
+use crate::request::query::{ContinueToken, ListOptions, ReadConsistency};
+use crate::response::encode::ListItems;
+use crate::response::list_cursor::ListCursor;
+use crate::response::render::{ListResponseMeta, ObjectRenderer};
+use crate::response::status::{Result, StatusError};
+use crate::server::RequestContext;
+use crate::verbs::read;
 
 const TOKEN_EXPIRED: &str = "The provided continue parameter is too old to display a consistent list result. You can \
     start a new list without the continue parameter, or use the continue token in this response to retrieve the \
     remainder of the results. Continuing with the provided token results in an inconsistent list - objects that were \
     created, modified, or deleted between the time the first chunk was returned and now may show up in the list.";
 
-pub async fn list(call: &Call) -> Result<Response> {
-    let accepted = negotiate::accepted(&call.headers, true)?;
+/// Responds with the objects that match the selectors.
+///
+/// # Errors
+/// Fails for invalid options, and with 410 if the requested revision is compacted.
+pub async fn list(call: &RequestContext) -> Result<Response> {
+    let accepted = negotiate::negotiate_response(&call.headers, true)?;
     let options = ListOptions::parse(call, false)?;
-    let shape = Shape::new(call, accepted.form)?;
-    // Few have a label, as a rule: those are found by it, and need not be streamed.
-    let by_label = !call.resource.namespace.is_empty() && !options.selectors.labels.pairs().is_empty();
-    let present = options.limit == 0 && options.token.is_none() && !matches!(options.version, Version::Exact(_));
-    let (meta, items) = if present && !by_label {
-        let root = read::at(call.replica(), options.version).await?;
-        let meta = ListMeta { revision: root.revision(), ..ListMeta::default() };
-        (meta, Items::All(Rows::new(root, call.kind, &call.resource.namespace, options.selectors)))
+    let renderer = ObjectRenderer::new(call, accepted.representation)?;
+    // A label selector usually matches few objects, so use the label index instead of streaming the whole collection.
+    let by_label = !call.resource.namespace.is_empty() && !options.selectors.labels.required_labels().is_empty();
+    let is_unpaginated = options.limit == 0
+        && options.continue_token.is_none()
+        && !matches!(options.consistency, ReadConsistency::Exact(_));
+    let (meta, items) = if is_unpaginated && !by_label {
+        let state = read::state_for(call.replica(), options.consistency).await?;
+        let meta = ListResponseMeta { revision: state.revision(), ..ListResponseMeta::default() };
+        (meta, ListItems::All(ListCursor::new(state, call.kind, &call.resource.namespace, options.selectors)))
     } else {
-        let page = page(call, &options).await?;
-        (page.meta, Items::Page(page.records.into_iter()))
+        let page = read_page(call, &options).await?;
+        (page.meta, ListItems::Page(page.records.into_iter()))
     };
-    call.answer(accepted.encoding).list(call, shape, &meta, items).await
+    call.encoder(accepted.encoding).list(call, renderer, &meta, items).await
 }
 
-pub struct Page {
-    pub meta: ListMeta,
+/// One page of a list response.
+pub struct ListPage {
+    /// The revision, continue token and remaining item count of the page.
+    pub meta: ListResponseMeta,
+    /// The matching records, in key order.
     pub records: Vec<Arc<Record>>,
 }
 
-/// One page of the objects that match.
-pub async fn page(call: &Call, options: &ListOptions) -> Result<Page> {
-    // A page that continues is served at the first page's revision; one that may be inconsistent at the newest.
-    let version = match &options.token {
-        Some(token) if token.revision == 0 => Version::Newest,
-        Some(token) => Version::Exact(token.revision),
-        None => options.version,
+/// Reads one page of the objects that match the list options.
+///
+/// # Errors
+/// 410 if the requested revision is compacted. Also fails if the state cannot be read.
+pub async fn read_page(call: &RequestContext, options: &ListOptions) -> Result<ListPage> {
+    // Later pages are served at the revision of the first page. A token with revision 0 accepts an inconsistent list
+    // and uses the most recent state.
+    let version = match &options.continue_token {
+        Some(token) if token.revision == 0 => ReadConsistency::MostRecent,
+        Some(token) => ReadConsistency::Exact(token.revision),
+        None => options.consistency,
     };
-    let root = read::at(call.replica(), version).await?;
+    let state = read::state_for(call.replica(), version).await?;
     call.work.reserve(options.selectors.cost).await?;
     let exact = match version {
-        Version::Exact(revision) if revision != root.revision() => Some(revision),
+        ReadConsistency::Exact(revision) if revision != state.revision() => Some(revision),
         _ => None,
     };
     let namespace = Some(call.resource.namespace.as_str()).filter(|namespace| !namespace.is_empty());
-    let pager = Pager { options, revision: exact.unwrap_or(root.revision()) };
-    let labels = options.selectors.labels.pairs();
+    let pager = ListPaginator { options, revision: exact.unwrap_or(state.revision()) };
+    let labels = options.selectors.labels.required_labels();
     let Some(revision) = exact else {
         if let Some(namespace) = namespace.filter(|_| !labels.is_empty()) {
-            let labelled = root.labelled(call.kind.group, call.kind.plural, namespace, &labels);
+            let labelled = state.list_by_labels(call.kind.group, call.kind.plural, namespace, &labels);
             return Ok(pager.collect(labelled.into_iter()));
         }
-        return Ok(pager.collect(root.list(call.kind.group, call.kind.plural, namespace)));
+        return Ok(pager.collect(state.list(call.kind.group, call.kind.plural, namespace)));
     };
-    let old = root.list_at(call.kind.group, call.kind.plural, namespace, revision);
-    let old = old.map_err(|compacted| match &options.token {
-        Some(token) => Failure::expired(TOKEN_EXPIRED, Some(Token { revision: 0, ..token.clone() }.encode())),
-        None => Failure::expired(
+    let old = state.list_at(call.kind.group, call.kind.plural, namespace, revision);
+    let old = old.map_err(|compacted| match &options.continue_token {
+        Some(token) => {
+            StatusError::expired(TOKEN_EXPIRED, Some(ContinueToken { revision: 0, ..token.clone() }.encode()))
+        }
+        None => StatusError::expired(
             format!("The resourceVersion for the provided list is too old: {revision} ({})", compacted.compacted),
             None,
         ),
@@ -77,14 +92,14 @@ pub async fn page(call: &Call, options: &ListOptions) -> Result<Page> {
     Ok(pager.collect(old.into_iter()))
 }
 
-struct Pager<'a> {
+struct ListPaginator<'a> {
     options: &'a ListOptions,
     revision: Revision,
 }
 
-impl Pager<'_> {
-    fn collect<'k>(&self, objects: impl Iterator<Item = (&'k Key, &'k Arc<Record>)>) -> Page {
-        let after = self.options.token.as_ref().map(|token| (token.namespace.as_str(), token.name.as_str()));
+impl ListPaginator<'_> {
+    fn collect<'k>(&self, objects: impl Iterator<Item = (&'k Key, &'k Arc<Record>)>) -> ListPage {
+        let after = self.options.continue_token.as_ref().map(|token| (token.namespace.as_str(), token.name.as_str()));
         let limit = if self.options.limit == 0 { usize::MAX } else { self.options.limit };
         let mut records = Vec::new();
         let mut last: Option<&Key> = None;
@@ -104,10 +119,14 @@ impl Pager<'_> {
             }
         }
         let token = last.filter(|_| remaining > 0).map(|key| {
-            Token { revision: self.revision, namespace: key.namespace.clone(), name: key.name.clone() }.encode()
+            ContinueToken { revision: self.revision, namespace: key.namespace.clone(), name: key.name.clone() }.encode()
         });
         let counted = token.is_some() && self.options.selectors.is_empty();
-        let meta = ListMeta { revision: self.revision, token, remaining: counted.then_some(remaining) };
-        Page { meta, records }
+        let meta = ListResponseMeta {
+            revision: self.revision,
+            continue_token: token,
+            remaining: counted.then_some(remaining),
+        };
+        ListPage { meta, records }
     }
 }

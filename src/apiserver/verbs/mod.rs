@@ -1,44 +1,43 @@
-//! The verbs, generic over the table of kinds: which function answers which method on which part of an object.
+//! The verb handlers, generic over all kinds, and the dispatch by verb and subresource.
 
-mod collection;
-mod components;
-mod create;
-mod delete;
-mod get;
-mod list;
-mod log;
-mod pods;
-mod proxy;
-mod streams;
-mod target;
-mod token;
-mod update;
-mod usage;
+pub(crate) mod component_status;
+pub(crate) mod create;
+pub(crate) mod delete;
+pub(crate) mod delete_collection;
+pub(crate) mod get;
+pub(crate) mod list;
+pub(crate) mod read;
+pub(crate) mod subresources;
+pub(crate) mod update;
+pub(crate) mod watch;
+pub(crate) mod write;
 
-pub use usage::usage;
+pub use crate::metrics_api::resource_metrics::serve_resource_metrics;
 
 use axum::body::Body;
 use axum::response::Response;
 use http::request::Parts;
 use objects::kinds::COMPONENT_STATUS;
 
-use crate::server::Call;
-use crate::status::{Failure, Result};
-use crate::watch;
+use crate::response::status::{Result, StatusError};
+use crate::server::RequestContext;
 
-/// Finds the function of one request. `parts` lack the headers, which are the call's.
-pub async fn dispatch(call: Call, parts: Parts, body: Body) -> Result<Response> {
+/// Calls the handler for a request's verb and subresource. The headers have been moved from `parts` into `call`.
+///
+/// # Errors
+/// 404 for an unknown subresource or wrong scope, 405 for an unsupported verb, or the handler's error.
+pub async fn dispatch(call: RequestContext, parts: Parts, body: Body) -> Result<Response> {
     let resource = &call.resource;
     if !call.kind.namespaced && !resource.namespace.is_empty() {
-        return Err(Failure::no_such_path());
+        return Err(StatusError::no_such_path());
     }
     let named = !resource.name.is_empty();
-    let placed = !call.kind.namespaced || !resource.namespace.is_empty();
-    if named && !placed {
-        return Err(Failure::no_such_path());
+    let has_scope = !call.kind.namespaced || !resource.namespace.is_empty();
+    if named && !has_scope {
+        return Err(StatusError::no_such_path());
     }
     if *call.kind == COMPONENT_STATUS {
-        return components::show(&call).await;
+        return component_status::serve(&call).await;
     }
     let verb = resource.verb;
     match resource.subresource.as_str() {
@@ -46,40 +45,42 @@ pub async fn dispatch(call: Call, parts: Parts, body: Body) -> Result<Response> 
             ("list", false) => list::list(&call).await,
             ("watch", false) => watch::watch(call, parts).await,
             ("get", true) => get::get(&call).await,
-            ("create", false) if placed => create::create(&call, body).await,
-            ("update" | "patch", true) => update::write(&call, body).await,
+            ("create", false) if has_scope => create::create(&call, body).await,
+            ("update" | "patch", true) => update::update_or_patch(&call, body).await,
             ("delete", true) => delete::delete(&call, body).await,
-            ("deletecollection", false) if placed && call.kind.deletes_collections() => {
-                collection::delete(call, body).await
+            ("deletecollection", false) if has_scope && call.kind.supports_delete_collection() => {
+                delete_collection::delete(call, body).await
             }
-            _ => Err(Failure::method_not_allowed()),
+            _ => Err(StatusError::method_not_allowed()),
         },
-        "status" if call.kind.status => part(&call, body).await,
-        "scale" if call.kind.scale => part(&call, body).await,
-        sub if call.kind.subresources.iter().any(|row| row.name == sub) => match (call.kind.plural, sub, verb) {
-            ("pods", "log", "get") => log::log(&call, parts).await,
-            ("pods", "exec" | "attach", "create") => streams::remote(&call, parts).await,
-            ("pods", "portforward", "create") => streams::forward(&call, parts).await,
-            ("nodes" | "pods" | "services", "proxy", _) => proxy::proxy(&call, parts, body).await,
-            ("pods", "why", "get") => pods::why(&call).await,
-            ("pods", "binding", "create") => pods::bind(&call, body).await,
-            ("pods", "eviction", "create") => pods::evict(&call, body).await,
-            ("serviceaccounts", "token", "create") => token::issue(&call, body).await,
-            ("namespaces", "finalize", "update") => update::write(&call, body).await,
-            ("certificatesigningrequests", "approval", _) | ("pods", "ephemeralcontainers" | "resize", _) => {
-                part(&call, body).await
+        "status" if call.kind.status => dispatch_subresource(&call, body).await,
+        "scale" if call.kind.scale => dispatch_subresource(&call, body).await,
+        sub if call.kind.subresources.iter().any(|subresource| subresource.name == sub) => {
+            match (call.kind.plural, sub, verb) {
+                ("pods", "log", "get") => subresources::log::log(&call, parts).await,
+                ("pods", "exec" | "attach", "create") => subresources::streams::remote_command(&call, parts).await,
+                ("pods", "portforward", "create") => subresources::streams::port_forward(&call, parts).await,
+                ("nodes" | "pods" | "services", "proxy", _) => subresources::proxy::proxy(&call, parts, body).await,
+                ("pods", "why", "get") => subresources::pods::explain_scheduling(&call).await,
+                ("pods", "binding", "create") => subresources::pods::bind(&call, body).await,
+                ("pods", "eviction", "create") => subresources::pods::evict(&call, body).await,
+                ("serviceaccounts", "token", "create") => subresources::token::issue(&call, body).await,
+                ("namespaces", "finalize", "update") => update::update_or_patch(&call, body).await,
+                ("certificatesigningrequests", "approval", _) | ("pods", "ephemeralcontainers" | "resize", _) => {
+                    dispatch_subresource(&call, body).await
+                }
+                _ => Err(StatusError::method_not_allowed()),
             }
-            _ => Err(Failure::method_not_allowed()),
-        },
-        _ => Err(Failure::no_such_path()),
+        }
+        _ => Err(StatusError::no_such_path()),
     }
 }
 
-/// `status`, `scale` and the like of an object.
-async fn part(call: &Call, body: Body) -> Result<Response> {
+/// Serves a subresource that supports get, update and patch, such as `status` or `scale`.
+async fn dispatch_subresource(call: &RequestContext, body: Body) -> Result<Response> {
     match call.resource.verb {
         "get" => get::get(call).await,
-        "update" | "patch" => update::write(call, body).await,
-        _ => Err(Failure::method_not_allowed()),
+        "update" | "patch" => update::update_or_patch(call, body).await,
+        _ => Err(StatusError::method_not_allowed()),
     }
 }

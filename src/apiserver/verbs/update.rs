@@ -1,40 +1,40 @@
-//! PUT and PATCH, of the object, its status, its scale, and a Namespace's `finalize`.
+//! The update (PUT) and patch verbs, for objects and for subresources such as `status`, `scale` and `finalize`.
 //!
-//! Both are the same loop: take the present version, make the next one, propose it on the condition that the present one
-//! is still there. A PATCH that loses is made again on the newer version; a PUT only if it named no version itself. An apply
-//! is a PATCH that also creates.
+//! Both use the same loop: read the current version, compute the next one, and propose it with the current revision as
+//! a precondition. After a conflict a PATCH is retried on the newer version; a PUT is retried only if it has no
+//! resourceVersion. Server-side apply is a PATCH that can also create the object.
 
 use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
 use http::StatusCode;
-use objects::kinds::unfit;
+use objects::kinds::decode_error_message;
 use objects::patch::{self, PatchError};
-use objects::{FieldError, Reason, meta};
+use objects::{FieldError, FieldErrorType, meta};
 use serde_json::Value;
-use state::{Expect, Op, Record, Refusal};
+use state::{ApplyError, CommandOp, Precondition, Record};
 
 use super::create;
-use crate::json::Parsed;
-use crate::query::{Sent, WriteOptions};
-use crate::reply::{Reply, Written};
-use crate::server::Call;
-use crate::status::{Failure, Result};
+use crate::codec::json::ParsedBody;
+use crate::request::query::{WriteOptions, WriteVerb};
+use crate::request::{body, negotiate};
+use crate::response::object::{ObjectResponder, WriteResult};
+use crate::response::status::{Result, StatusError};
+use crate::server::RequestContext;
+use crate::verbs::write::{self, MAX_ATTEMPTS, RequestFieldManager};
 use crate::workers::record_bytes;
-use crate::write::{self, ATTEMPTS_MAX, Writer};
-use crate::{body, negotiate};
 
-/// How the next version is made of the present one.
-enum Change {
-    Put(Parsed),
-    Patch(PatchType, Parsed),
-    /// A configuration, decoded.
+/// The change that an update or patch request makes to the current object.
+enum RequestedUpdate {
+    Put(ParsedBody),
+    Patch(PatchFormat, ParsedBody),
+    /// The decoded configuration of a server-side apply.
     Apply(Value),
 }
 
 #[derive(Clone, Copy)]
-enum PatchType {
+enum PatchFormat {
     Json,
     Merge,
     Strategic,
@@ -46,191 +46,203 @@ const COPY_BYTES: usize = 1 << 20;
 const PATCH_TYPES: &str = "application/json-patch+json, application/merge-patch+json, \
      application/strategic-merge-patch+json, application/apply-patch+yaml";
 
-pub async fn write(call: &Call, body: Body) -> Result<Response> {
-    let reply = Reply::new(call)?;
-    let patches = call.resource.verb == "patch";
-    let patch = if patches { patch_type(negotiate::content_type(&call.headers))? } else { None };
-    let sent = match patch {
-        Some(_) => Sent::Patch,
-        None if patches => Sent::Apply,
-        None => Sent::Update,
+/// Serves a PUT or PATCH request, including server-side apply.
+///
+/// # Errors
+/// Fails for an invalid body, a missing object, a conflict, or a rejection by admission or validation.
+pub async fn update_or_patch(call: &RequestContext, body: Body) -> Result<Response> {
+    let responder = ObjectResponder::new(call)?;
+    let is_patch = call.resource.verb == "patch";
+    let patch = if is_patch { patch_type(negotiate::content_type(&call.headers))? } else { None };
+    let verb = match patch {
+        Some(_) => WriteVerb::Patch,
+        None if is_patch => WriteVerb::Apply,
+        None => WriteVerb::Update,
     };
-    let options = WriteOptions::parse(&call.query, &call.headers, sent)?;
+    let options = WriteOptions::parse(&call.query, &call.headers, verb)?;
     let bytes = body::read(call, body).await?;
     let change = match patch {
-        Some(kind) => Change::Patch(kind, decode_patch(&bytes)?),
-        None if patches => configuration(call, &bytes, &options)?,
-        None => Change::Put(body::decode(&call.headers, &bytes)?),
+        Some(kind) => RequestedUpdate::Patch(kind, decode_patch(&bytes)?),
+        None if is_patch => decode_apply_configuration(call, &bytes, &options)?,
+        None => RequestedUpdate::Put(body::decode(&call.headers, &bytes)?),
     };
-    if let Change::Patch(PatchType::Json, patch) = &change
+    if let RequestedUpdate::Patch(PatchFormat::Json, patch) = &change
         && meta::list(&patch.value, &[]).iter().any(|operation| operation["op"] == "copy")
     {
         call.work.reserve(COPY_BYTES).await?;
     }
-    let writer = Writer {
+    let field_manager = RequestFieldManager {
         manager: &options.manager,
         subresource: match call.resource.subresource.as_str() {
             "finalize" => "",
             part => part,
         },
-        applies: sent == Sent::Apply,
+        is_apply: verb == WriteVerb::Apply,
     };
     let mut attempt = 0;
-    // The local root may be behind: only what a fresh one refuses is refused.
+    // The local state may be stale, so a 404 or 409 is checked again after a linearizable read.
     let mut fresh = false;
     loop {
         attempt += 1;
-        let root = write::root(call, fresh).await?;
-        let result = match root.get(&call.key()) {
-            Some(record) => attempt_on(call, &root, record, &change, &writer, &options).await,
+        let state = write::read_state(call, fresh).await?;
+        let result = match state.get(&call.key()) {
+            Some(record) => try_update(call, &state, record, &change, &field_manager, &options).await,
             None => match (&change, fresh) {
-                (Change::Put(parsed), true) if call.kind.create_on_update && call.resource.subresource.is_empty() => {
-                    create_by_put(call, parsed, &writer, &options).await.map_err(Attempt::of_create)
+                (RequestedUpdate::Put(parsed), true)
+                    if call.kind.create_on_update && call.resource.subresource.is_empty() =>
+                {
+                    create_by_put(call, parsed, &field_manager, &options).await.map_err(UpdateAttemptError::from_create)
                 }
-                (Change::Apply(applied), true) if call.resource.subresource.is_empty() => {
-                    create_by_apply(call, applied, &writer, &options).await.map_err(Attempt::of_create)
+                (RequestedUpdate::Apply(applied), true) if call.resource.subresource.is_empty() => {
+                    create_by_apply(call, applied, &field_manager, &options)
+                        .await
+                        .map_err(UpdateAttemptError::from_create)
                 }
-                _ => Err(Attempt::Final(Failure::not_found(call.kind, &call.resource.name))),
+                _ => Err(UpdateAttemptError::Final(StatusError::not_found(call.kind, &call.resource.name))),
             },
         };
         match result {
-            Ok(written) => return reply.written(written),
-            Err(Attempt::Lost(_)) if attempt < ATTEMPTS_MAX => fresh = true,
-            Err(Attempt::Final(failure)) if !fresh && matches!(failure.code, 404 | 409) => fresh = true,
-            Err(Attempt::Lost(failure) | Attempt::Final(failure)) => return Err(failure),
+            Ok(written) => return responder.write_result(written),
+            Err(UpdateAttemptError::Retryable(_)) if attempt < MAX_ATTEMPTS => fresh = true,
+            Err(UpdateAttemptError::Final(error)) if !fresh && matches!(error.code, 404 | 409) => fresh = true,
+            Err(UpdateAttemptError::Retryable(error) | UpdateAttemptError::Final(error)) => return Err(error),
         }
     }
 }
 
-/// Why an attempt failed: another one may succeed, or not.
-enum Attempt {
-    Lost(Failure),
-    Final(Failure),
+/// The error of one update attempt, classified by whether a retry may succeed.
+enum UpdateAttemptError {
+    Retryable(StatusError),
+    Final(StatusError),
 }
 
-impl Attempt {
-    /// Where another has made the object meanwhile, the next attempt changes that one.
-    fn of_create(failure: Failure) -> Self {
-        if failure.code == 409 { Self::Lost(failure) } else { Self::Final(failure) }
+impl UpdateAttemptError {
+    /// Classifies the error of a create. If the object was created concurrently, the next attempt updates it.
+    fn from_create(error: StatusError) -> Self {
+        if error.code == 409 { Self::Retryable(error) } else { Self::Final(error) }
     }
 }
 
-impl From<Failure> for Attempt {
-    fn from(failure: Failure) -> Self {
-        Self::Final(failure)
+impl From<StatusError> for UpdateAttemptError {
+    fn from(error: StatusError) -> Self {
+        Self::Final(error)
     }
 }
 
-async fn attempt_on(
-    call: &Call,
-    root: &state::State,
+async fn try_update(
+    call: &RequestContext,
+    state: &state::State,
     record: &Arc<Record>,
-    change: &Change,
-    writer: &Writer<'_>,
+    change: &RequestedUpdate,
+    field_manager: &RequestFieldManager<'_>,
     options: &WriteOptions,
-) -> Result<Written, Attempt> {
+) -> Result<WriteResult, UpdateAttemptError> {
     // The object may have grown since the body was read.
     call.work.reserve(record_bytes(record)).await?;
-    let old = control::record::parse(&*call.opened(record)?);
+    let old = control::object::record::parse(&*call.decrypt(record)?);
     let mut cx = call.server.context();
-    let mut object = next(call, change, &old, writer, options, &cx)?;
-    let named_version = check_preconditions(call, &object, record)?;
-    let finalizers = finalizers(call, &object);
-    write::admit_update(call, writer, &mut object, &old, &mut cx, root)?;
+    let mut object = updated_object(call, change, &old, field_manager, options, &cx)?;
+    let has_resource_version = check_preconditions(call, &object, record)?;
+    let finalizers = namespace_finalizers(call, &object);
+    write::admit_update(call, field_manager, &mut object, &old, &mut cx, state)?;
     if let Some(finalizers) = finalizers {
         meta::set(&mut object, &["spec", "finalizers"], finalizers);
     }
-    let put = write::put(call.kind, &object)?;
-    let written = |record: Record| Written { status: StatusCode::OK, json: record.json() };
+    let put = write::encode_put(call.kind, &object)?;
+    let written = |record: Record| WriteResult { status: StatusCode::OK, json: record.json() };
     if options.dry_run {
-        write::within_quota(call, &put, root)?;
-        return Ok(written(write::stored(put, record.revision)));
+        write::check_quota(call, &put, state)?;
+        return Ok(written(write::stored_record(put, record.revision)));
     }
     let key = call.key();
-    let gone = super::delete::is_over(call.kind, &object);
-    let op = if gone { Op::delete(key.clone()) } else { Op::put(put.clone()) };
-    let outcome = write::propose(call, &cx, vec![Expect::revision(key, record.revision)], vec![op]).await?;
-    match outcome.refusal {
+    let is_removed = super::delete::is_ready_for_removal(call.kind, &object);
+    let op = if is_removed { CommandOp::delete(key.clone()) } else { CommandOp::put(put.clone()) };
+    let outcome = write::propose(call, &cx, vec![Precondition::revision(key, record.revision)], vec![op]).await?;
+    match outcome.rejection {
         None => {
             let revision = outcome.revisions.first().copied().filter(|revision| *revision != 0);
-            Ok(written(write::stored(put, revision.unwrap_or(outcome.revision))))
+            Ok(written(write::stored_record(put, revision.unwrap_or(outcome.revision))))
         }
-        Some(refusal @ (Refusal::Conflict(_) | Refusal::Claimed(_))) if !named_version => {
-            Err(Attempt::Lost(write::refused(call, &call.resource.name, refusal)))
+        Some(rejection @ (ApplyError::Conflict(_) | ApplyError::AlreadyAllocated(_))) if !has_resource_version => {
+            Err(UpdateAttemptError::Retryable(write::rejection_error(call, &call.resource.name, rejection)))
         }
-        Some(refusal) => Err(Attempt::Final(write::refused(call, &call.resource.name, refusal))),
+        Some(rejection) => Err(UpdateAttemptError::Final(write::rejection_error(call, &call.resource.name, rejection))),
     }
 }
 
-/// The next version as the client wants it, decoded.
-fn next(
-    call: &Call,
-    change: &Change,
+/// Computes and decodes the updated object that the client requests.
+fn updated_object(
+    call: &RequestContext,
+    change: &RequestedUpdate,
     old: &Value,
-    writer: &Writer<'_>,
+    field_manager: &RequestFieldManager<'_>,
     options: &WriteOptions,
-    cx: &control::Context,
+    cx: &control::ReconcileContext,
 ) -> Result<Value> {
     let scale = call.resource.subresource == "scale";
-    let shown = if scale { call.kind.scale(old) } else { call.shown(old.clone()) };
+    let served = if scale { call.kind.scale(old) } else { call.to_served_version(old.clone()) };
     let (object, duplicates) = match change {
-        Change::Put(parsed) => (parsed.value.clone(), parsed.duplicates.clone()),
-        Change::Patch(kind, parsed) => {
-            let mut object = shown;
-            apply(call, *kind, &mut object, &parsed.value)?;
+        RequestedUpdate::Put(parsed) => (parsed.value.clone(), parsed.duplicates.clone()),
+        RequestedUpdate::Patch(kind, parsed) => {
+            let mut object = served;
+            apply_patch(call, *kind, &mut object, &parsed.value)?;
             (object, parsed.duplicates.clone())
         }
-        Change::Apply(applied) => return writer.apply(call.kind, Some(old), applied, options.force, cx),
+        RequestedUpdate::Apply(applied) => {
+            return field_manager.apply(call.kind, Some(old), applied, options.force, cx);
+        }
     };
     if scale {
-        return scaled(call, object);
+        return decode_scale(call, object);
     }
-    write::decode(call, object, &duplicates, options).map_err(|failure| match change {
-        // The object is the server's own: what does not fit came with the patch.
-        Change::Patch(_, patch) if failure.code == 400 => Failure::invalid_patch(&patch.value, failure.message),
-        _ => failure,
+    write::decode(call, object, &duplicates, options).map_err(|error| match change {
+        // The stored object is valid, so a decoding error must come from the patch.
+        RequestedUpdate::Patch(_, patch) if error.code == 400 => {
+            StatusError::invalid_patch(&patch.value, error.message)
+        }
+        _ => error,
     })
 }
 
-fn apply(call: &Call, kind: PatchType, object: &mut Value, patch: &Value) -> Result<()> {
+fn apply_patch(call: &RequestContext, kind: PatchFormat, object: &mut Value, patch: &Value) -> Result<()> {
     let result = match kind {
-        PatchType::Json => patch::json_patch(object, patch),
-        PatchType::Merge => patch::merge(object, patch),
-        // A Scale has no lists: its strategic merge is a merge.
-        PatchType::Strategic if call.resource.subresource == "scale" => patch::merge(object, patch),
-        PatchType::Strategic => patch::strategic(call.kind, object, patch),
+        PatchFormat::Json => patch::json_patch(object, patch),
+        PatchFormat::Merge => patch::merge(object, patch),
+        // A Scale has no lists, so a strategic merge patch equals a merge patch.
+        PatchFormat::Strategic if call.resource.subresource == "scale" => patch::merge(object, patch),
+        PatchFormat::Strategic => patch::strategic(call.kind, object, patch),
     };
     result.map_err(|error| match error {
-        PatchError::Malformed(_) => Failure::bad_request(error.to_string()),
-        PatchError::TooMany(_) => Failure::too_large(error.to_string()),
-        PatchError::Failed(_) => Failure::unprocessable(error.to_string()),
+        PatchError::Malformed(_) => StatusError::bad_request(error.to_string()),
+        PatchError::TooMany(_) => StatusError::too_large(error.to_string()),
+        PatchError::Failed(_) => StatusError::unprocessable(error.to_string()),
     })
 }
 
-/// A Scale, reduced to what it changes.
-fn scaled(call: &Call, scale: Value) -> Result<Value> {
+/// Validates a `Scale` object and reduces it to its replica count and preconditions.
+fn decode_scale(call: &RequestContext, scale: Value) -> Result<Value> {
     let kind = meta::text(&scale, &["kind"]);
     if !kind.is_empty() && kind != "Scale" {
-        return Err(Failure::bad_request(format!(
+        return Err(StatusError::bad_request(format!(
             "the kind in the data ({kind}) does not match the expected kind (Scale)"
         )));
     }
     let name = meta::name(&scale);
     if !name.is_empty() && name != call.resource.name {
-        return Err(Failure::bad_request(format!(
+        return Err(StatusError::bad_request(format!(
             "the name of the object ({name}) does not match the name on the URL ({})",
             call.resource.name
         )));
     }
     let replicas = match meta::at(&scale, &["spec", "replicas"]) {
         None => 0,
-        Some(value) => value
-            .as_i64()
-            .ok_or_else(|| Failure::bad_request(unfit("autoscaling/v1", "Scale", "spec.replicas is no integer")))?,
+        Some(value) => value.as_i64().ok_or_else(|| {
+            StatusError::bad_request(decode_error_message("autoscaling/v1", "Scale", "spec.replicas is not an integer"))
+        })?,
     };
     if replicas < 0 {
-        let error = FieldError::new("spec.replicas", Reason::Invalid, "must be greater than or equal to 0");
-        return Err(Failure::invalid(call.kind, &call.resource.name, &[error.with_value(replicas.into())]));
+        let error = FieldError::new("spec.replicas", FieldErrorType::Invalid, "must be greater than or equal to 0");
+        return Err(StatusError::invalid(call.kind, &call.resource.name, &[error.with_value(replicas.into())]));
     }
     let mut out = serde_json::json!({"metadata": {}, "spec": {"replicas": replicas}});
     for field in ["resourceVersion", "uid"] {
@@ -239,91 +251,105 @@ fn scaled(call: &Call, scale: Value) -> Result<Value> {
     Ok(out)
 }
 
-/// PUT of `namespaces/<name>/finalize` changes only the finalizers of the spec, which no other write can.
-fn finalizers(call: &Call, object: &Value) -> Option<Value> {
-    let wanted = || meta::list(object, &["spec", "finalizers"]).to_vec().into();
-    (call.resource.subresource == "finalize").then(wanted)
+/// Returns the new `spec.finalizers` for a PUT of `namespaces/finalize`, which is the only write that can change them.
+fn namespace_finalizers(call: &RequestContext, object: &Value) -> Option<Value> {
+    let requested = || meta::list(object, &["spec", "finalizers"]).to_vec().into();
+    (call.resource.subresource == "finalize").then(requested)
 }
 
-/// Checks the uid and version that the new object names; whether it named a version.
-fn check_preconditions(call: &Call, object: &Value, record: &Record) -> Result<bool> {
+/// Checks the UID and resourceVersion of the updated object. Returns whether the client required a specific
+/// resourceVersion.
+fn check_preconditions(call: &RequestContext, object: &Value, record: &Record) -> Result<bool> {
     let uid = meta::uid(object);
     if !uid.is_empty() && uid != record.header.uid {
-        let why = format!("Precondition failed: UID in precondition: {uid}, UID in object meta: {}", record.header.uid);
-        return Err(Failure::conflict(call.kind, &call.resource.name, why));
+        let reason =
+            format!("Precondition failed: UID in precondition: {uid}, UID in object meta: {}", record.header.uid);
+        return Err(StatusError::conflict(call.kind, &call.resource.name, reason));
     }
-    // "0" names none.
+    // A resourceVersion of "0" means that none is required.
     let version = Some(meta::resource_version(object)).filter(|version| *version != "0").unwrap_or_default();
     let put = call.resource.verb == "update";
     if version.is_empty() {
-        if put && call.kind.versioned_update && call.resource.subresource.is_empty() {
-            let error = FieldError::new("metadata.resourceVersion", Reason::Invalid, "must be specified for an update");
-            return Err(Failure::invalid(call.kind, &call.resource.name, &[error.with_value(0.into())]));
+        if put && call.kind.requires_resource_version && call.resource.subresource.is_empty() {
+            let error =
+                FieldError::new("metadata.resourceVersion", FieldErrorType::Invalid, "must be specified for an update");
+            return Err(StatusError::invalid(call.kind, &call.resource.name, &[error.with_value(0.into())]));
         }
         return Ok(false);
     }
     if version != record.revision.to_string() {
-        return Err(Failure::modified(call.kind, &call.resource.name));
+        return Err(StatusError::modified(call.kind, &call.resource.name));
     }
-    // A patch starts from the present version, so its version is the client's only if the patch sets it.
+    // A patch starts from the current object, so its resourceVersion comes from the client only if the patch sets it.
     Ok(put)
 }
 
-async fn create_by_put(call: &Call, parsed: &Parsed, writer: &Writer<'_>, options: &WriteOptions) -> Result<Written> {
-    call.may_create()?;
+async fn create_by_put(
+    call: &RequestContext,
+    parsed: &ParsedBody,
+    field_manager: &RequestFieldManager<'_>,
+    options: &WriteOptions,
+) -> Result<WriteResult> {
+    call.authorize_create()?;
     if !meta::resource_version(&parsed.value).is_empty() {
-        return Err(Failure::not_found(call.kind, &call.resource.name));
+        return Err(StatusError::not_found(call.kind, &call.resource.name));
     }
     let object = write::decode(call, parsed.value.clone(), &parsed.duplicates, options)?;
-    create::store(call, object, writer, options).await
+    create::create_object(call, object, field_manager, options).await
 }
 
-async fn create_by_apply(call: &Call, applied: &Value, writer: &Writer<'_>, options: &WriteOptions) -> Result<Written> {
-    call.may_create()?;
+async fn create_by_apply(
+    call: &RequestContext,
+    applied: &Value,
+    field_manager: &RequestFieldManager<'_>,
+    options: &WriteOptions,
+) -> Result<WriteResult> {
+    call.authorize_create()?;
     let uid = meta::uid(applied);
     if !uid.is_empty() {
-        let why = format!("uid mismatch: the provided object specified uid {uid}, and no existing object was found");
-        return Err(Failure::conflict(call.kind, &call.resource.name, why));
+        let reason = format!("uid mismatch: the provided object specified uid {uid}, and no existing object was found");
+        return Err(StatusError::conflict(call.kind, &call.resource.name, reason));
     }
-    let object = writer.apply(call.kind, None, applied, options.force, &call.server.context())?;
-    create::store(call, object, writer, options).await
+    let object = field_manager.apply(call.kind, None, applied, options.force, &call.server.context())?;
+    create::create_object(call, object, field_manager, options).await
 }
 
-/// An applied configuration: YAML or JSON, of the kind and name of the path, without what its kind does not know. That of
-/// a Scale becomes one of the object itself.
-fn configuration(call: &Call, bytes: &[u8], options: &WriteOptions) -> Result<Change> {
-    // Most clients write it as JSON, which is YAML that can be read many times as fast.
-    let Parsed { value, duplicates } = crate::json::parse_json(bytes)
-        .or_else(|_| crate::json::parse_yaml(bytes))
-        .map_err(|error| Failure::bad_request(format!("error decoding YAML: {error}")))?;
+/// Decodes the YAML or JSON configuration of a server-side apply, checks it against the URL, and drops unknown fields.
+/// A `Scale` is converted to a configuration of the scaled object.
+fn decode_apply_configuration(call: &RequestContext, bytes: &[u8], options: &WriteOptions) -> Result<RequestedUpdate> {
+    // Most clients send JSON, which is valid YAML but much faster to parse as JSON.
+    let ParsedBody { value, duplicates } = crate::codec::json::parse_json(bytes)
+        .or_else(|_| crate::codec::json::parse_yaml(bytes))
+        .map_err(|error| StatusError::bad_request(format!("error decoding YAML: {error}")))?;
     if call.resource.subresource == "scale" {
-        let mut object = scaled(call, value)?;
+        let mut object = decode_scale(call, value)?;
         meta::set(&mut object, &["apiVersion"], call.kind.api_version().into());
         meta::set(&mut object, &["kind"], call.kind.kind.into());
         meta::set(&mut object, &["metadata", "name"], call.resource.name.as_str().into());
-        return Ok(Change::Apply(object));
+        return Ok(RequestedUpdate::Apply(object));
     }
     for field in ["apiVersion", "kind"] {
         if meta::text(&value, &[field]).is_empty() {
-            return Err(Failure::bad_request(format!("{field} must be set in an applied configuration")));
+            return Err(StatusError::bad_request(format!("{field} must be set in an applied configuration")));
         }
     }
-    write::decode(call, value, &duplicates, options).map(Change::Apply)
+    write::decode(call, value, &duplicates, options).map(RequestedUpdate::Apply)
 }
 
-/// None: it is an applied configuration.
-fn patch_type(content_type: &str) -> Result<Option<PatchType>> {
+/// Returns the patch format for a Content-Type, or `None` for server-side apply.
+fn patch_type(content_type: &str) -> Result<Option<PatchFormat>> {
     match content_type {
-        "application/json-patch+json" => Ok(Some(PatchType::Json)),
-        "application/merge-patch+json" => Ok(Some(PatchType::Merge)),
-        "application/strategic-merge-patch+json" => Ok(Some(PatchType::Strategic)),
+        "application/json-patch+json" => Ok(Some(PatchFormat::Json)),
+        "application/merge-patch+json" => Ok(Some(PatchFormat::Merge)),
+        "application/strategic-merge-patch+json" => Ok(Some(PatchFormat::Strategic)),
         "application/apply-patch+yaml" => Ok(None),
-        other => Err(Failure::unsupported_media(format!(
+        other => Err(StatusError::unsupported_media_type(format!(
             "the body of the request was in an unknown format {other:?} - accepted media types include: {PATCH_TYPES}"
         ))),
     }
 }
 
-fn decode_patch(bytes: &[u8]) -> Result<Parsed> {
-    crate::json::parse_json(bytes).map_err(|error| Failure::bad_request(format!("error decoding patch: {error}")))
+fn decode_patch(bytes: &[u8]) -> Result<ParsedBody> {
+    crate::codec::json::parse_json(bytes)
+        .map_err(|error| StatusError::bad_request(format!("error decoding patch: {error}")))
 }

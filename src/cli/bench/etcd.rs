@@ -1,4 +1,5 @@
-//! `hactl bench etcd-put` and `etcd-get`: the same load on etcd, so that both are compared on one disk in one run.
+//! `hactl bench etcd-put` and `etcd-get`: runs the `put` and `get` workloads against etcd, to compare both stores on
+//! the same disk.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,67 +11,67 @@ use rpc::etcd::{DeleteRangeRequest, PutRequest, RangeRequest, StatusRequest};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
-use super::kv::{disk, run_name, scattered, some_value, stamped};
-use super::load::{self, Client, Measured};
-use super::options::{Keys, Load};
-use super::report::Report;
+use super::kv::{disk_latency, random_value, run_name, scattered_key, stamped};
+use super::load::{self, LoadClient, LoadResults};
+use super::options::{KeySpaceFlags, LoadFlags};
+use super::report::BenchReport;
 
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const SYNCS: u32 = 200;
 const SYNC_BYTES: u32 = 2048;
-/// Requests that fill at a time.
-const FILLERS: u32 = 64;
+/// Number of concurrent requests that pre-populate the keys.
+const FILL_CONCURRENCY: u32 = 64;
 
-/// Put the load of `put` on etcd (without TLS)
+/// Run the `put` workload against etcd (without TLS)
 #[derive(Debug, clap::Args)]
-pub struct Put {
+pub struct EtcdPutArgs {
     #[command(flatten)]
-    etcd: Etcd,
+    etcd: EtcdBenchFlags,
 }
 
-/// Put the load of `get` on etcd (without TLS)
+/// Run the `get` workload against etcd (without TLS)
 #[derive(Debug, clap::Args)]
-pub struct Get {
+pub struct EtcdGetArgs {
     #[command(flatten)]
-    etcd: Etcd,
+    etcd: EtcdBenchFlags,
 }
 
 #[derive(Debug, clap::Args)]
-struct Etcd {
+struct EtcdBenchFlags {
     #[command(flatten)]
-    load: Load,
+    load: LoadFlags,
     #[command(flatten)]
-    keys: Keys,
-    /// A directory on etcd's disk, whose sync time is shown beside the figures
+    keys: KeySpaceFlags,
+    /// A directory on etcd's disk; its fsync latency is measured and reported with the results
     #[arg(long, value_name = "DIR")]
     disk: Option<PathBuf>,
 }
 
-struct Store {
+struct EtcdConnections {
     run: String,
     endpoints: Vec<String>,
     channels: Vec<Channel>,
 }
 
-fn failed(status: tonic::Status) -> anyhow::Error {
+fn etcd_error(status: tonic::Status) -> anyhow::Error {
     anyhow::anyhow!("etcd: {}", status.message())
 }
 
 async fn connect(address: &str) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?
         .tcp_nodelay(true)
-        .connect_timeout(CONNECT_LIMIT)
+        .connect_timeout(CONNECT_TIMEOUT)
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(4 << 20);
-    endpoint.connect().await.with_context(|| format!("no etcd answers at {address}"))
+    endpoint.connect().await.with_context(|| format!("cannot connect to etcd at {address}"))
 }
 
-impl Store {
-    async fn open(load: &Load) -> Result<Self> {
+impl EtcdConnections {
+    async fn open(load: &LoadFlags) -> Result<Self> {
         let mut found = Vec::new();
         for address in load.addresses() {
             let mut client = MaintenanceClient::new(connect(&address).await?);
-            let status = client.status(StatusRequest {}).await.map_err(failed)?.into_inner();
+            let status = client.status(StatusRequest {}).await.map_err(etcd_error)?.into_inner();
             let leads = status.header.is_some_and(|header| header.member_id == status.leader);
             found.push((!leads, address));
         }
@@ -88,9 +89,9 @@ impl Store {
         KvClient::new(self.channels[number % self.channels.len()].clone())
     }
 
-    fn clients(&self, keys: u64, value: Option<&[u8]>, count: u32) -> Vec<One> {
+    fn clients(&self, keys: u64, value: Option<&[u8]>, count: u32) -> Vec<EtcdLoadClient> {
         (0..count as usize)
-            .map(|number| One {
+            .map(|number| EtcdLoadClient {
                 client: self.client(number),
                 run: self.run.clone(),
                 value: value.map(<[u8]>::to_vec),
@@ -101,19 +102,19 @@ impl Store {
 
     async fn fill(&self, keys: u64, value: &[u8], stop: &CancellationToken) -> Result<()> {
         let mut tasks = tokio::task::JoinSet::new();
-        for (first, mut client) in self.clients(keys, Some(value), FILLERS).into_iter().enumerate() {
+        for (first, mut client) in self.clients(keys, Some(value), FILL_CONCURRENCY).into_iter().enumerate() {
             let stop = stop.clone();
             tasks.spawn(async move {
                 let mut key = first as u64;
                 while key < keys && !stop.is_cancelled() {
-                    client.once(key).await?;
-                    key += u64::from(FILLERS);
+                    client.send_request(key).await?;
+                    key += u64::from(FILL_CONCURRENCY);
                 }
                 anyhow::Ok(())
             });
         }
         while let Some(filled) = tasks.join_next().await {
-            filled?.context("cannot write what is to be measured")?;
+            filled?.context("cannot write the benchmark data")?;
         }
         Ok(())
     }
@@ -121,52 +122,53 @@ impl Store {
     async fn clear(&self) -> Result<()> {
         // Every key begins with the run and a dot; the byte after the dot ends the range.
         let (key, range_end) = (format!("{}.", self.run).into(), format!("{}/", self.run).into());
-        self.client(0).delete_range(DeleteRangeRequest { key, range_end }).await.map_err(failed)?;
+        self.client(0).delete_range(DeleteRangeRequest { key, range_end }).await.map_err(etcd_error)?;
         Ok(())
     }
 }
 
-/// Writes if it has a value, else reads.
-struct One {
+/// A load-generating etcd client that writes if it has a value, and reads otherwise.
+struct EtcdLoadClient {
     client: KvClient<Channel>,
     run: String,
     value: Option<Vec<u8>>,
     keys: u64,
 }
 
-impl Client for One {
-    async fn once(&mut self, number: u64) -> Result<u64> {
+impl LoadClient for EtcdLoadClient {
+    async fn send_request(&mut self, number: u64) -> Result<u64> {
         let key = |number: u64| format!("{}.{number:07}", self.run).into();
         match &self.value {
             Some(value) => {
                 let value = stamped(value, number);
                 let request = PutRequest { key: key(number % self.keys), value: value.into(), lease: 0 };
-                self.client.put(request).await.map_err(failed)?;
+                self.client.put(request).await.map_err(etcd_error)?;
             }
             None => {
-                let request = RangeRequest { key: key(scattered(number, self.keys)), ..RangeRequest::default() };
-                let answer = self.client.range(request).await.map_err(failed)?.into_inner();
-                anyhow::ensure!(!answer.kvs.is_empty(), "a key is not there");
+                let request = RangeRequest { key: key(scattered_key(number, self.keys)), ..RangeRequest::default() };
+                let response = self.client.range(request).await.map_err(etcd_error)?.into_inner();
+                anyhow::ensure!(!response.kvs.is_empty(), "a key was not found");
             }
         }
         Ok(0)
     }
 }
 
-/// etcd's own writes under this load: what the writes of an API above it are compared with.
-pub async fn writes(load: &Load, keys: u64, stop: &CancellationToken) -> Result<Measured> {
-    let store = Store::open(load).await?;
-    let value = some_value(load.value_size);
+/// Measures direct writes to etcd under `load`, as the baseline for writes through an API server on top of it.
+pub async fn measure_writes(load: &LoadFlags, keys: u64, stop: &CancellationToken) -> Result<LoadResults> {
+    let store = EtcdConnections::open(load).await?;
+    let value = random_value(load.value_size);
     let measured = load::run(load, store.clients(keys, Some(&value), load.clients), stop).await;
     store.clear().await?;
     measured
 }
 
-impl Put {
+impl EtcdPutArgs {
+    /// Runs the etcd write benchmark and prints the report.
     pub async fn run(self) -> Result<()> {
         let Self { etcd } = self;
-        let (store, stop) = (Store::open(&etcd.load).await?, load::interrupted()?);
-        let value = some_value(etcd.load.value_size);
+        let (store, stop) = (EtcdConnections::open(&etcd.load).await?, load::interrupt_token()?);
+        let value = random_value(etcd.load.value_size);
         let measured = async {
             if etcd.keys.fill {
                 store.fill(etcd.keys.keys, &value, &stop).await?;
@@ -179,12 +181,13 @@ impl Put {
     }
 }
 
-impl Get {
+impl EtcdGetArgs {
+    /// Runs the etcd read benchmark and prints the report.
     pub async fn run(self) -> Result<()> {
         let Self { etcd } = self;
-        let (store, stop) = (Store::open(&etcd.load).await?, load::interrupted()?);
+        let (store, stop) = (EtcdConnections::open(&etcd.load).await?, load::interrupt_token()?);
         let measured = async {
-            store.fill(etcd.keys.keys, &some_value(etcd.load.value_size), &stop).await?;
+            store.fill(etcd.keys.keys, &random_value(etcd.load.value_size), &stop).await?;
             load::run(&etcd.load, store.clients(etcd.keys.keys, None, etcd.load.clients), &stop).await
         };
         let measured = measured.await;
@@ -192,16 +195,17 @@ impl Get {
     }
 }
 
-impl Etcd {
-    async fn finish(self, name: &'static str, measured: Result<Measured>, store: Store) -> Result<()> {
+impl EtcdBenchFlags {
+    async fn finish(self, name: &'static str, measured: Result<LoadResults>, store: EtcdConnections) -> Result<()> {
         let cleared = if self.keys.keep { Ok(()) } else { store.clear().await };
-        let mut report = Report::new(name, measured?, store.endpoints);
-        report.more.insert("keys".into(), self.keys.keys.into());
+        let mut report = BenchReport::new(name, measured?, store.endpoints);
+        report.extra.insert("keys".into(), self.keys.keys.into());
         if let Some(dir) = self.disk {
             let measured = tokio::task::spawn_blocking(move || {
-                master::sync_times(&dir, SYNCS, SYNC_BYTES).with_context(|| format!("cannot sync in {}", dir.display()))
+                master::measure_fsync_latency(&dir, SYNCS, SYNC_BYTES)
+                    .with_context(|| format!("cannot sync in {}", dir.display()))
             });
-            report.disks.push(disk("etcd's", &measured.await??, 0.0));
+            report.disks.push(disk_latency("etcd's", &measured.await??, 0.0));
         }
         report.print(&self.load)?;
         cleared

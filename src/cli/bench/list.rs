@@ -1,105 +1,107 @@
-//! `hactl bench list`: whole lists through the Kubernetes API, uncompressed.
+//! `hactl bench list`: benchmarks full, uncompressed lists through the Kubernetes API.
 
 use anyhow::Result;
 use http::Method;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 
-use super::super::credentials::Access;
-use super::http::{Connection, Masters};
+use super::super::credentials::KubeconfigFlags;
+use super::http::{ApiServerConnection, ApiServerEndpoints};
 use super::kv::run_name;
-use super::load::{self, Client};
-use super::options::Load;
-use super::report::Report;
+use super::load::{self, LoadClient};
+use super::options::LoadFlags;
+use super::report::BenchReport;
 
-/// List many objects again and again through the Kubernetes API
+/// List many objects repeatedly through the Kubernetes API
 #[derive(Debug, clap::Args)]
-pub struct List {
-    /// How many objects there are; --value-size is the size of each
+pub struct ListBenchArgs {
+    /// Number of objects to create; --value-size is the size of each
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     objects: u32,
-    /// Which objects. Pods fit no node and are never run
+    /// Resource to list. The pods are unschedulable and never run
     #[arg(long, value_name = "RESOURCE", default_value = "configmaps", value_parser = ["configmaps", "pods"])]
     resource: String,
     #[command(flatten)]
-    load: Load,
+    load: LoadFlags,
     #[command(flatten)]
-    access: Access,
+    access: KubeconfigFlags,
 }
 
-struct Lister {
-    connection: Connection,
+struct ListLoadClient {
+    connection: ApiServerConnection,
     path: String,
-    /// What an object takes in a list at least.
-    bytes_min: u64,
+    /// Minimum expected size of a list response, in bytes.
+    min_bytes: u64,
 }
 
-impl Client for Lister {
-    async fn once(&mut self, _: u64) -> Result<u64> {
-        let mut body = self.connection.ask(Method::GET, &self.path, None).await?.into_body();
+impl LoadClient for ListLoadClient {
+    async fn send_request(&mut self, _: u64) -> Result<u64> {
+        let mut body = self.connection.request(Method::GET, &self.path, None).await?.into_body();
         let mut bytes = 0;
         while let Some(frame) = body.frame().await {
             bytes += frame?.data_ref().map_or(0, |data| data.len() as u64);
         }
-        anyhow::ensure!(bytes >= self.bytes_min, "a list of {bytes} bytes, at least {} are there", self.bytes_min);
+        anyhow::ensure!(bytes >= self.min_bytes, "a list of {bytes} bytes, expected at least {}", self.min_bytes);
         Ok(bytes)
     }
 }
 
-pub fn object(resource: &str, number: usize, filling: &str) -> Value {
+/// Returns benchmark object `number`: an unschedulable Pod or a ConfigMap, padded with the given payload.
+pub fn object(resource: &str, number: usize, payload: &str) -> Value {
     let metadata = json!({"name": format!("bench-{number:07}")});
     match resource {
         "pods" => json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": metadata,
             "spec": {
                 "nodeSelector": {"bench.hactl.io/no-node": "has-this"},
-                "containers": [{"name": "none", "image": "none", "env": [{"name": "FILLING", "value": filling}]}],
+                "containers": [{"name": "none", "image": "none", "env": [{"name": "FILLING", "value": payload}]}],
             },
         }),
-        _ => json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"filling": filling}}),
+        _ => json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"filling": payload}}),
     }
 }
 
-impl List {
+impl ListBenchArgs {
+    /// Creates the objects, runs the list benchmark, deletes them and prints the report.
     pub async fn run(self) -> Result<()> {
-        let (masters, stop) = (Masters::find(&self.load, &self.access).await?, load::interrupted()?);
+        let (masters, stop) = (ApiServerEndpoints::find(&self.load, &self.access).await?, load::interrupt_token()?);
         let first = masters.connect(0).await?;
         let namespace = format!("bench-{}", run_name());
         first.create_namespace(&namespace).await?;
         let measured = async {
             let path = format!("/api/v1/namespaces/{namespace}/{}", self.resource);
-            let make = |filling: usize| {
-                let filling = "x".repeat(filling);
+            let make = |payload: usize| {
+                let payload = "x".repeat(payload);
                 let resource = &self.resource;
-                move |number| object(resource, number, &filling)
+                move |number| object(resource, number, &payload)
             };
-            // What the server adds to an object counts as part of its size.
+            // The fields that the server adds count towards an object's size.
             let probe = first.json(Method::POST, &path, Some(&make(0)(9_999_999))).await?;
             let own = probe.to_string().len();
-            first.ask(Method::DELETE, &format!("{path}/bench-9999999?gracePeriodSeconds=0"), None).await?;
-            let filling = (self.load.value_size as usize).saturating_sub(own);
-            let create = first.create_all(&path, self.objects as usize, make(filling));
+            first.request(Method::DELETE, &format!("{path}/bench-9999999?gracePeriodSeconds=0"), None).await?;
+            let payload = (self.load.value_size as usize).saturating_sub(own);
+            let create = first.create_all(&path, self.objects as usize, make(payload));
             tokio::select! {
                 created = create => created?,
                 () = stop.cancelled() => anyhow::bail!("interrupted"),
             }
-            let bytes_min = u64::from(self.objects) * filling as u64;
+            let bytes_min = u64::from(self.objects) * payload as u64;
             let connections = self.load.connections(self.load.clients as usize);
             let mut open = Vec::new();
             for number in 0..connections {
                 open.push(masters.connect(number).await?);
             }
-            let clients = (0..self.load.clients as usize).map(|number| Lister {
+            let clients = (0..self.load.clients as usize).map(|number| ListLoadClient {
                 connection: open[number % open.len()].clone(),
                 path: path.clone(),
-                bytes_min,
+                min_bytes: bytes_min,
             });
             load::run(&self.load, clients.collect(), &stop).await
         };
         let measured = measured.await;
         let cleared = first.delete_namespace(&namespace).await;
-        let mut report = Report::new("list", measured?, masters.endpoints);
-        report.more.insert("objects".into(), self.objects.into());
+        let mut report = BenchReport::new("list", measured?, masters.endpoints);
+        report.extra.insert("objects".into(), self.objects.into());
         report.print(&self.load)?;
         cleared
     }

@@ -1,4 +1,4 @@
-//! The load itself: so many clients, each with one request under way at a time, and what they measured.
+//! The load generator: runs concurrent clients, each with one request in flight, and collects their latencies.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -9,25 +9,25 @@ use anyhow::{Result, bail};
 use hdrhistogram::Histogram;
 use tokio_util::sync::CancellationToken;
 
-use super::options::Load;
+use super::options::LoadFlags;
 
-/// After a request that failed, so that a server which is away is not asked in a busy loop.
-const PAUSE: Duration = Duration::from_millis(20);
-/// A request that takes longer counts as an error.
-const LIMIT: Duration = Duration::from_secs(15);
-/// Latencies are kept in microseconds, to three digits.
+/// Pause after a failed request, to avoid a busy loop while a server is down.
+const ERROR_BACKOFF: Duration = Duration::from_millis(20);
+/// Timeout of a benchmark request, after which it counts as an error.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// Significant digits of the latency histograms, which hold microseconds.
 const DIGITS: u8 = 3;
 
-/// One client.
-pub trait Client: Send + 'static {
-    /// One request; `number` differs for every request of the run. Returns the bytes of the answer that count.
-    fn once(&mut self, number: u64) -> impl Future<Output = Result<u64>> + Send;
+/// A client that the load generator calls in a loop.
+pub trait LoadClient: Send + 'static {
+    /// Sends one request and returns the number of response bytes to count. `number` is unique within the run.
+    fn send_request(&mut self, number: u64) -> impl Future<Output = Result<u64>> + Send;
 }
 
-/// What came of a run.
+/// Latencies, errors and transferred bytes of a benchmark run.
 #[derive(Debug)]
-pub struct Measured {
-    /// Microseconds.
+pub struct LoadResults {
+    /// Latencies of the successful requests, in microseconds.
     pub latencies: Histogram<u64>,
     pub errors: u64,
     pub first_error: Option<String>,
@@ -35,40 +35,46 @@ pub struct Measured {
     pub time: Duration,
 }
 
-impl Measured {
+impl LoadResults {
+    /// Creates empty results.
     pub fn new() -> Self {
         Self { latencies: histogram(), errors: 0, first_error: None, bytes: 0, time: Duration::ZERO }
     }
 
-    pub fn note(&mut self, latency: Duration) {
+    /// Records the latency of a successful request.
+    pub fn record_latency(&mut self, latency: Duration) {
         record(&mut self.latencies, micros(latency));
     }
 
-    fn add(&mut self, other: Self) {
-        // Both have the same digits and grow as needed.
+    fn merge(&mut self, other: Self) {
+        // Cannot fail: both histograms have the same precision and resize automatically.
         let _ = self.latencies.add(&other.latencies);
         self.errors += other.errors;
         self.bytes += other.bytes;
         self.first_error = self.first_error.take().or(other.first_error);
     }
 
-    pub fn error(&mut self, error: impl std::fmt::Display) {
+    /// Counts a failed request, and keeps its message if it is the first.
+    pub fn record_error(&mut self, error: impl std::fmt::Display) {
         self.errors += 1;
         self.first_error.get_or_insert_with(|| error.to_string());
     }
 }
 
+/// Creates an empty latency histogram that resizes automatically.
 pub fn histogram() -> Histogram<u64> {
     let mut histogram = Histogram::new(DIGITS).expect("3 digits are allowed");
     histogram.auto(true);
     histogram
 }
 
+/// Adds a latency in microseconds to a histogram.
 pub fn record(latencies: &mut Histogram<u64>, micros: u64) {
-    // It grows as needed, so nothing is too long.
+    // Cannot fail: the histogram resizes automatically.
     let _ = latencies.record(micros);
 }
 
+/// Converts a duration to microseconds, saturating at `u64::MAX`.
 pub fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
@@ -76,66 +82,66 @@ pub fn micros(time: Duration) -> u64 {
 /// Runs the clients for the warm-up and the measured time, or until the user interrupts.
 ///
 /// # Errors
-/// When not one request succeeded.
-pub async fn run<C: Client>(load: &Load, clients: Vec<C>, stop: &CancellationToken) -> Result<Measured> {
+/// Fails if no request succeeded.
+pub async fn run<C: LoadClient>(load: &LoadFlags, clients: Vec<C>, stop: &CancellationToken) -> Result<LoadResults> {
     let counter = Arc::new(AtomicU64::new(0));
     let from = Instant::now() + load.warm_up;
     let until = from + load.duration;
     let mut tasks = tokio::task::JoinSet::new();
     for client in clients {
-        tasks.spawn(one(client, counter.clone(), from, until, stop.clone()));
+        tasks.spawn(run_client(client, counter.clone(), from, until, stop.clone()));
     }
-    let mut all = Measured::new();
+    let mut all = LoadResults::new();
     while let Some(measured) = tasks.join_next().await {
-        all.add(measured?);
+        all.merge(measured?);
     }
     all.time = Instant::now().saturating_duration_since(from).min(load.duration);
     if all.latencies.is_empty() {
         match &all.first_error {
             Some(error) => bail!("no request succeeded: {error}"),
-            None => bail!("no request was answered within {:?}", load.duration),
+            None => bail!("no request completed within {:?}", load.duration),
         }
     }
     Ok(all)
 }
 
-async fn one<C: Client>(
+async fn run_client<C: LoadClient>(
     mut client: C,
     counter: Arc<AtomicU64>,
     from: Instant,
     until: Instant,
     stop: CancellationToken,
-) -> Measured {
-    let mut measured = Measured::new();
+) -> LoadResults {
+    let mut measured = LoadResults::new();
     loop {
         let sent = Instant::now();
         if sent >= until || stop.is_cancelled() {
             return measured;
         }
         let number = counter.fetch_add(1, Ordering::Relaxed);
-        let answer = tokio::time::timeout(LIMIT, client.once(number)).await;
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, client.send_request(number)).await;
         let counts = sent >= from;
-        let error = match answer {
+        let error = match response {
             Ok(Ok(bytes)) if counts => {
-                measured.note(sent.elapsed());
+                measured.record_latency(sent.elapsed());
                 measured.bytes += bytes;
                 continue;
             }
             Ok(Ok(_)) => continue,
             Ok(Err(error)) => format!("{error:#}"),
-            Err(_) => format!("no answer within {LIMIT:?}"),
+            Err(_) => format!("no response within {REQUEST_TIMEOUT:?}"),
         };
         if counts {
-            measured.error(error);
+            measured.record_error(error);
         } else {
             measured.first_error.get_or_insert(error);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(ERROR_BACKOFF).await;
     }
 }
 
-/// Cancelled when the user interrupts, so that what was written is still cleared up.
-pub fn interrupted() -> Result<CancellationToken> {
+/// Returns a token that is cancelled on SIGINT or SIGTERM, so that an interrupted benchmark can still delete its data.
+pub fn interrupt_token() -> Result<CancellationToken> {
     let stop = CancellationToken::new();
     super::super::run::cancel_on_signal(stop.clone())?;
     Ok(stop)
@@ -145,10 +151,10 @@ pub fn interrupted() -> Result<CancellationToken> {
 mod tests {
     use super::*;
 
-    struct Fake(u64);
+    struct FakeLoadClient(u64);
 
-    impl Client for Fake {
-        async fn once(&mut self, number: u64) -> Result<u64> {
+    impl LoadClient for FakeLoadClient {
+        async fn send_request(&mut self, number: u64) -> Result<u64> {
             anyhow::ensure!(number % 2 == self.0 || self.0 > 1, "odd");
             tokio::task::yield_now().await;
             Ok(1)
@@ -156,8 +162,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_run_counts_answers_and_errors() {
-        let load = Load {
+    async fn a_run_counts_responses_and_errors() {
+        let load = LoadFlags {
             clients: 2,
             value_size: 0,
             duration: Duration::from_millis(50),
@@ -166,11 +172,13 @@ mod tests {
             connections: None,
             output: None,
         };
-        let measured = run(&load, vec![Fake(2), Fake(2)], &CancellationToken::new()).await.expect("some succeed");
+        let measured = run(&load, vec![FakeLoadClient(2), FakeLoadClient(2)], &CancellationToken::new())
+            .await
+            .expect("some succeed");
         assert_eq!(measured.latencies.len(), measured.bytes);
         assert_eq!(measured.errors, 0);
         let stopped = CancellationToken::new();
         stopped.cancel();
-        assert!(run(&load, vec![Fake(2)], &stopped).await.is_err(), "nothing was measured");
+        assert!(run(&load, vec![FakeLoadClient(2)], &stopped).await.is_err(), "nothing was measured");
     }
 }

@@ -1,19 +1,20 @@
-//! `hactl bench …`: measuring a real cluster, and etcd beside it.
+//! `hactl bench …`: benchmarks for a running cluster, and for etcd as a baseline.
 //!
-//! ```text
-//!   options   what each is told ──▶ load   clients, warm-up, histogram ──▶ report   lines or JSON
-//!   kv (session), etcd, list, watch (http)   one kind of load each
-//!   api                             all that clients of a Kubernetes API feel, beside what is aimed at
-//!   nodes, pods                     many hollow nodes; how fast a real one starts pods
-//!   proxy, schedule                 Services and DNS; the scheduler, alone and through Raft
-//!   failover, writer                kills the leader under a counting load
-//! ```
+//! | Module | Purpose |
+//! |---|---|
+//! | `options`, `load`, `report` | Shared flags, the load generator, and text or JSON output |
+//! | `kv`, `session`, `etcd` | Key-value reads and writes on hactl or etcd |
+//! | `list`, `watch`, `http` | Lists and watches through the Kubernetes API |
+//! | `api` | Client-visible performance of any Kubernetes API server, compared with targets |
+//! | `nodes`, `pods` | Hollow nodes; pod start latency on a real node |
+//! | `proxy`, `schedule` | Services and DNS; the scheduler, in memory and through Raft |
+//! | `failover`, `writer` | Write downtime when the leader is killed |
 
 mod api;
 mod etcd;
-mod failover;
+pub(crate) mod failover;
 mod http;
-mod kv;
+pub(crate) mod kv;
 mod list;
 mod load;
 mod nodes;
@@ -22,43 +23,43 @@ mod pods;
 mod proxy;
 mod report;
 mod schedule;
-mod session;
 mod watch;
-mod writer;
 
 use anyhow::Result;
 
+/// The subcommands of `hactl bench`.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
-    Put(kv::Put),
-    Get(kv::Get),
-    List(list::List),
-    Watch(watch::Watch),
-    Api(api::Api),
-    Nodes(nodes::Nodes),
-    Pods(pods::Pods),
-    Proxy(proxy::Proxy),
-    Schedule(schedule::Schedule),
-    Failover(failover::Failover),
-    EtcdPut(etcd::Put),
-    EtcdGet(etcd::Get),
+pub enum BenchCommand {
+    Put(kv::PutBenchArgs),
+    Get(kv::GetBenchArgs),
+    List(list::ListBenchArgs),
+    Watch(watch::WatchBenchArgs),
+    Api(api::ApiBenchArgs),
+    Nodes(nodes::NodesBenchArgs),
+    Pods(pods::PodsBenchArgs),
+    Proxy(proxy::ProxyBenchArgs),
+    Schedule(schedule::ScheduleBenchArgs),
+    Failover(failover::FailoverBenchArgs),
+    EtcdPut(etcd::EtcdPutArgs),
+    EtcdGet(etcd::EtcdGetArgs),
 }
 
-impl Verb {
+impl BenchCommand {
+    /// Runs the selected benchmark.
     pub async fn run(self) -> Result<()> {
         match self {
-            Verb::Put(verb) => verb.run().await,
-            Verb::Get(verb) => verb.run().await,
-            Verb::List(verb) => verb.run().await,
-            Verb::Watch(verb) => verb.run().await,
-            Verb::Api(verb) => verb.run().await,
-            Verb::Nodes(verb) => verb.run().await,
-            Verb::Pods(verb) => verb.run().await,
-            Verb::Proxy(verb) => verb.run().await,
-            Verb::Schedule(verb) => verb.run().await,
-            Verb::Failover(verb) => verb.run().await,
-            Verb::EtcdPut(verb) => verb.run().await,
-            Verb::EtcdGet(verb) => verb.run().await,
+            BenchCommand::Put(command) => command.run().await,
+            BenchCommand::Get(command) => command.run().await,
+            BenchCommand::List(command) => command.run().await,
+            BenchCommand::Watch(command) => command.run().await,
+            BenchCommand::Api(command) => command.run().await,
+            BenchCommand::Nodes(command) => command.run().await,
+            BenchCommand::Pods(command) => command.run().await,
+            BenchCommand::Proxy(command) => command.run().await,
+            BenchCommand::Schedule(command) => command.run().await,
+            BenchCommand::Failover(command) => command.run().await,
+            BenchCommand::EtcdPut(command) => command.run().await,
+            BenchCommand::EtcdGet(command) => command.run().await,
         }
     }
 }

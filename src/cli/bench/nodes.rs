@@ -1,6 +1,8 @@
-//! `hactl bench nodes`: this process joins a cluster as many hollow nodes, whose pods only pretend to run.
+//! `hactl bench nodes`: joins this process to a cluster as many hollow nodes, whose pods are only simulated (like
+//! kubemark).
 //!
-//! **Invariant:** each is tainted before it is first Ready, so that it gets no pod that does not tolerate it.
+//! **Invariant:** each hollow node is tainted before it first becomes Ready, so only pods that tolerate the taint are
+//! scheduled to it.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -13,31 +15,31 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::super::credentials::Access;
-use super::super::progress::{Progress, note};
+use super::super::credentials::KubeconfigFlags;
+use super::super::progress::{ProgressLine, note};
 use super::super::{cluster, run};
 
-/// Their taint, and their label.
+/// Key of the taint and of the label on hollow nodes.
 const HOLLOW: &str = "hactl.io/hollow";
-const AT_ONCE: usize = 16;
-const READY_WITHIN: Duration = Duration::from_secs(600);
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CONCURRENCY: usize = 16;
+const READY_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Be many hollow nodes, whose pods only pretend to run; only pods that tolerate the taint hactl.io/hollow come to them
+/// Simulate many hollow nodes; only pods that tolerate the taint hactl.io/hollow are scheduled to them
 #[derive(Debug, clap::Args)]
-pub struct Nodes {
-    /// How many
+pub struct NodesBenchArgs {
+    /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     count: u32,
-    /// How long they stay once all are Ready [default: until Ctrl-C]
+    /// How long to keep the nodes after all are Ready [default: until Ctrl-C]
     #[arg(long, value_name = "DURATION", value_parser = super::options::duration)]
     duration: Option<Duration>,
     #[command(flatten)]
-    access: Access,
+    access: KubeconfigFlags,
 }
 
-/// The nodes of one run.
-struct Fleet {
+/// The hollow nodes of one benchmark run, and the credentials with which they join.
+struct HollowNodeFleet {
     api: Api<Node>,
     id: String,
     dir: PathBuf,
@@ -45,27 +47,29 @@ struct Fleet {
     token: String,
 }
 
-impl Nodes {
+impl NodesBenchArgs {
+    /// Joins the hollow nodes, runs them until the duration ends or a signal arrives, and deletes them.
     pub async fn run(self) -> Result<()> {
-        crate::cli::run::allow_all_files()?;
+        crate::cli::run::raise_open_file_limit()?;
         let dir = tempfile::Builder::new()
             .prefix("hactl-hollow-")
             .tempdir_in("/dev/shm")
             .context("cannot write to /dev/shm")?;
-        let fleet = Fleet {
-            api: Api::all(self.access.kube().await?),
+        let fleet = HollowNodeFleet {
+            api: Api::all(self.access.kube_client().await?),
             id: objects::meta::suffix(rand::random()),
             dir: dir.path().to_owned(),
-            address: cluster::living(&self.access).await?,
-            token: cluster::create_token(&self.access, false, true, READY_WITHIN, "hactl bench nodes").await?,
+            address: cluster::reachable_master(&self.access).await?,
+            token: cluster::create_token(&self.access, false, true, READY_TIMEOUT, "hactl bench nodes").await?,
         };
         let (stop, mut kubelets) = (CancellationToken::new(), JoinSet::new());
         run::cancel_on_signal(stop.clone())?;
-        let ran = stop.run_until_cancelled(self.be(&fleet, &mut kubelets, &stop)).await;
+        let ran = stop.run_until_cancelled(self.run_fleet(&fleet, &mut kubelets, &stop)).await;
         stop.cancel();
         kubelets.join_all().await;
-        cluster::revoke_token(&self.access, &rpc::token::Token::parse(&fleet.token)?.id).await?;
-        let removed = futures::stream::iter(0..self.count).map(|number| fleet.remove(number)).buffer_unordered(AT_ONCE);
+        cluster::revoke_token(&self.access, &rpc::token::JoinToken::parse(&fleet.token)?.id).await?;
+        let removed =
+            futures::stream::iter(0..self.count).map(|number| fleet.remove(number)).buffer_unordered(CONCURRENCY);
         removed
             .try_collect::<()>()
             .await
@@ -74,14 +78,15 @@ impl Nodes {
         ran.unwrap_or(Ok(()))
     }
 
-    async fn be(
+    async fn run_fleet(
         &self,
-        fleet: &Fleet,
+        fleet: &HollowNodeFleet,
         kubelets: &mut JoinSet<Result<(), kubelet::Error>>,
         stop: &CancellationToken,
     ) -> Result<()> {
-        let (since, mut progress) = (Instant::now(), Progress::start(format!("{} hollow nodes join", self.count)));
-        let mut joins = futures::stream::iter(0..self.count).map(|number| fleet.join(number)).buffer_unordered(AT_ONCE);
+        let (since, mut progress) = (Instant::now(), ProgressLine::start(format!("{} hollow nodes join", self.count)));
+        let mut joins =
+            futures::stream::iter(0..self.count).map(|number| fleet.join(number)).buffer_unordered(CONCURRENCY);
         while let Some(config) = joins.try_next().await? {
             kubelets.spawn(kubelet::bench::run_hollow(config, stop.child_token()));
         }
@@ -89,13 +94,13 @@ impl Nodes {
             && ready < kubelets.len()
         {
             if let Some(ended) = kubelets.try_join_next() {
-                ended?.context("a hollow node has ended")?;
+                ended?.context("a hollow node exited")?;
             }
-            if since.elapsed() > READY_WITHIN {
-                bail!("only {ready} are Ready after {} s; look at `hactl cluster status`", READY_WITHIN.as_secs());
+            if since.elapsed() > READY_TIMEOUT {
+                bail!("only {ready} are Ready after {} s; look at `hactl cluster status`", READY_TIMEOUT.as_secs());
             }
-            progress.detail(&format!("{ready} are Ready"));
-            tokio::time::sleep(LOOK_EVERY).await;
+            progress.update(&format!("{ready} are Ready"));
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         progress.done("all are Ready");
         println!(
@@ -109,14 +114,14 @@ impl Nodes {
     }
 }
 
-impl Fleet {
+impl HollowNodeFleet {
     fn name(&self, number: u32) -> String {
         format!("hollow-{}-{number}", self.id)
     }
 
     async fn join(&self, number: u32) -> Result<kubelet::Config> {
         let name = self.name(number);
-        let asked = master::Join {
+        let request = master::ClusterJoinOptions {
             data_dir: self.dir.join(&name),
             address: self.address.clone(),
             token: self.token.clone(),
@@ -127,17 +132,17 @@ impl Fleet {
             replaces: None,
             epoch: 0,
         };
-        let mut joined = master::join(&asked).await?;
+        let mut joined = master::join(&request).await?;
         let marks = json!({"metadata": {"labels": {HOLLOW: "true"}}, "spec": {"taints": [{"key": HOLLOW, "effect": "NoSchedule"}]}});
         self.api.patch(&name, &PatchParams::default(), &Patch::Merge(marks)).await?;
         let first = number as usize % joined.masters.len().max(1);
         joined.masters.rotate_left(first);
         Ok(kubelet::Config {
-            data_dir: asked.data_dir,
+            data_dir: request.data_dir,
             cluster_id: joined.cluster_id,
             epoch: joined.epoch,
             node_name: name,
-            node_uid: joined.node_uid.context("the masters made no node")?,
+            node_uid: joined.node_uid.context("the join response has no node UID")?,
             masters: joined.masters,
             labels: [(format!("{HOLLOW}-run"), self.id.clone())].into(),
             ..kubelet::Config::default()

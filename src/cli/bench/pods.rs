@@ -1,5 +1,5 @@
-//! `hactl bench pods`: how fast a node of this machine starts pods and restarts containers, beside what Docker alone takes for
-//! the same in the same run.
+//! `hactl bench pods`: measures how fast a node on this machine starts pods and restarts containers, compared with
+//! plain Docker in the same run.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -9,48 +9,49 @@ use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{Api, DeleteParams, ListParams, PostParams, WatchEvent, WatchParams};
-use kubelet::bench::Bare;
-use kubelet::runtime::docker::Docker;
-use kubelet::runtime::{Runtime, label};
+use kubelet::bench::DockerBaseline;
+use kubelet::runtime::docker::DockerRuntime;
+use kubelet::runtime::{ContainerRuntime, label};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use super::super::credentials::Access;
+use super::super::credentials::KubeconfigFlags;
 use super::super::{cluster, run};
 
 const IMAGE: &str = "hactl.local/sample:1";
 const LABEL: &str = "hactl.io/bench-pods";
-const FACTOR_MAX: f64 = 1.3;
-const RESTART_MAX: Duration = Duration::from_millis(100);
-const STEP_WITHIN: Duration = Duration::from_secs(240);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const TARGET_SLOWDOWN: f64 = 1.3;
+const TARGET_RESTART_TIME: Duration = Duration::from_millis(100);
+const STEP_TIMEOUT: Duration = Duration::from_secs(240);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How fast a node of this machine starts pods and restarts containers, beside Docker alone
+/// Measure how fast a local node starts pods and restarts containers, compared with plain Docker
 #[derive(Debug, clap::Args)]
-pub struct Pods {
-    /// The node; it must run on this machine
+pub struct PodsBenchArgs {
+    /// Name of the node; it must run on this machine
     node: String,
-    /// Pods started one after the other
+    /// Number of pods to start sequentially
     #[arg(long, value_name = "N", default_value_t = 15, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// Pods started at once
+    /// Number of pods to start concurrently
     #[arg(long, value_name = "N", default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=200))]
     at_once: u32,
-    /// The node's engine [default: the one that the `docker` command uses]
+    /// The node's Docker Engine [default: the one that the `docker` command uses]
     #[arg(long, value_name = "SOCKET")]
     docker_host: Option<String>,
     #[command(flatten)]
-    access: Access,
+    access: KubeconfigFlags,
 }
 
-impl Pods {
+impl PodsBenchArgs {
+    /// Runs the pod start benchmark, prints the results and deletes its pods and containers.
     pub async fn run(self) -> Result<()> {
-        let client = self.access.kube().await?;
+        let client = self.access.kube_client().await?;
         let node = Api::<Node>::all(client.clone()).get_opt(&self.node).await?;
         let uid = node.and_then(|node| node.metadata.uid).with_context(|| format!("there is no node {}", self.node))?;
         let host = self.docker_host.clone().map_or_else(super::super::docker_host::current, Ok)?;
-        let engine = Docker::new(&host, &cluster::status_of(&self.access).await?.cluster_id, &uid);
-        let (api, bare) = (Api::default_namespaced(client), Bare::new(&host, IMAGE).await?);
+        let engine = DockerRuntime::new(&host, &cluster::fetch_status(&self.access).await?.cluster_id, &uid);
+        let (api, bare) = (Api::default_namespaced(client), DockerBaseline::new(&host, IMAGE).await?);
         let stop = CancellationToken::new();
         run::cancel_on_signal(stop.clone())?;
         let measured = stop.run_until_cancelled(self.measure(&api, &engine, &bare)).await;
@@ -59,7 +60,7 @@ impl Pods {
         measured.unwrap_or(Ok(()))
     }
 
-    async fn measure(&self, api: &Api<Pod>, engine: &Docker, bare: &Bare) -> Result<()> {
+    async fn measure(&self, api: &Api<Pod>, engine: &DockerRuntime, bare: &DockerBaseline) -> Result<()> {
         let (mut ours, mut dockers, mut restarts) = (Vec::new(), Vec::new(), Vec::new());
         for round in 0..self.rounds {
             dockers.push(timed(async { Ok(bare.start(round).await?) }).await?.0);
@@ -71,10 +72,10 @@ impl Pods {
         }
         compare(&format!("one pod, median of {}", self.rounds), median(ours), median(dockers));
         let restart = median(restarts);
-        let (ms, aim) = (restart.as_millis(), RESTART_MAX.as_millis());
+        let (ms, target) = (restart.as_millis(), TARGET_RESTART_TIME.as_millis());
         println!(
-            "{:<7} a container's end to the next being made: median {ms} ms (aim: {aim} ms)",
-            verdict(restart <= RESTART_MAX)
+            "{:<7} container exit to replacement created: median {ms} ms (aim: {target} ms)",
+            verdict(restart <= TARGET_RESTART_TIME)
         );
         timed(clear(api)).await?;
         bare.clear().await?;
@@ -85,7 +86,7 @@ impl Pods {
         Ok(())
     }
 
-    /// Makes so many pods, and waits until a watch says that they run; their uids.
+    /// Creates `count` pods, waits until a watch reports them as Running, and returns their UIDs.
     async fn start(&self, api: &Api<Pod>, count: u32) -> Result<BTreeSet<String>> {
         let batch = objects::meta::suffix(rand::random());
         let pod: Pod = serde_json::from_value(json!({
@@ -108,8 +109,8 @@ impl Pods {
     }
 }
 
-/// Kills the pod's container: the time from the engine's event of it until the engine began to make the next.
-async fn restart(engine: &Docker, uid: &str) -> Result<Duration> {
+/// Kills the pod's container and returns the time from Docker's `die` event until the replacement container is created.
+async fn restart(engine: &DockerRuntime, uid: &str) -> Result<Duration> {
     let attempt = async |attempt| {
         let found = engine
             .list(Some(uid))
@@ -119,7 +120,7 @@ async fn restart(engine: &Docker, uid: &str) -> Result<Duration> {
         found.context("the pod's container is not on this engine: run this on the node's machine")
     };
     let (first, mut events) = (attempt(0).await?, engine.events().await?);
-    let heard = async {
+    let restarted = async {
         let mut died = None;
         while let Some(event) = events.next().await {
             match (event.action.as_str(), died) {
@@ -129,9 +130,9 @@ async fn restart(engine: &Docker, uid: &str) -> Result<Duration> {
                 _ => {}
             }
         }
-        bail!("the engine tells of no more events")
+        bail!("the Docker event stream ended")
     };
-    let (died, ()) = tokio::try_join!(heard, async { Ok(engine.signal(&first.id, "SIGKILL").await?) })?;
+    let (died, ()) = tokio::try_join!(restarted, async { Ok(engine.signal(&first.id, "SIGKILL").await?) })?;
     Ok(attempt(1).await?.created.duration_since(died).try_into().unwrap_or_default())
 }
 
@@ -139,31 +140,34 @@ async fn clear(api: &Api<Pod>) -> Result<()> {
     let ours = ListParams::default().labels(LABEL);
     api.delete_collection(&DeleteParams::default(), &ours).await?;
     while !api.list_metadata(&ours).await?.items.is_empty() {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
 async fn timed<T>(step: impl Future<Output = Result<T>>) -> Result<(Duration, T)> {
     let since = Instant::now();
-    let done =
-        tokio::time::timeout(STEP_WITHIN, step).await.context("the node does not get on; look at `hactl events`")??;
+    let done = tokio::time::timeout(STEP_TIMEOUT, step)
+        .await
+        .context("timed out waiting for the node; check `hactl events`")??;
     Ok((since.elapsed(), done))
 }
 
+/// Returns the median of `times`, or zero if it is empty.
 pub fn median(mut times: Vec<Duration>) -> Duration {
     times.sort_unstable();
     times.get(times.len() / 2).copied().unwrap_or_default()
 }
 
+/// Returns the word that a report prints for a met or missed target.
 pub fn verdict(good: bool) -> &'static str {
     if good { "good" } else { "MISSED" }
 }
 
 fn compare(what: &str, ours: Duration, docker: Duration) {
     let (factor, ours, docker) = (ours.div_duration_f64(docker), ours.as_millis(), docker.as_millis());
-    let verdict = verdict(factor <= FACTOR_MAX);
+    let verdict = verdict(factor <= TARGET_SLOWDOWN);
     println!(
-        "{verdict:<7} {what}: {ours} ms from create to Running, Docker alone {docker} ms: {factor:.2} × (aim: {FACTOR_MAX} ×)"
+        "{verdict:<7} {what}: {ours} ms from create to Running, Docker alone {docker} ms: {factor:.2} × (aim: {TARGET_SLOWDOWN} ×)"
     );
 }

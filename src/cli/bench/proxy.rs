@@ -1,21 +1,22 @@
-//! `hactl bench proxy`.
+//! `hactl bench proxy`: measures the overhead of Services and DNS in the node proxy.
 
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 
-/// What Services and DNS cost on this machine, in a network of their own; needs root and no cluster
+/// Measure the overhead of Services and DNS in an isolated network; needs root but no cluster
 #[derive(Debug, clap::Args)]
-pub struct Proxy {
-    /// How many Services there are, with ten endpoints each
+pub struct ProxyBenchArgs {
+    /// Number of Services, with ten endpoints each
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=50_000))]
     services: u32,
-    /// How long each load lasts
+    /// Duration of each measurement
     #[arg(long, default_value = "3s", value_parser = crate::cli::settings::units::duration)]
     duration: Duration,
 }
 
-impl Proxy {
+impl ProxyBenchArgs {
+    /// Runs the proxy benchmark and prints each result next to its target.
     pub async fn run(self) -> Result<()> {
         let Self { services, duration } = self;
         let all = tokio::task::spawn_blocking(move || proxy::bench::run(services, duration))
@@ -36,7 +37,7 @@ impl Proxy {
         line("ClusterIP, bytes", ways(all.bytes_per_s.map(|bytes| bytes / 1e6), "MB/s"), "95 %");
         line("ClusterIP, connects", ways(all.connections_per_s, "a second"), "95 %");
         line("spread", format!("{least} to {most} % for each of {} pods", all.spread.len()), "8.5 to 11.5 %");
-        line("DNS", format!("{:.0} a second, p99 {:.2?}", all.questions_per_s, all.answer_p99), "50000, 1 ms");
+        line("DNS", format!("{:.0} a second, p99 {:.2?}", all.dns_queries_per_s, all.dns_latency_p99), "50000, 1 ms");
         Ok(())
     }
 }

@@ -1,34 +1,35 @@
-//! What a benchmark prints: a few lines for people, or one JSON object for scripts.
+//! Benchmark output: a few lines of text, or one JSON object for scripts.
 
 use anyhow::Result;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use super::super::progress::count;
-use super::load::Measured;
-use super::options::Load;
+use super::super::progress::pluralize;
+use super::load::LoadResults;
+use super::options::LoadFlags;
 
-/// One master's disk and the way to it.
+/// The fsync latency of one server's disk, and the round-trip time to that server.
 #[derive(Clone, Debug, Serialize)]
-pub struct Disk {
+pub struct DiskLatency {
     pub endpoint: String,
     pub fsync_p50_ms: f64,
     pub fsync_p99_ms: f64,
-    /// Of a small call that does nothing.
+    /// Median round-trip time of an empty gRPC call, in milliseconds.
     pub round_trip_p50_ms: f64,
 }
 
-pub struct Report {
+/// The results of one benchmark run, printable as text or JSON.
+pub struct BenchReport {
     pub name: &'static str,
-    pub measured: Measured,
-    pub disks: Vec<Disk>,
+    pub measured: LoadResults,
+    pub disks: Vec<DiskLatency>,
     pub endpoints: Vec<String>,
-    /// More figures, by their name in JSON.
-    pub more: Map<String, Value>,
+    /// Additional benchmark-specific results, by JSON key.
+    pub extra: Map<String, Value>,
 }
 
-/// Milliseconds with three digits behind the point, as microseconds were measured.
+/// Converts microseconds to fractional milliseconds.
 pub fn ms(micros: u64) -> f64 {
     micros as f64 / 1000.0
 }
@@ -44,12 +45,12 @@ fn quantiles(latencies: &Histogram<u64>) -> [(&'static str, f64); 5] {
     ]
 }
 
-fn ops_per_s(measured: &Measured) -> f64 {
+fn ops_per_s(measured: &LoadResults) -> f64 {
     (measured.latencies.len() as f64 / measured.time.as_secs_f64().max(1e-9) * 10.0).round() / 10.0
 }
 
-/// What every benchmark says, by its name in JSON.
-pub fn figures(measured: &Measured) -> Map<String, Value> {
+/// Returns the throughput, latency and error results that every benchmark reports, by JSON key.
+pub fn summary_json(measured: &LoadResults) -> Map<String, Value> {
     let mut out = Map::new();
     out.insert("ops".into(), measured.latencies.len().into());
     out.insert("seconds".into(), json!(measured.time.as_secs_f64()));
@@ -69,36 +70,39 @@ pub fn figures(measured: &Measured) -> Map<String, Value> {
     out
 }
 
-impl Report {
-    pub fn new(name: &'static str, measured: Measured, endpoints: Vec<String>) -> Self {
-        Self { name, measured, disks: Vec::new(), endpoints, more: Map::new() }
+impl BenchReport {
+    /// Creates a report without disk latencies or additional results.
+    pub fn new(name: &'static str, measured: LoadResults, endpoints: Vec<String>) -> Self {
+        Self { name, measured, disks: Vec::new(), endpoints, extra: Map::new() }
     }
 
-    pub fn json(&self, load: &Load) -> Value {
+    /// Returns the report as a JSON object, including the load parameters.
+    pub fn json(&self, load: &LoadFlags) -> Value {
         let mut out = Map::new();
         out.insert("bench".into(), self.name.into());
-        out.extend(figures(&self.measured));
+        out.extend(summary_json(&self.measured));
         out.insert("clients".into(), load.clients.into());
         out.insert("value_size".into(), load.value_size.into());
         out.insert("endpoints".into(), json!(self.endpoints));
-        if let Some(disk) = self.middle_disk() {
+        if let Some(disk) = self.median_disk() {
             out.insert("fsync_p50_ms".into(), json!(disk.fsync_p50_ms));
             out.insert("fsync_p99_ms".into(), json!(disk.fsync_p99_ms));
             out.insert("round_trip_p50_ms".into(), json!(disk.round_trip_p50_ms));
             out.insert("disks".into(), json!(self.disks));
         }
-        out.extend(self.more.clone());
+        out.extend(self.extra.clone());
         out.into()
     }
 
-    /// Of an odd number of disks, the one that is as fast as a majority.
-    fn middle_disk(&self) -> Option<&Disk> {
-        let mut sorted: Vec<&Disk> = self.disks.iter().collect();
+    /// Returns the disk with the median fsync latency, which determines how fast a quorum commits.
+    fn median_disk(&self) -> Option<&DiskLatency> {
+        let mut sorted: Vec<&DiskLatency> = self.disks.iter().collect();
         sorted.sort_by(|a, b| a.fsync_p50_ms.total_cmp(&b.fsync_p50_ms));
         sorted.get(sorted.len() / 2).copied()
     }
 
-    pub fn print(&self, load: &Load) -> Result<()> {
+    /// Prints the report as text, or as JSON if `--output json` was given.
+    pub fn print(&self, load: &LoadFlags) -> Result<()> {
         if load.output.is_some() {
             println!("{}", serde_json::to_string_pretty(&self.json(load))?);
             return Ok(());
@@ -110,7 +114,7 @@ impl Report {
             ops_per_s(measured),
             measured.latencies.len(),
             measured.time.as_secs_f64(),
-            count(load.clients, "client")
+            pluralize(load.clients, "client")
         );
         if measured.bytes > 0 {
             println!("bytes:   {:.1} MB/s", measured.bytes as f64 / 1e6 / measured.time.as_secs_f64().max(1e-9));
@@ -124,7 +128,7 @@ impl Report {
             Some(error) => println!("errors:  {} (the first: {error})", measured.errors),
             None => println!("errors:  {}", measured.errors),
         }
-        for (name, value) in &self.more {
+        for (name, value) in &self.extra {
             println!("{}: {value}", name.replace('_', " "));
         }
         for disk in &self.disks {
@@ -144,15 +148,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_has_what_scripts_read() {
-        let mut measured = Measured::new();
-        (1..=1000).for_each(|ms| measured.note(Duration::from_millis(ms)));
+    fn json_report_contains_the_documented_fields() {
+        let mut measured = LoadResults::new();
+        (1..=1000).for_each(|ms| measured.record_latency(Duration::from_millis(ms)));
         measured.time = Duration::from_secs(2);
-        let disk =
-            |fsync| Disk { endpoint: "a:1".into(), fsync_p50_ms: fsync, fsync_p99_ms: 9.0, round_trip_p50_ms: 0.1 };
-        let mut report = Report::new("put", measured, vec!["a:1".into()]);
+        let disk = |fsync| DiskLatency {
+            endpoint: "a:1".into(),
+            fsync_p50_ms: fsync,
+            fsync_p99_ms: 9.0,
+            round_trip_p50_ms: 0.1,
+        };
+        let mut report = BenchReport::new("put", measured, vec!["a:1".into()]);
         report.disks = vec![disk(3.0), disk(1.0), disk(2.0)];
-        let load = Load {
+        let load = LoadFlags {
             clients: 4,
             value_size: 256,
             duration: Duration::from_secs(2),

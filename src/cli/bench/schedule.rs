@@ -1,23 +1,25 @@
-//! `hactl bench schedule`: the scheduler alone in this process, and the cluster's own through Raft.
+//! `hactl bench schedule`: benchmarks the scheduler in memory in this process, and then the cluster's scheduler through
+//! Raft.
 //!
-//! **Invariant:** the Nodes it makes in the cluster are never Ready and lie in zones of their own: they take no pod but those that
-//! tolerate everything, and stop no eviction elsewhere.
+//! **Invariant:** the Nodes that the benchmark creates are never Ready and have their own zones. They accept only pods
+//! that tolerate every taint, and do not affect evictions in other zones.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use control::scheduler::{Decision, Scheduler};
-use control::{Context, emit};
+use control::ReconcileContext;
+use control::object::emit;
+use control::scheduler::{Scheduler, SchedulingDecision};
 use hyper::Method;
 use serde_json::{Value, json};
-use state::{Command, EntryId, Op, State};
+use state::{Command, CommandOp, RaftEntryId, State};
 use tokio_util::sync::CancellationToken;
 
-use super::super::credentials::Access;
-use super::super::progress::Progress;
+use super::super::credentials::KubeconfigFlags;
+use super::super::progress::ProgressLine;
 use super::super::run;
-use super::http::{Connection, Masters};
+use super::http::{ApiServerConnection, ApiServerEndpoints};
 use super::pods::{median, verdict};
 
 const LABEL: &str = "hactl.io/bench-schedule";
@@ -25,32 +27,32 @@ const HOST: &str = "kubernetes.io/hostname";
 const ZONE: &str = "topology.kubernetes.io/zone";
 const NODES: &str = "/api/v1/nodes";
 const PREEMPTIONS: usize = 9;
-const PREEMPTION_MAX: Duration = Duration::from_millis(50);
-const STEP_WITHIN: Duration = Duration::from_secs(600);
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const TARGET_PREEMPTION_TIME: Duration = Duration::from_millis(50);
+const STEP_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How many pods are placed in a second: by the scheduler alone, and through Raft on Nodes without a machine
+/// Measure pods scheduled per second: in memory, and through Raft on fake Nodes
 #[derive(Debug, clap::Args)]
-pub struct Schedule {
-    /// In three zones
+pub struct ScheduleBenchArgs {
+    /// Number of nodes, spread over three zones
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(12..=20_000))]
     nodes: u32,
-    /// At most 100 for each node
+    /// Number of pods, at most 100 per node
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=500_000))]
     pods: u32,
-    /// Only the scheduler alone, which needs no cluster
+    /// Run only the in-memory benchmark, which needs no cluster
     #[arg(long)]
     in_memory: bool,
     #[command(flatten)]
-    access: Access,
+    access: KubeconfigFlags,
 }
 
-fn node(run: &str, number: usize, room: usize, ready: &str) -> Value {
+fn node(run: &str, number: usize, pod_capacity: usize, ready: &str) -> Value {
     let name = format!("{run}-{number}");
     json!({
         "metadata": {"name": name, "labels": {LABEL: run, HOST: name, ZONE: format!("{run}-{}", number % 3)}},
         "status": {
-            "allocatable": {"cpu": "32", "memory": "128Gi", "pods": room.to_string()},
+            "allocatable": {"cpu": "32", "memory": "128Gi", "pods": pod_capacity.to_string()},
             "conditions": [{"type": "Ready", "status": ready}],
         },
     })
@@ -63,8 +65,8 @@ fn pod(namespace: &str, number: usize, mut spec: Value) -> Value {
     json!({"metadata": {"name": format!("pod-{number:06}"), "namespace": namespace}, "spec": spec})
 }
 
-/// No two of a group on one node, and as many in each zone.
-fn demanding(number: usize, group: usize) -> Value {
+/// Returns a pod with anti-affinity to its group per node and a topology spread constraint over zones.
+fn constrained_pod(number: usize, group: usize) -> Value {
     let own = json!({"matchLabels": {"app": group.to_string()}});
     let apart =
         json!({"requiredDuringSchedulingIgnoredDuringExecution": [{"labelSelector": own, "topologyKey": HOST}]});
@@ -80,7 +82,8 @@ fn print_rate(what: &str, pods: usize, took: Duration, aim: f64) {
     println!("{:<7} {what}: {rate:.0} pods/s (aim: {aim})", verdict(rate >= aim));
 }
 
-impl Schedule {
+impl ScheduleBenchArgs {
+    /// Runs the scheduler benchmarks and prints each result next to its target.
     pub async fn run(self) -> Result<()> {
         let (nodes, pods) = (self.nodes as usize, self.pods as usize);
         ensure!(pods <= nodes * 100, "--pods: {nodes} nodes take at most {}", nodes * 100);
@@ -88,52 +91,53 @@ impl Schedule {
         if self.in_memory {
             return Ok(());
         }
-        let api = Masters::of_kubernetes(&self.access, &[]).await?.connect(0).await?;
+        let api = ApiServerEndpoints::from_kubeconfig(&self.access, &[]).await?.connect(0).await?;
         let (run, stop) = (format!("bench-{}", objects::meta::suffix(rand::random())), CancellationToken::new());
         run::cancel_on_signal(stop.clone())?;
         api.create_namespace(&run).await?;
         let measured = stop.run_until_cancelled(through_raft(&api, &run, nodes, pods)).await;
-        let removed = api.ask(Method::DELETE, &format!("{NODES}?labelSelector={LABEL}%3D{run}"), None).await;
+        let removed = api.request(Method::DELETE, &format!("{NODES}?labelSelector={LABEL}%3D{run}"), None).await;
         api.delete_namespace(&run).await?;
         removed.with_context(|| format!("remove the nodes with `kubectl delete nodes -l {LABEL}`"))?;
         measured.unwrap_or(Ok(()))
     }
 }
 
-/// All pods wait; timed from when the first Node is made until the last pod is bound.
-async fn through_raft(api: &Connection, run: &str, nodes: usize, pods: usize) -> Result<()> {
+/// Creates all pods as pending, then measures the time from creating the first Node until the last pod is bound.
+async fn through_raft(api: &ApiServerConnection, run: &str, nodes: usize, pods: usize) -> Result<()> {
     let path = format!("/api/v1/namespaces/{run}/pods");
     let until = async |below: &str, holds: fn(&Value) -> bool| {
         let since = Instant::now();
         while !holds(&api.json(Method::GET, &format!("{path}{below}"), None).await?) {
-            ensure!(since.elapsed() < STEP_WITHIN, "pods still wait; look at `hactl cluster status`");
-            tokio::time::sleep(LOOK_EVERY).await;
+            ensure!(since.elapsed() < STEP_TIMEOUT, "pods are still pending; check `hactl cluster status`");
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     };
-    let progress = Progress::start(format!("making {pods} pods"));
+    let progress = ProgressLine::start(format!("creating {pods} pods"));
     let spec = json!({"nodeSelector": {LABEL: run}, "tolerations": [{"operator": "Exists"}], "terminationGracePeriodSeconds": 0});
     api.create_all(&path, pods, |number| pod(run, number, spec.clone())).await?;
     until(&format!("/pod-{:06}", pods - 1), |last| last["status"]["conditions"].is_array()).await?;
-    progress.done("all wait");
+    progress.done("all pending");
     let since = Instant::now();
     api.create_all(NODES, nodes, |number| node(run, number, pods.div_ceil(nodes) + 10, "Unknown")).await?;
     until("?fieldSelector=spec.nodeName%3D&limit=1", |waiting| waiting["items"][0].is_null()).await?;
-    print_rate("through Raft, with the making of the nodes", pods, since.elapsed(), 2500.0);
+    print_rate("through Raft, including node creation", pods, since.elapsed(), 2500.0);
     Ok(())
 }
 
 fn in_memory(nodes: usize, pods: usize) -> Result<()> {
     let plain = |number| pod("default", number, json!({}));
-    let took = Model::new(nodes, 110)?.bind((0..pods).map(plain))?;
+    let took = InMemoryCluster::new(nodes, 110)?.bind((0..pods).map(plain))?;
     print_rate("alone, plain", pods, took, 20_000.0);
     let group = (nodes / 2).min(100);
-    let took = Model::new(nodes, 220)?.bind((0..pods).map(|number| demanding(number, number / group)))?;
+    let took =
+        InMemoryCluster::new(nodes, 220)?.bind((0..pods).map(|number| constrained_pod(number, number / group)))?;
     print_rate("alone, with anti-affinity and spread", pods, took, 3000.0);
 
-    let room = pods.div_ceil(nodes);
-    let mut full = Model::new(nodes, room)?;
-    full.bind((0..nodes * room).map(plain))?;
+    let pod_capacity = pods.div_ceil(nodes);
+    let mut full = InMemoryCluster::new(nodes, pod_capacity)?;
+    full.bind((0..nodes * pod_capacity).map(plain))?;
     let times = (0..PREEMPTIONS).map(|number| {
         let spec = json!({"priorityClassName": "system-cluster-critical"});
         full.create("pods", pod("kube-system", number, spec))?;
@@ -143,40 +147,44 @@ fn in_memory(nodes: usize, pods: usize) -> Result<()> {
     let victims = full.root.list("", "pods", None).filter(|(_, pod)| pod.header.deletion_ms != 0).count();
     ensure!(victims == PREEMPTIONS, "{victims} pods were preempted for {PREEMPTIONS}");
     println!(
-        "{:<7} alone, one preemption in a full cluster: {took:.1?} (aim: {PREEMPTION_MAX:?})",
-        verdict(took <= PREEMPTION_MAX)
+        "{:<7} alone, one preemption in a full cluster: {took:.1?} (aim: {TARGET_PREEMPTION_TIME:?})",
+        verdict(took <= TARGET_PREEMPTION_TIME)
     );
     Ok(())
 }
 
-/// A state and a scheduler. Timed is all that the scheduler does, from reading events to encoded commands; not applying those.
-struct Model {
+/// An in-memory cluster state with a scheduler. Timings cover all scheduler work, from reading events to encoding
+/// commands, but not applying the commands.
+struct InMemoryCluster {
     root: State,
     scheduler: Scheduler,
-    cx: Context,
+    cx: ReconcileContext,
     index: u64,
 }
 
-impl Model {
-    fn new(nodes: usize, room: usize) -> Result<Self> {
-        let cx = Context::new(jiff::Timestamp::now(), 1, Arc::default());
+impl InMemoryCluster {
+    fn new(nodes: usize, pod_capacity: usize) -> Result<Self> {
+        let cx = ReconcileContext::new(jiff::Timestamp::now(), 1, Arc::default());
         let mut model = Self { root: State::default(), scheduler: Scheduler::default(), cx, index: 0 };
-        let version = state::op::Kind::RaiseVersion(state::RaiseVersion { version: state::VERSION });
-        model.apply(&Command { ops: vec![Op { kind: Some(version) }], ..Command::default() });
-        // Namespaces, and then what lies in them.
-        for row in [control::controllers::ALL; 2].into_iter().flatten() {
-            for key in (row.resync)(&model.root) {
-                (row.plan)(&model.root, &key, &mut model.cx).commands.iter().for_each(|command| model.apply(command));
+        let version = state::op::OpKind::RaiseVersion(state::RaiseVersionOp { version: state::VERSION });
+        model.apply(&Command { ops: vec![CommandOp { kind: Some(version) }], ..Command::default() });
+        // Run the controllers twice: first to create the namespaces, then the objects in them.
+        for controller in [control::controllers::ALL; 2].into_iter().flatten() {
+            for key in (controller.resync)(&model.root) {
+                (controller.reconcile)(&model.root, &key, &mut model.cx)
+                    .commands
+                    .iter()
+                    .for_each(|command| model.apply(command));
             }
         }
-        (0..nodes).try_for_each(|number| model.create("nodes", node("node", number, room, "True")))?;
+        (0..nodes).try_for_each(|number| model.create("nodes", node("node", number, pod_capacity, "True")))?;
         model.settle();
         Ok(model)
     }
 
     fn apply(&mut self, command: &Command) {
         self.index += 1;
-        self.root.apply(EntryId { term: 1, index: self.index }, command);
+        self.root.apply(RaftEntryId { term: 1, index: self.index }, command);
     }
 
     fn create(&mut self, resource: &str, object: Value) -> Result<()> {
@@ -185,14 +193,14 @@ impl Model {
         Ok(())
     }
 
-    /// The time it took, and how many pods were bound.
+    /// Runs the scheduler until it is idle. Returns the time spent and the number of pods bound.
     fn settle(&mut self) -> (Duration, usize) {
         let (mut took, mut bound) = (Duration::ZERO, 0);
         loop {
             let (since, index) = (Instant::now(), self.index);
-            let placements = self.scheduler.plan(&self.root, &mut self.cx);
+            let placements = self.scheduler.schedule(&self.root, &mut self.cx);
             took += since.elapsed();
-            bound += placements.iter().filter(|one| matches!(one.decision, Decision::Bind(_))).count();
+            bound += placements.iter().filter(|one| matches!(one.decision, SchedulingDecision::Bind(_))).count();
             placements.iter().flat_map(|one| &one.commands).for_each(|command| self.apply(command));
             if self.index == index && !self.scheduler.has_backlog() {
                 return (took, bound);

@@ -1,4 +1,5 @@
-//! `hactl cloud boot`: `cluster init` or `join` on a machine at which nobody sits. It prints no secret: the cloud keeps the console.
+//! `hactl cloud boot`: an unattended `cluster init` or `join` on a new cloud machine. It prints no secrets, because the
+//! cloud records the console output.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -6,42 +7,44 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use rpc::pki::{self, kubeconfig};
 
-use super::STEP_MAX;
+use super::STEP_TIMEOUT;
 use crate::cli::cluster::{init, prepare};
-use crate::cli::credentials::DATA_DIR;
-use crate::cli::installation::Installation;
-use crate::cli::settings::{Flags, Settings};
+use crate::cli::credentials::DEFAULT_DATA_DIR;
+use crate::cli::installation::MachineInstallation;
+use crate::cli::settings::{ResolvedSettings, SettingFlags};
 
+/// Arguments of `hactl cloud boot`.
 #[derive(Debug, clap::Args)]
-pub struct Boot {
-    /// Become a master of this name, and no node
+pub struct CloudBootArgs {
+    /// Run as a master with this name instead of as a node
     #[arg(long)]
     master: Option<String>,
-    /// The masters to ask
+    /// Addresses of the masters to join
     #[arg(long, value_delimiter = ',')]
     join: Vec<String>,
-    /// Make the cluster instead, and sign this request of its administrator
+    /// Create the cluster instead of joining, and sign this certificate request of its administrator
     #[arg(long, requires = "master")]
     founder: Option<String>,
-    /// The join token, or the founder's secret
+    /// The join token, or the bootstrap secret of the first master
     #[arg(long, env = "HACTL_TOKEN", hide_env_values = true)]
     token: String,
-    /// Prove to the masters which of the cloud's instances this is
+    /// Prove this machine's identity to the masters with the cloud's instance identity document
     #[arg(long, action = clap::ArgAction::Set, default_value_t = false)]
     instance_identity: bool,
     #[command(flatten)]
-    flags: Flags,
+    flags: SettingFlags,
 }
 
-impl Boot {
+impl CloudBootArgs {
+    /// Creates or joins the cluster unless this machine already belongs to it, and starts the hactl service.
     pub async fn run(self) -> Result<()> {
-        let (settings, data_dir) = (self.flags.resolve(&Default::default())?, Path::new(DATA_DIR));
+        let (settings, data_dir) = (self.flags.resolve(&Default::default())?, Path::new(DEFAULT_DATA_DIR));
         let installation = match self.founder {
-            _ if Installation::exists(data_dir) => Installation::load(data_dir)?,
+            _ if MachineInstallation::exists(data_dir) => MachineInstallation::load(data_dir)?,
             Some(_) => {
                 let ((advertise_api, advertise_peer), name) =
                     (init::addresses(None, &settings)?, self.name(&settings).await?);
-                prepare::init(prepare::Init {
+                prepare::init(prepare::InitOptions {
                     data_dir: data_dir.into(),
                     name,
                     advertise_api,
@@ -54,7 +57,8 @@ impl Boot {
             None => self.join(&settings).await?,
         };
         if let Some(request) = &self.founder {
-            let (issuers, life) = (pki::Dir::of(data_dir).issuers()?, crate::cli::run::lifetimes(&settings)?.user);
+            let (issuers, life) =
+                (pki::PkiDir::new(data_dir).authorities()?, crate::cli::run::lifetimes(&settings)?.user);
             let certificate = issuers.issue_user(
                 request,
                 kubeconfig::ADMIN_USER,
@@ -62,26 +66,29 @@ impl Boot {
                 life,
                 pki::unix_now(),
             )?;
-            let sealed = rpc::join::to_founder(&self.token, &certificate, &issuers.bundles())?;
+            let sealed = rpc::join::sign_founder_certificate(&self.token, &certificate, &issuers.bundles())?;
             pki::files::write_private(&data_dir.join(rpc::join::FOUNDER_FILE), sealed.as_bytes())?;
         }
         init::serve(data_dir, &installation, false, &self.flags, async { Ok(()) }).await
     }
 
-    async fn name(&self, settings: &Settings) -> Result<String> {
-        match cloud::agent::Metadata::of(settings.text("cloud-provider").unwrap_or_default()).await? {
-            Some(metadata) if self.master.is_none() => Ok(cloud::patiently(STEP_MAX, || metadata.name()).await?),
-            _ => init::own_name(self.master.as_deref()),
+    async fn name(&self, settings: &ResolvedSettings) -> Result<String> {
+        match cloud::agent::MetadataClient::for_provider(settings.text("cloud-provider").unwrap_or_default()).await? {
+            Some(metadata) if self.master.is_none() => {
+                Ok(cloud::retry_transient(STEP_TIMEOUT, || metadata.name()).await?)
+            }
+            _ => init::machine_name(self.master.as_deref()),
         }
     }
 
-    /// The token holds only once the leader has seen this machine in the cloud's list.
-    async fn join(&self, settings: &Settings) -> Result<Installation> {
+    /// Joins the cluster, with retries: the token is valid only after the leader has seen this machine in the cloud's
+    /// instance list.
+    async fn join(&self, settings: &ResolvedSettings) -> Result<MachineInstallation> {
         let (name, since) = (self.name(settings).await?, Instant::now());
         let cloud = crate::cli::run::cloud_settings(settings)?.filter(|_| self.instance_identity);
-        for address in self.join.iter().cycle().take_while(|_| since.elapsed() < STEP_MAX) {
-            let options = prepare::Join {
-                data_dir: DATA_DIR.into(),
+        for address in self.join.iter().cycle().take_while(|_| since.elapsed() < STEP_TIMEOUT) {
+            let options = prepare::JoinOptions {
+                data_dir: DEFAULT_DATA_DIR.into(),
                 name: name.clone(),
                 address: address.clone(),
                 token: self.token.clone(),
@@ -96,6 +103,6 @@ impl Boot {
             }
             tokio::time::sleep(Duration::from_secs(2)).await;
         }
-        bail!("no master lets this machine in")
+        bail!("no master accepted the join request")
     }
 }

@@ -1,6 +1,8 @@
-//! `hactl cloud …`: the beginning and the end of a cluster in a cloud. All between is its leader's work.
+//! `hactl cloud …`: creates and deletes a cluster in a cloud. In between, the cloud controller on the leader manages
+//! it.
 //!
-//! **Invariant:** the cluster's id is on disk before anything carries it, so whatever is broken off can be gone on with or removed.
+//! **Invariant:** the cluster ID is saved to disk before any resource is tagged with it, so an interrupted command can
+//! always be resumed or cleaned up.
 
 mod boot;
 mod up;
@@ -11,76 +13,79 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use cloud::{Calls, Provider, patiently};
-use control::cloud::Settings;
-use control::cloud::model::{Cause, Inventory, Network, Resource};
+use cloud::{CloudApiClient, CloudProvider, retry_transient};
+use control::cloud::CloudSettings;
+use control::cloud::model::{CloudErrorKind, CloudInventory, CloudNetwork, CloudResource};
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume};
 
-use super::credentials::Access;
-use super::progress::{Progress, note};
+use super::credentials::KubeconfigFlags;
+use super::progress::{ProgressLine, note};
 
-/// For one step.
-const STEP_MAX: Duration = Duration::from_secs(20 * 60);
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+/// Timeout for one provisioning step, including retries.
+const STEP_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The subcommands of `hactl cloud`.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
-    /// Show what `up` would make; changes nothing
-    Plan(Box<up::Up>),
-    /// Make network, masters and nodes, and write a kubeconfig; goes on where it was broken off
-    Up(Box<up::Up>),
-    /// Show what the cluster has in the cloud, and what is wrong
-    Status(Place),
-    /// Remove the cluster and all that carries its id
-    Down(Down),
-    /// Try a provider: makes a network, four machines, load balancers and a disk, and removes them
-    Check(Check),
-    /// What a new machine's user data runs
+pub enum CloudCommand {
+    /// Show what `up` would create, without changing anything
+    Plan(Box<up::CloudUpArgs>),
+    /// Create the network, masters and nodes, and write a kubeconfig; resumes if interrupted
+    Up(Box<up::CloudUpArgs>),
+    /// Show the cluster's cloud resources and any problems
+    Status(CloudClusterFlags),
+    /// Delete the cluster and all cloud resources tagged with its ID
+    Down(CloudDownArgs),
+    /// Test a provider: creates a network, four machines, load balancers and a disk, then deletes them
+    Check(CloudCheckArgs),
+    /// Initialize or join a new machine; run by its user data
     #[command(hide = true)]
-    Boot(Box<boot::Boot>),
+    Boot(Box<boot::CloudBootArgs>),
 }
 
-impl Verb {
+impl CloudCommand {
+    /// Runs the selected `hactl cloud` subcommand.
     pub async fn run(self) -> Result<()> {
         match self {
-            Verb::Plan(verb) => verb.plan().await,
-            Verb::Up(verb) => verb.run().await,
-            Verb::Status(place) => place.status().await,
-            Verb::Down(verb) => verb.run().await,
-            Verb::Check(verb) => verb.run().await,
-            Verb::Boot(verb) => verb.run().await,
+            CloudCommand::Plan(command) => command.plan().await,
+            CloudCommand::Up(command) => command.run().await,
+            CloudCommand::Status(flags) => flags.status().await,
+            CloudCommand::Down(command) => command.run().await,
+            CloudCommand::Check(command) => command.run().await,
+            CloudCommand::Boot(command) => command.run().await,
         }
     }
 }
 
-/// Which cluster, in which cloud.
+/// Flags that identify a cluster and the cloud that it runs in.
 #[derive(Debug, clap::Args)]
-pub struct Place {
-    /// Up to 10 of a-z, 0-9 and -; what `up` was told is kept in ~/.hactl/cloud/NAME
+pub struct CloudClusterFlags {
+    /// Cluster name, up to 10 of a-z, 0-9 and -; its configuration is saved in ~/.hactl/cloud/NAME
     #[arg(long, default_value = "hactl")]
     name: String,
-    /// Needed the first time, as is --region
+    /// Cloud provider; required the first time, together with --region
     #[arg(long, value_parser = ["aws", "azure", "gcp", "external"])]
     provider: Option<String>,
-    /// Such as eu-central-1, westeurope or europe-west1 [default: as for the provider's own tools, such as $AWS_REGION]
+    /// Region, such as eu-central-1, westeurope or europe-west1 [default: as for the provider's own tools, such as
+    /// $AWS_REGION]
     #[arg(long)]
     region: Option<String>,
-    /// Google's project, or Azure's subscription [default: $GOOGLE_CLOUD_PROJECT, $AZURE_SUBSCRIPTION_ID]
+    /// Google Cloud project or Azure subscription [default: $GOOGLE_CLOUD_PROJECT, $AZURE_SUBSCRIPTION_ID]
     #[arg(long, visible_alias = "subscription", value_name = "ID")]
     project: Option<String>,
-    /// Where the provider is called [default: $AWS_ENDPOINT_URL, or its public API]
+    /// Endpoint of the provider's API [default: $AWS_ENDPOINT_URL, or its public API]
     #[arg(long, value_name = "URL")]
     endpoint: Option<String>,
-    /// For `status` and `down` without that folder: the value of the tag hactl-cluster
+    /// Cluster ID (the value of the tag hactl-cluster), for `status` and `down` without the saved configuration
     #[arg(long, requires = "provider")]
     id: Option<String>,
 }
 
-fn connect(cloud: &Settings) -> Result<Arc<dyn Provider>> {
-    Ok(cloud::from_config(cloud, Calls::under(|| true))?)
+fn connect(cloud: &CloudSettings) -> Result<Arc<dyn CloudProvider>> {
+    Ok(cloud::from_config(cloud, CloudApiClient::with_lease(|| true))?)
 }
 
-fn show(cloud: &Settings, inventory: &Inventory) {
+fn print_inventory(cloud: &CloudSettings, inventory: &CloudInventory) {
     println!(
         "Cluster {} has in {} {}:{}",
         cloud.cluster,
@@ -93,12 +98,15 @@ fn show(cloud: &Settings, inventory: &Inventory) {
     }
 }
 
-impl Place {
+impl CloudClusterFlags {
     fn dir(&self) -> Result<PathBuf> {
         let is_name = self.name.len() <= 10
             && self.name.starts_with(char::is_alphabetic)
             && objects::names::subdomain(&self.name).is_empty();
-        ensure!(is_name && !self.name.contains('.'), "--name has up to 10 of a-z, 0-9 and -, a letter first");
+        ensure!(
+            is_name && !self.name.contains('.'),
+            "--name must be up to 10 of a-z, 0-9 and -, starting with a letter"
+        );
         Ok(std::env::home_dir().context("there is no home directory; set HOME")?.join(".hactl/cloud").join(&self.name))
     }
 
@@ -106,10 +114,10 @@ impl Place {
         Ok(self.dir()?.join("kubeconfig"))
     }
 
-    /// As the flags say; without --id, of a new cluster.
-    fn given(&self) -> Result<Settings> {
-        let provider = self.provider.clone().context("say where, with --provider and --region")?;
-        let environment = cloud::environment::Environment::load();
+    /// Builds the cloud settings from the flags and the environment. Generates a new cluster ID unless `--id` is given.
+    fn settings_from_flags(&self) -> Result<CloudSettings> {
+        let provider = self.provider.clone().context("--provider and --region are required")?;
+        let environment = cloud::environment::CloudEnvironment::load();
         let [region, project, endpoint] = [
             self.region.as_deref().or(environment.region(&provider)),
             self.project.as_deref().or(environment.project(&provider)),
@@ -122,40 +130,47 @@ impl Place {
             "--provider {provider} needs --project"
         );
         let cluster = self.id.clone().unwrap_or_else(|| format!("{}-{:06x}", self.name, rand::random::<u32>() >> 8));
-        Ok(Settings { provider, cluster, region, project, endpoint })
+        Ok(CloudSettings { provider, cluster, region, project, endpoint })
     }
 
-    fn existing(&self) -> Result<Settings> {
+    fn existing_settings(&self) -> Result<CloudSettings> {
         if self.id.is_some() {
-            return self.given();
+            return self.settings_from_flags();
         }
         let none = || {
             format!(
-                "no cluster named {:?} was made from here; give its --name, or --id with --provider and --region",
+                "no cluster named {:?} was created from this machine; give its --name, or --id with --provider and --region",
                 self.name
             )
         };
-        Ok(up::Order::load(self)?.with_context(none)?.cloud)
+        Ok(up::SavedCloudCluster::load(self)?.with_context(none)?.cloud)
     }
 
     async fn config_maps(&self) -> Result<kube::Api<ConfigMap>> {
-        Ok(kube::Api::namespaced(Access::of(self.kubeconfig()?).kube().await?, control::network::SYSTEM))
+        Ok(kube::Api::namespaced(
+            KubeconfigFlags::from_path(self.kubeconfig()?).kube_client().await?,
+            control::network::SYSTEM_NAMESPACE,
+        ))
     }
 
-    /// Of the cloud controller: whether all is ready, its machines, its problems.
-    async fn report(&self) -> Result<[String; 3]> {
-        let map = tokio::time::timeout(ANSWER_MAX, self.config_maps().await?.get(control::cloud::STATUS))
-            .await
-            .context("no master answers")??;
+    /// Reads the cloud controller's status ConfigMap and returns its `ready`, `machines` and `problems` entries.
+    async fn controller_status(&self) -> Result<[String; 3]> {
+        let map =
+            tokio::time::timeout(REQUEST_TIMEOUT, self.config_maps().await?.get(control::cloud::STATUS_CONFIG_MAP))
+                .await
+                .context("no master responds")??;
         let mut data = map.data.unwrap_or_default();
         Ok(["ready", "machines", "problems"].map(|key| data.remove(key).unwrap_or_default()))
     }
 
-    /// The names of the PersistentVolumes whose data may be on the machines themselves, and so is lost with them.
+    /// Returns the names of the PersistentVolumes whose data may be stored on the machines themselves, and would be
+    /// lost with them.
     async fn local_volumes(&self) -> Result<Vec<String>> {
-        let api: kube::Api<PersistentVolume> = kube::Api::all(Access::of(self.kubeconfig()?).kube().await?);
-        let all =
-            tokio::time::timeout(ANSWER_MAX, api.list(&Default::default())).await.context("no master answers")??;
+        let api: kube::Api<PersistentVolume> =
+            kube::Api::all(KubeconfigFlags::from_path(self.kubeconfig()?).kube_client().await?);
+        let all = tokio::time::timeout(REQUEST_TIMEOUT, api.list(&Default::default()))
+            .await
+            .context("no master responds")??;
         let is_disk = |volume: &PersistentVolume| {
             let csi = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref());
             csi.is_some_and(|csi| csi.driver == objects::kinds::CLOUD_DRIVER)
@@ -164,11 +179,14 @@ impl Place {
     }
 
     async fn status(self) -> Result<()> {
-        let cloud = self.existing()?;
+        let cloud = self.existing_settings()?;
         let provider = connect(&cloud)?;
-        let listed = patiently(STEP_MAX, || provider.inventory()).await.map(|inventory| show(&cloud, &inventory));
+        let listed = retry_transient(STEP_TIMEOUT, || provider.inventory())
+            .await
+            .map(|inventory| print_inventory(&cloud, &inventory));
         if self.id.is_none() {
-            let [_, machines, problems] = self.report().await.context("the cluster itself cannot be asked")?;
+            let [_, machines, problems] =
+                self.controller_status().await.context("cannot get the status from the cluster")?;
             println!("\n{machines}");
             problems.lines().for_each(|problem| println!("problem: {problem}"));
         }
@@ -176,31 +194,32 @@ impl Place {
     }
 }
 
+/// Arguments of `hactl cloud down`.
 #[derive(Debug, clap::Args)]
-pub struct Down {
+pub struct CloudDownArgs {
     #[command(flatten)]
-    place: Place,
-    /// Do not ask
+    cluster: CloudClusterFlags,
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
-    /// Needed where there are or may be PersistentVolumes, on disks or on the machines themselves: their data goes for good
+    /// Permanently delete the data of PersistentVolumes, on disks or on the machines; required if there may be any
     #[arg(long)]
     delete_disks: bool,
 }
 
-impl Down {
+impl CloudDownArgs {
     async fn run(self) -> Result<()> {
-        let cloud = self.place.existing()?;
+        let cloud = self.cluster.existing_settings()?;
         let provider = connect(&cloud)?;
-        let before = patiently(STEP_MAX, || provider.inventory()).await?;
-        show(&cloud, &before);
+        let before = retry_transient(STEP_TIMEOUT, || provider.inventory()).await?;
+        print_inventory(&cloud, &before);
         ensure!(
             self.delete_disks || !before.contains_key("disk"),
             "its disks hold data: save that, and add --delete-disks. Nothing was changed"
         );
         if !self.delete_disks && !before.is_empty() {
             // With --id, the kubeconfig on this machine may be that of another cluster.
-            let volumes = if self.place.id.is_none() { self.place.local_volumes().await.ok() } else { None };
+            let volumes = if self.cluster.id.is_none() { self.cluster.local_volumes().await.ok() } else { None };
             match volumes {
                 Some(names) => ensure!(
                     names.is_empty(),
@@ -208,26 +227,31 @@ impl Down {
                     names.join(", ")
                 ),
                 None => ensure!(
-                    patiently(STEP_MAX, || provider.instances(&[])).await?.is_empty(),
-                    "the cluster cannot be asked whether its machines hold the data of local PersistentVolumes: add \
+                    retry_transient(STEP_TIMEOUT, || provider.instances(&[])).await?.is_empty(),
+                    "cannot check whether the cluster's machines hold the data of local PersistentVolumes: add \
                      --delete-disks to remove them with any such data. Nothing was changed"
                 ),
             }
         }
         self.confirm()?;
-        let progress = Progress::start("removing it");
-        let removed = patiently(STEP_MAX, || async {
-            provider.remove(&cloud.cluster, &Resource::Network(Network::default())).await?;
+        let progress = ProgressLine::start("deleting the cluster");
+        let removed = retry_transient(STEP_TIMEOUT, || async {
+            provider.remove(&cloud.cluster, &CloudResource::Network(CloudNetwork::default())).await?;
             let left = provider.inventory().await?;
-            if left.is_empty() { Ok(left) } else { Err(Cause::Pending.because(format!("there is still {left:?}"))) }
+            if left.is_empty() {
+                Ok(left)
+            } else {
+                Err(CloudErrorKind::Pending.with_message(format!("there is still {left:?}")))
+            }
         });
-        let after = removed.await.context("not all is removed; run this again")?;
+        let after = removed.await.context("some resources remain; run this again")?;
         progress.done("removed");
-        show(&cloud, &after);
-        if self.place.id.is_none() {
-            // Credentials of another account find nothing either, and snapshots outlive their cluster.
+        print_inventory(&cloud, &after);
+        if self.cluster.id.is_none() {
+            // Keep the keys: credentials of another account would also find no resources, and snapshots outlive their
+            // cluster.
             let (dir, kept) =
-                (self.place.dir()?, self.place.dir()?.with_file_name(format!("{}.removed", cloud.cluster)));
+                (self.cluster.dir()?, self.cluster.dir()?.with_file_name(format!("{}.removed", cloud.cluster)));
             std::fs::rename(&dir, &kept).with_context(|| format!("cannot move {}", dir.display()))?;
             note(format!("Its keys are kept in {}.", kept.display()));
         }
@@ -247,31 +271,32 @@ impl Down {
     }
 }
 
+/// Arguments of `hactl cloud check`.
 #[derive(Debug, clap::Args)]
-pub struct Check {
+pub struct CloudCheckArgs {
     #[command(flatten)]
-    place: Place,
-    /// Of the machines [default: as of `up`]
+    cluster: CloudClusterFlags,
+    /// Machine type to test with [default: the same as for `up`]
     #[arg(long, value_name = "TYPE")]
     node_type: Option<String>,
 }
 
-impl Check {
+impl CloudCheckArgs {
     async fn run(self) -> Result<()> {
-        let cloud = self.place.given()?;
+        let cloud = self.cluster.settings_from_flags()?;
         let (provider, machine_type) = (connect(&cloud)?, up::machine_type(self.node_type.as_deref(), &cloud)?);
         note(format!(
-            "If this is broken off, `hactl cloud down --delete-disks --id {}` with the same flags removes what it made.",
+            "If this is interrupted, `hactl cloud down --delete-disks --id {}` with the same flags removes its resources.",
             cloud.cluster
         ));
         let passed = &|what: &str| println!("ok  {what}");
-        Ok(cloud::contract::Contract {
+        Ok(cloud::contract::ProviderContract {
             provider: &*provider,
             cluster: &cloud.cluster,
             machine_type: &machine_type,
             instance_identity: cloud.has_instance_identity(),
-            limit: STEP_MAX,
-            passed,
+            step_timeout: STEP_TIMEOUT,
+            on_passed: passed,
         }
         .run()
         .await?)

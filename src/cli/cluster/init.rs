@@ -1,55 +1,57 @@
-//! `hactl cluster init`.
+//! `hactl cluster init`: creates a new cluster with this machine as its first master.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-use super::super::credentials::{Access, FILE};
-use super::super::installation::Installation;
-use super::super::progress::Progress;
+use super::super::credentials::{ADMIN_KUBECONFIG, KubeconfigFlags};
+use super::super::installation::MachineInstallation;
+use super::super::progress::ProgressLine;
 use super::super::run;
-use super::super::settings::Flags;
-use super::preflight::Preflight;
-use super::{DataDir, prepare, readiness, unit};
+use super::super::settings::SettingFlags;
+use super::preflight::PreflightFlags;
+use super::{DataDirFlag, prepare, readiness, systemd};
 
-/// How long the first leader may take.
-const LEADS_WITHIN: Duration = Duration::from_secs(120);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Timeout for the first master to become leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Make a new cluster with this machine as its first master
+/// Create a new cluster with this machine as its first master
 #[derive(Debug, clap::Args)]
-pub struct Init {
+pub struct ClusterInitArgs {
     #[command(flatten)]
-    data_dir: DataDir,
-    /// The address or name that users, nodes and other masters reach this machine at [default: that of its default route]
+    data_dir: DataDirFlag,
+    /// Address or name at which users, nodes and other masters reach this machine [default: the address of its default
+    /// route]
     #[arg(long, value_name = "HOST")]
     advertise: Option<String>,
-    /// Run pods here too
+    /// Also run pods on this machine
     #[arg(long)]
     node: bool,
-    /// The node's (and this master's) name [default: the host name]
+    /// Name of this master and its node [default: the host name]
     #[arg(long, value_name = "NAME")]
     node_name: Option<String>,
-    /// Become the server instead of installing a systemd unit (the default where systemd does not run)
+    /// Run in the foreground instead of installing a systemd unit (the default without systemd)
     #[arg(long)]
     foreground: bool,
     #[command(flatten)]
-    preflight: Preflight,
+    preflight: PreflightFlags,
     #[command(flatten)]
-    flags: Flags,
+    flags: SettingFlags,
 }
 
-impl Init {
+impl ClusterInitArgs {
+    /// Runs the preflight checks, creates the cluster, starts the master and prints the join commands.
     pub async fn run(mut self) -> Result<()> {
         if self.node {
             super::super::docker_host::select(&mut self.flags)?;
         }
         let settings = self.flags.resolve(&Default::default())?;
         let (advertise_api, advertise_peer) = addresses(self.advertise.as_deref(), &settings)?;
-        let name = own_name(self.node_name.as_deref())?;
+        let name = machine_name(self.node_name.as_deref())?;
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
-        let options = prepare::Init {
+        let options = prepare::InitOptions {
             data_dir: data_dir.clone(),
             name: name.clone(),
             advertise_api,
@@ -58,10 +60,10 @@ impl Init {
             flags: self.flags.clone(),
         };
         self.preflight.init(&options, self.foreground).await?;
-        let progress = Progress::start("making the cluster");
+        let progress = ProgressLine::start("creating the cluster");
         let installation = prepare::init_after_preflight(options)?;
-        progress.done("made");
-        let has_unit = installs(self.foreground);
+        progress.done("created");
+        let has_unit = uses_systemd(self.foreground);
         let mut is_announced = false;
         let announce = async {
             let announce = announce_first(&data_dir, run::virtual_api(&settings));
@@ -79,37 +81,37 @@ impl Init {
     }
 }
 
-/// Whether the machine runs by a systemd unit rather than by this process.
-pub fn installs(foreground: bool) -> bool {
-    !foreground && unit::systemd_runs()
+/// Returns whether hactl will run as a systemd unit rather than in this process.
+pub fn uses_systemd(foreground: bool) -> bool {
+    !foreground && systemd::is_systemd_running()
 }
 
-/// What `serve` would fail on, found out before anything is made.
-pub fn check(data_dir: &Path, foreground: bool) -> Result<()> {
-    if installs(foreground) { unit::check(data_dir) } else { Ok(()) }
+/// Checks that the systemd unit can be installed, if one is needed, before anything is created.
+pub fn check_can_install(data_dir: &Path, foreground: bool) -> Result<()> {
+    if uses_systemd(foreground) { systemd::check(data_dir) } else { Ok(()) }
 }
 
-/// Runs the installation as a unit or in this process, and `announce` once it is under way.
+/// Starts the installation as a systemd unit or in this process, and runs `announce` while it starts up.
 pub async fn serve(
     data_dir: &Path,
-    installation: &Installation,
+    installation: &MachineInstallation,
     foreground: bool,
-    flags: &Flags,
+    flags: &SettingFlags,
     announce: impl Future<Output = Result<()>>,
 ) -> Result<()> {
-    if installs(foreground) {
-        super::unit_environment::write(installation, flags).and_then(|()| unit::install(data_dir)).with_context(|| {
+    if uses_systemd(foreground) {
+        super::systemd_env::write(installation, flags).and_then(|()| systemd::install(data_dir)).with_context(|| {
             format!(
-                "{} is prepared but not started: mend what stands below and run `hactl run --data-dir` on it, or undo it with `hactl cluster leave`",
+                "{} is prepared but not started: fix the error below and run `hactl run --data-dir` on it, or undo it with `hactl cluster leave`",
                 data_dir.display()
             )
         })?;
         return announce.await;
     }
-    let roles = run::roles(data_dir, installation, flags);
+    let roles = run::run_roles(data_dir, installation, flags);
     let announce = async {
         announce.await?;
-        // From here on this process is the server; only its roles end it.
+        // From here on this process is the server, and it exits only when its roles do.
         std::future::pending::<Result<()>>().await
     };
     tokio::select! {
@@ -118,22 +120,22 @@ pub async fn serve(
     }
 }
 
-/// Waits until the first master leads, then prints the kubeconfig's path and the join commands.
+/// Waits until the first master is leader, then prints the kubeconfig's path and the join commands.
 async fn announce_first(data_dir: &Path, virtual_api: Option<std::net::SocketAddrV4>) -> Result<()> {
-    let kubeconfig = data_dir.join(FILE);
-    let access = Access::of(&kubeconfig).with_local_master();
-    let mut progress = Progress::start("waiting until this master leads");
+    let kubeconfig = data_dir.join(ADMIN_KUBECONFIG);
+    let access = KubeconfigFlags::from_path(&kubeconfig).with_local_master();
+    let mut progress = ProgressLine::start("waiting until this master is leader");
     let since = Instant::now();
     let status = loop {
-        match super::status_of(&access).await {
+        match super::fetch_status(&access).await {
             Ok(status) if super::leader_name(&status).is_some() => break status,
-            Ok(_) => progress.detail("no leader yet"),
-            Err(_) => progress.detail("it does not answer yet"),
+            Ok(_) => progress.update("no leader yet"),
+            Err(_) => progress.update("no response yet"),
         }
-        if since.elapsed() > LEADS_WITHIN {
-            bail!("this master does not lead after {} s; look at `journalctl -u hactl`", LEADS_WITHIN.as_secs());
+        if since.elapsed() > LEADER_TIMEOUT {
+            bail!("this master is not leader after {} s; check `journalctl -u hactl`", LEADER_TIMEOUT.as_secs());
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     progress.done("done");
     let master = super::init_secrets::create_token(&access, true, "printed by init, for masters").await?;
@@ -142,22 +144,31 @@ async fn announce_first(data_dir: &Path, virtual_api: Option<std::net::SocketAdd
         status.members.first().and_then(|member| member.member.as_ref()).context("the status names no master")?;
     println!("kubeconfig: {}", kubeconfig.display());
     if let Some(address) = virtual_api {
-        println!("It names this master. One for whichever lives, at {address}: hactl cluster kubeconfig -o FILE");
+        println!(
+            "It points to this master. For one that uses the virtual IP {address}: hactl cluster kubeconfig -o FILE"
+        );
     }
     println!("\nThe tokens in these commands are secret and valid for 24 hours.");
-    println!("On two further machines that shall be masters (add --node to run pods there too):");
+    println!("On two more machines, to add them as masters (add --node to run pods there too):");
     println!("  hactl cluster join {} --master --token {master}", info.api_address);
-    println!("On every machine that shall run pods:");
+    println!("On every machine that should run pods:");
     println!("  hactl cluster join {} --node --token {node}", info.api_address);
     super::init_secrets::create_recovery_key(&access).await
 }
 
-/// `host:port` of the API and of the peer port.
-pub fn addresses(advertise: Option<&str>, settings: &super::super::settings::Settings) -> Result<(String, String)> {
-    super::super::advertise::addresses(advertise, None, settings)
+/// Returns the `host:port` that a first master advertises for its API and for its peer port.
+pub fn addresses(
+    advertise: Option<&str>,
+    settings: &super::super::settings::ResolvedSettings,
+) -> Result<(String, String)> {
+    super::super::advertise::advertised_addresses(advertise, None, settings)
 }
 
-pub fn own_name(given: Option<&str>) -> Result<String> {
+/// Returns the name of this machine in the cluster: `given`, or the lowercase host name.
+///
+/// # Errors
+/// Fails if the name is not a valid DNS subdomain.
+pub fn machine_name(given: Option<&str>) -> Result<String> {
     let name = match given {
         Some(name) => name.to_owned(),
         None => {
@@ -178,11 +189,11 @@ mod tests {
 
     #[test]
     fn names_and_addresses() {
-        assert!(own_name(Some("node-1.example")).is_ok());
+        assert!(machine_name(Some("node-1.example")).is_ok());
         for wrong in ["", "Node", "a_b", "-a", "a..b"] {
-            assert!(own_name(Some(wrong)).is_err(), "{wrong}");
+            assert!(machine_name(Some(wrong)).is_err(), "{wrong}");
         }
-        let settings = Flags::default().resolve(&Default::default()).expect("defaults");
+        let settings = SettingFlags::default().resolve(&Default::default()).expect("defaults");
         for (given, api, peer) in
             [("127.0.0.1", "127.0.0.1:6443", "127.0.0.1:6444"), ("m.example:8443", "m.example:8443", "m.example:6444")]
         {

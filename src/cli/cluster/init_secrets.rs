@@ -1,7 +1,7 @@
 //! The join tokens and the recovery key that `hactl cluster init` shows.
 //!
-//! The cluster exists before these are made, and `init` cannot be repeated. Every step is therefore retried, and a failure names
-//! the commands that make the same secrets later.
+//! The cluster already exists when these are created, and `init` cannot be repeated. Every step is therefore retried,
+//! and a failure names the commands that create the same secrets later.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,10 +10,10 @@ use anyhow::{Result, anyhow};
 use master::snapshot::RecoveryKey;
 use tokio::time::Instant;
 
-use super::super::credentials::Access;
-use super::recovery_key::{self, NotSet};
+use super::super::credentials::KubeconfigFlags;
+use super::recovery::recovery_key::{self, SetRecoveryKeyError};
 
-/// How long the printed tokens are valid.
+/// Lifetime of the join tokens that `init` prints.
 const TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 /// How long one step is retried.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,8 +22,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Creates a join token for nodes, and for masters too if `master` is set.
 ///
 /// # Errors
-/// The last error, if no attempt succeeded within a minute.
-pub async fn create_token(access: &Access, master: bool, description: &str) -> Result<String> {
+/// Returns the last error if no attempt succeeded within a minute.
+pub async fn create_token(access: &KubeconfigFlags, master: bool, description: &str) -> Result<String> {
     let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
         match super::create_token(access, master, true, TOKEN_TTL, description).await {
@@ -33,32 +33,33 @@ pub async fn create_token(access: &Access, master: bool, description: &str) -> R
     }
 }
 
-/// Sets the cluster's first recovery key, and shows it whenever the cluster may have taken it.
+/// Sets the cluster's first recovery key, and prints it as soon as the cluster may have stored it.
 ///
 /// # Errors
-/// The last error, if no attempt succeeded within a minute.
-pub async fn create_recovery_key(access: &Access) -> Result<()> {
+/// Returns the last error if no attempt succeeded within a minute.
+pub async fn create_recovery_key(access: &KubeconfigFlags) -> Result<()> {
     let (key, deadline) = (RecoveryKey::generate(), Instant::now() + STEP_TIMEOUT);
     let mut is_shown = false;
     loop {
         let outcome = recovery_key::set(access, &key, true).await;
-        if !is_shown && matches!(outcome, Ok(true) | Err(NotSet::Unknown(_))) {
+        if !is_shown && matches!(outcome, Ok(true) | Err(SetRecoveryKeyError::Unknown(_))) {
             recovery_key::show(&key);
             is_shown = true;
         }
         match outcome {
             Ok(_) => return Ok(()),
             Err(_) if Instant::now() < deadline => tokio::time::sleep(RETRY_INTERVAL).await,
-            Err(error) => return Err(recovery_key::give_up(None, error)),
+            Err(error) => return Err(recovery_key::handle_set_failure(None, error)),
         }
     }
 }
 
-/// Says that the cluster exists, and names the commands that make the tokens and the recovery key.
+/// Returns a message that says that the cluster exists and lists the commands that create the tokens and the recovery
+/// key.
 pub fn next_steps(data_dir: &Path) -> String {
     let data_dir = data_dir.display();
     format!(
-        "The cluster exists; do not run `init` again. Once its master answers, these commands make whatever was not shown \
+        "The cluster exists; do not run `init` again. Once its master responds, these commands create whatever was not shown \
          above:\n  hactl cluster token create --master --node --data-dir {data_dir}\n  hactl cluster token create --node \
          --data-dir {data_dir}\n  hactl cluster recovery-key rotate --data-dir {data_dir}"
     )
@@ -67,8 +68,8 @@ pub fn next_steps(data_dir: &Path) -> String {
 /// Runs the step that shows the secrets. Its failure also says that the cluster exists, and how to get what was not shown.
 ///
 /// # Errors
-/// That failure, if the master runs as a unit (`is_unit`). Otherwise this process is the master and must go on, so the failure
-/// is only printed.
+/// Returns the step's error if the master runs as a systemd unit (`is_unit`). Otherwise this process is the master and
+/// must keep running, so the error is only printed.
 pub async fn explain_failure(step: impl Future<Output = Result<()>>, data_dir: &Path, is_unit: bool) -> Result<()> {
     let Err(error) = step.await else { return Ok(()) };
     let error = anyhow!("{error:#}\n{}", next_steps(data_dir));

@@ -1,5 +1,6 @@
-//! `hactl cluster leave`: undoes a join. The cluster is told first, while this machine's roles still run; then they are
-//! stopped, the pods removed, and at last the keys and the database. The data of claims stays unless it is named.
+//! `hactl cluster leave`: undoes a join. It first notifies the cluster while this machine's roles still run, then stops
+//! them, removes the pods, and finally deletes the keys and the database. Volume data is kept unless `--delete-volumes`
+//! is given.
 
 use anyhow::{Result, ensure};
 use rpc::pb;
@@ -7,33 +8,34 @@ use rpc::pb::cluster_client::ClusterClient;
 use rpc::pki;
 use tonic::transport::Channel;
 
-use super::super::credentials::{Access, FILE};
-use super::super::installation::Installation;
-use super::super::progress::{Progress, note};
-use super::super::settings::Flags;
+use super::super::credentials::{ADMIN_KUBECONFIG, KubeconfigFlags};
+use super::super::installation::MachineInstallation;
+use super::super::progress::{ProgressLine, note};
+use super::super::settings::SettingFlags;
 use super::super::{cleanup, run};
-use super::{DataDir, unit};
+use super::{DataDirFlag, systemd};
 
-/// Undo a join: take this machine out of its cluster and remove its pods and keys; volume data is kept
+/// Remove this machine from its cluster and delete its pods and keys; volume data is kept
 #[derive(Debug, clap::Args)]
-pub struct Leave {
-    /// Leave even if the cluster cannot be told or Docker does not answer; volume data is still kept
+pub struct ClusterLeaveArgs {
+    /// Leave even if the cluster or Docker is unreachable; volume data is still kept
     #[arg(long)]
     force: bool,
-    /// Also delete the data of local claims (`volumes` in the data dir), whatever their reclaim policy
+    /// Also delete the data of local PersistentVolumes (`volumes` in the data dir), regardless of their reclaim policy
     #[arg(long)]
     delete_volumes: bool,
-    /// The kubeconfig of an administrator [default: this machine's own, or on a node its certificate]
+    /// An administrator's kubeconfig [default: this machine's own, or on a node its node certificate]
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<std::path::PathBuf>,
     #[command(flatten)]
-    data_dir: DataDir,
+    data_dir: DataDirFlag,
 }
 
-impl Leave {
+impl ClusterLeaveArgs {
+    /// Deregisters this machine, stops hactl, and removes its pods, network rules and files.
     pub async fn run(self) -> Result<()> {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
-        let installation = Installation::load(&data_dir)?;
+        let installation = MachineInstallation::load(&data_dir)?;
         let has_copied_node = installation.node.is_some() && kubelet::is_copy(&data_dir);
         let is_copy = has_copied_node || super::super::advertise::is_copied_master(&data_dir);
         if is_copy {
@@ -42,7 +44,7 @@ impl Leave {
                  with `kubectl delete node {0}`, or a master with `hactl cluster remove {0}`",
                 installation.name
             ));
-        } else if let Err(error) = self.tell(&installation).await {
+        } else if let Err(error) = self.deregister(&installation).await {
             ensure!(
                 self.force,
                 "{error:#}; nothing was changed. --force removes this machine's pods, keys and database nevertheless"
@@ -52,13 +54,13 @@ impl Leave {
                 installation.name
             ));
         }
-        let progress = Progress::start("stopping");
-        unit::remove(&data_dir)?;
-        run::stop(&data_dir).await?;
+        let progress = ProgressLine::start("stopping");
+        systemd::remove(&data_dir)?;
+        run::stop_daemon(&data_dir).await?;
         progress.done("stopped");
         if let Some(node) = &installation.node {
-            let progress = Progress::start("removing the pods of this machine");
-            let settings = Flags::default().resolve(&installation.settings)?;
+            let progress = ProgressLine::start("removing the pods of this machine");
+            let settings = SettingFlags::default().resolve(&installation.settings)?;
             let docker = settings.text("docker-host").unwrap_or_default();
             run::remove_network(&data_dir, &installation, node).await?;
             match kubelet::teardown(docker, &installation.cluster_id, &node.uid, &data_dir).await {
@@ -93,13 +95,14 @@ impl Leave {
         Ok(())
     }
 
-    async fn tell(&self, installation: &Installation) -> Result<()> {
+    async fn deregister(&self, installation: &MachineInstallation) -> Result<()> {
         let mut client = self.connect(installation).await?;
         let mut member_id = 0;
         if let Some(master) = &installation.master {
-            let status = client.status(super::timed(pb::ClusterStatusRequest {})).await.map_err(super::refused)?;
+            let status =
+                client.status(super::with_timeout(pb::ClusterStatusRequest {})).await.map_err(super::rpc_error)?;
             let epoch = status.into_inner().epoch;
-            ensure!(epoch >= installation.epoch, "the master that answered is of the earlier epoch {epoch}; stop it");
+            ensure!(epoch >= installation.epoch, "the master that responded is in the earlier epoch {epoch}; stop it");
             // A member of an earlier epoch has been removed already, and its id may be another member's now.
             if epoch == installation.epoch {
                 member_id = master.member_id;
@@ -109,44 +112,46 @@ impl Leave {
             member_id,
             node: installation.node.as_ref().map(|node| node.name.clone()).unwrap_or_default(),
         };
-        let progress = Progress::start("leaving the cluster");
-        match client.leave(super::timed(request)).await {
+        let progress = ProgressLine::start("leaving the cluster");
+        match client.leave(super::with_timeout(request)).await {
             Ok(_) => {}
-            // A certificate counts for as long as its Node is there: nothing is left to be told.
-            Err(status) if status.code() == tonic::Code::PermissionDenied && self.by_certificate(installation) => {
-                note(format!("the cluster has forgotten this machine already: {}", status.message()));
+            // A node certificate is valid only while its Node exists, so the Node is already deleted.
+            Err(status)
+                if status.code() == tonic::Code::PermissionDenied && self.uses_node_certificate(installation) =>
+            {
+                note(format!("this machine was already removed from the cluster: {}", status.message()));
             }
-            Err(status) => return Err(super::refused(status)),
+            Err(status) => return Err(super::rpc_error(status)),
         }
         progress.done("left");
         Ok(())
     }
 
     fn own_kubeconfig(&self) -> std::path::PathBuf {
-        self.data_dir.data_dir.join(FILE)
+        self.data_dir.data_dir.join(ADMIN_KUBECONFIG)
     }
 
-    /// Whether this machine is only a node, which may remove itself with the certificate it has.
-    fn by_certificate(&self, installation: &Installation) -> bool {
+    /// Returns whether this machine is only a node, which deregisters itself with its node certificate.
+    fn uses_node_certificate(&self, installation: &MachineInstallation) -> bool {
         self.kubeconfig.is_none() && installation.master.is_none() && !self.own_kubeconfig().exists()
     }
 
-    async fn connect(&self, installation: &Installation) -> Result<ClusterClient<Channel>> {
+    async fn connect(&self, installation: &MachineInstallation) -> Result<ClusterClient<Channel>> {
         let node = match &installation.node {
-            Some(node) if self.by_certificate(installation) => node,
+            Some(node) if self.uses_node_certificate(installation) => node,
             _ => {
                 let path = self.kubeconfig.clone().unwrap_or_else(|| self.own_kubeconfig());
-                return super::connect(&Access::of(path)).await;
+                return super::connect(&KubeconfigFlags::from_path(path)).await;
             }
         };
         let data_dir = &self.data_dir.data_dir;
-        let dir = pki::Dir::of(data_dir);
-        let certificate = rpc::tls::Certificate::new(&dir.credential(pki::files::NODE)?, "node")?;
+        let dir = pki::PkiDir::new(data_dir);
+        let certificate = rpc::tls::ReloadableCertificate::new(&dir.credential(pki::files::NODE)?, "node")?;
         let tls = rpc::tls::api_client(&dir.bundles()?.client, Some(&certificate))?;
-        let mut addresses = kubelet::known_masters_of(data_dir);
+        let mut addresses = kubelet::checkpointed_masters(data_dir);
         addresses
             .extend(node.masters.iter().filter(|address| !addresses.contains(address)).cloned().collect::<Vec<_>>());
-        let (_, channel) = rpc::client::Masters::new(addresses, tls).connect().await?;
+        let (_, channel) = rpc::client::MasterFailoverClient::new(addresses, tls).connect().await?;
         Ok(ClusterClient::new(channel))
     }
 }

@@ -1,62 +1,66 @@
-//! `hactl cluster remove` and `transfer-leadership`: changes of the masters, carried out by the leader, watched from here.
+//! `hactl cluster remove` and `transfer-leadership`: ask the leader for a membership or leadership change and wait
+//! until it is done.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use rpc::pb;
 
-use super::super::credentials::Access;
-use super::super::progress::{Progress, note};
+use super::super::credentials::KubeconfigFlags;
+use super::super::progress::{ProgressLine, note};
 
-/// How long a change may take: a leader that hands over first, and a majority that writes it down.
-const WITHIN: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// Timeout for a membership change, which may include a leadership transfer and a commit by a majority.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Take a master out of the cluster, alive or dead
+/// Remove a master from the cluster, whether it is running or not
 #[derive(Debug, clap::Args)]
-pub struct Remove {
-    /// Its name or id, as `hactl cluster status` shows it
+pub struct RemoveMasterArgs {
+    /// Name or ID of the master, as shown by `hactl cluster status`
     member: String,
     #[command(flatten)]
-    access: Access,
+    access: KubeconfigFlags,
 }
 
-/// Let another master lead
+/// Transfer leadership to another master
 #[derive(Debug, clap::Args)]
-pub struct Transfer {
-    /// Its name or id [default: the one that is furthest]
+pub struct TransferLeadershipArgs {
+    /// Name or ID of the new leader [default: the master with the most up-to-date log]
     member: Option<String>,
     #[command(flatten)]
-    access: Access,
+    access: KubeconfigFlags,
 }
 
-impl Remove {
+impl RemoveMasterArgs {
+    /// Removes the master from the Raft membership and waits until it is no longer listed.
     pub async fn run(self) -> Result<()> {
-        let status = super::status_of(&self.access).await?;
+        let status = super::fetch_status(&self.access).await?;
         let member = find(&status, &self.member)?;
-        let mut progress = Progress::start(format!("removing {}", member.name));
+        let mut progress = ProgressLine::start(format!("removing {}", member.name));
         if status.leader == member.id {
-            progress.detail("it leads, so it hands over first");
+            progress.update("transferring its leadership first");
         }
         let since = Instant::now();
         loop {
             let mut client = super::connect(&self.access).await?;
             let request = pb::LeaveRequest { member_id: member.id, node: String::new() };
-            match client.leave(super::timed(request)).await {
+            match client.leave(super::with_timeout(request)).await {
                 Ok(_) => break,
-                // The leader may be changing; asking again changes nothing that is done already.
-                Err(status) if is_passing(&status) && since.elapsed() < WITHIN => progress.detail(status.message()),
-                Err(status) => return Err(super::refused(status)),
+                // The leader may be changing. The request is idempotent, so retry it.
+                Err(status) if is_transient(&status) && since.elapsed() < CHANGE_TIMEOUT => {
+                    progress.update(status.message())
+                }
+                Err(status) => return Err(super::rpc_error(status)),
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        until(&self.access, &mut progress, |status| {
+        wait_for_status(&self.access, &mut progress, |status| {
             let stays = status.members.iter().filter_map(|one| one.member.as_ref()).any(|info| info.id == member.id);
             stays.then(|| "it is still listed".to_owned())
         })
         .await?;
         progress.done("removed");
-        println!("{} (member {}) is no master any more; its certificate opens nothing", member.name, member.id);
+        println!("{} (member {}) is no longer a master; its certificate is revoked", member.name, member.id);
         note(format!(
             "on its machine ({}), `hactl cluster leave --force` removes its keys and pods, and keeps volume data",
             member.api_address
@@ -65,31 +69,32 @@ impl Remove {
     }
 }
 
-impl Transfer {
+impl TransferLeadershipArgs {
+    /// Requests the leadership transfer and waits until the new leader is elected.
     pub async fn run(self) -> Result<()> {
-        let status = super::status_of(&self.access).await?;
+        let status = super::fetch_status(&self.access).await?;
         let to = match &self.member {
-            Some(asked) => Some(find(&status, asked)?),
+            Some(name_or_id) => Some(find(&status, name_or_id)?),
             None => None,
         };
         let before = status.leader;
         if let Some(to) = &to
             && to.id == before
         {
-            println!("{} leads already", to.name);
+            println!("{} is already the leader", to.name);
             return Ok(());
         }
         let what = to.as_ref().map_or_else(|| "another master".to_owned(), |to| to.name.clone());
-        let mut progress = Progress::start(format!("handing leadership to {what}"));
+        let mut progress = ProgressLine::start(format!("transferring leadership to {what}"));
         let request = pb::TransferLeaderRequest { to: to.as_ref().map_or(0, |to| to.id) };
         let mut client = super::connect(&self.access).await?;
-        client.transfer_leader(super::timed(request)).await.map_err(super::refused)?;
-        let status = until(&self.access, &mut progress, |status| {
+        client.transfer_leader(super::with_timeout(request)).await.map_err(super::rpc_error)?;
+        let status = wait_for_status(&self.access, &mut progress, |status| {
             let there = match &to {
                 Some(to) => status.leader == to.id,
                 None => status.leader != 0 && status.leader != before,
             };
-            (!there).then(|| "the election goes on".to_owned())
+            (!there).then(|| "election in progress".to_owned())
         })
         .await?;
         progress.done("done");
@@ -98,61 +103,62 @@ impl Transfer {
     }
 }
 
-fn is_passing(status: &tonic::Status) -> bool {
+fn is_transient(status: &tonic::Status) -> bool {
     matches!(status.code(), tonic::Code::Unavailable | tonic::Code::DeadlineExceeded | tonic::Code::Aborted)
 }
 
-/// The member of this name or id.
+/// Returns the member with the given name or ID.
 ///
 /// # Errors
-/// When there is none, or several have the name.
-pub fn find(status: &pb::ClusterStatusResponse, asked: &str) -> Result<pb::MemberInfo> {
+/// Fails if there is no such member, or several have the name.
+pub fn find(status: &pb::ClusterStatusResponse, name_or_id: &str) -> Result<pb::MemberInfo> {
     let all: Vec<&pb::MemberInfo> = status.members.iter().filter_map(|member| member.member.as_ref()).collect();
-    let found: Vec<_> = all.iter().filter(|info| info.name == asked || info.id.to_string() == asked).collect();
+    let found: Vec<_> =
+        all.iter().filter(|info| info.name == name_or_id || info.id.to_string() == name_or_id).collect();
     match found.as_slice() {
         [one] => Ok((**one).clone()),
-        [] if status.nodes.iter().any(|node| node.name == asked) => {
-            bail!("{asked} is a node, not a master; `kubectl delete node {asked}` takes it out")
+        [] if status.nodes.iter().any(|node| node.name == name_or_id) => {
+            bail!("{name_or_id} is a node, not a master; `kubectl delete node {name_or_id}` removes it")
         }
         [] => {
             let names: Vec<String> = all.iter().map(|info| format!("{} (id {})", info.name, info.id)).collect();
-            bail!("there is no master {asked}; there are {}", names.join(", "))
+            bail!("there is no master {name_or_id}; there are {}", names.join(", "))
         }
         _ => {
             let ids: Vec<String> = found.iter().map(|info| info.id.to_string()).collect();
-            bail!("several masters are called {asked}; give an id: {}", ids.join(", "))
+            bail!("several masters are called {name_or_id}; give an id: {}", ids.join(", "))
         }
     }
 }
 
-/// Looks until `missing` finds nothing.
-async fn until(
-    access: &Access,
-    progress: &mut Progress,
+/// Polls the cluster status until `missing` returns `None`. Until then, its result is shown as progress.
+async fn wait_for_status(
+    access: &KubeconfigFlags,
+    progress: &mut ProgressLine,
     missing: impl Fn(&pb::ClusterStatusResponse) -> Option<String>,
 ) -> Result<pb::ClusterStatusResponse> {
     let since = Instant::now();
-    let masters = super::masters(access).await?;
+    let masters = super::masters_client(access).await?;
     loop {
-        let asked = async {
+        let name_or_id = async {
             let (_, channel) = masters.connect().await.ok()?;
             let mut client = pb::cluster_client::ClusterClient::new(channel);
-            Some(client.status(super::timed(pb::ClusterStatusRequest {})).await.ok()?.into_inner())
+            Some(client.status(super::with_timeout(pb::ClusterStatusRequest {})).await.ok()?.into_inner())
         };
-        let what = match asked.await {
+        let what = match name_or_id.await {
             Some(status) => match missing(&status) {
                 None => return Ok(status),
                 Some(what) => what,
             },
-            None => "the masters do not answer".to_owned(),
+            None => "the masters do not respond".to_owned(),
         };
-        // Another one next time: a master that was taken out does not learn of it.
-        masters.move_on();
-        if since.elapsed() > WITHIN {
-            bail!("not done within {} s ({what}); look at `hactl cluster status`", WITHIN.as_secs());
+        // Ask another master next time, because a removed master never learns of its removal.
+        masters.fail_over();
+        if since.elapsed() > CHANGE_TIMEOUT {
+            bail!("not done within {} s ({what}); check `hactl cluster status`", CHANGE_TIMEOUT.as_secs());
         }
-        progress.detail(&what);
-        tokio::time::sleep(LOOK_EVERY).await;
+        progress.update(&what);
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -173,8 +179,8 @@ mod tests {
         };
         assert_eq!(find(&status, "a").expect("one").id, 1);
         assert_eq!(find(&status, "5").expect("one").id, 5);
-        for (asked, why) in [("b", "give an id: 2, 5"), ("c", "a (id 1)"), ("worker", "kubectl delete node")] {
-            let error = find(&status, asked).expect_err(asked).to_string();
+        for (name_or_id, why) in [("b", "give an id: 2, 5"), ("c", "a (id 1)"), ("worker", "kubectl delete node")] {
+            let error = find(&status, name_or_id).expect_err(name_or_id).to_string();
             assert!(error.contains(why), "{error}");
         }
     }

@@ -1,5 +1,5 @@
-//! Preparing a data dir, for `init`, `join` and `hactl local up` alike: the masters' part makes ids and certificates, this
-//! adds the record `hactl.json`. Whatever fails, nothing half made is left.
+//! Prepares a data directory for `init`, `join` and `hactl local up`. The `master` crate generates IDs and
+//! certificates, and this module adds `hactl.json`. On failure, partially created files are removed.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -8,14 +8,14 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail};
 use ipnet::Ipv4Net;
 
-use super::super::credentials::FILE;
-use super::super::installation::{Draft, Installation, MasterRole, NodeRole};
+use super::super::credentials::ADMIN_KUBECONFIG;
+use super::super::installation::{MachineInstallation, MasterRole, NodeRole, PendingDataDir};
 use super::super::run;
-use super::super::settings::{FIXED, Flags, Settings};
+use super::super::settings::{IMMUTABLE_SETTINGS, ResolvedSettings, SettingFlags};
 use super::preflight::routes;
 
-/// Settings that a joiner takes over unless it was given its own.
-const SHARED: [&str; 8] = [
+/// Settings that a joining machine inherits from the cluster unless it sets them itself.
+const INHERITED_SETTINGS: [&str; 8] = [
     "tls-san",
     "node-silence",
     "eviction-after",
@@ -26,43 +26,43 @@ const SHARED: [&str; 8] = [
     "dns-forward",
 ];
 
-/// What the first master is made of.
-pub struct Init {
+/// Parameters for creating the first master of a new cluster.
+pub struct InitOptions {
     pub data_dir: PathBuf,
     pub name: String,
     pub advertise_api: String,
     pub advertise_peer: String,
-    /// The node's name, where this machine runs pods too.
+    /// Name of the node, if this machine also runs pods.
     pub node: Option<String>,
-    pub flags: Flags,
+    pub flags: SettingFlags,
 }
 
-/// How a machine joins.
-pub struct Join {
+/// Parameters for joining a machine to an existing cluster.
+pub struct JoinOptions {
     pub data_dir: PathBuf,
     pub name: String,
     /// `host:port` of any master's API.
     pub address: String,
     pub token: String,
-    /// Of a master: the `host:port` of its API and peer port.
+    /// The advertised `host:port` of the API and of the peer port, if the machine joins as a master.
     pub master: Option<(String, String)>,
-    /// Of a node: its name.
+    /// Name of the node, if the machine joins as a node.
     pub node: Option<String>,
-    /// Of a master: name or id of the dead one whose place it takes.
+    /// Name or ID of the failed master that this machine replaces, if any.
     pub replaces: Option<String>,
-    pub flags: Flags,
+    pub flags: SettingFlags,
 }
 
-impl Join {
-    /// Returns what the masters are asked for. `nonce` identifies this machine when it asks again.
-    pub fn request(&self, nonce: String) -> master::Join {
-        let master = self.master.clone().map(|(advertise_api, advertise_peer)| master::JoinMaster {
+impl JoinOptions {
+    /// Builds the join request for the masters. `nonce` identifies this machine if it retries.
+    pub fn request(&self, nonce: String) -> master::ClusterJoinOptions {
+        let master = self.master.clone().map(|(advertise_api, advertise_peer)| master::MasterJoinOptions {
             name: self.name.clone(),
             advertise_api,
             advertise_peer,
-            kubeconfig: self.data_dir.join(FILE),
+            kubeconfig: self.data_dir.join(ADMIN_KUBECONFIG),
         });
-        master::Join {
+        master::ClusterJoinOptions {
             data_dir: self.data_dir.clone(),
             address: self.address.clone(),
             token: self.token.clone(),
@@ -76,8 +76,8 @@ impl Join {
     }
 }
 
-/// Checks ports and ranges, then prepares the data dir of a first master.
-pub async fn init(options: Init) -> Result<Installation> {
+/// Checks the listen ports and the CIDR ranges, then prepares the data directory of a new cluster's first master.
+pub async fn init(options: InitOptions) -> Result<MachineInstallation> {
     let settings = options.flags.resolve(&Default::default())?;
     for name in ["listen-api", "listen-peer"] {
         check_port(settings.text(name).unwrap_or_default(), name)?;
@@ -86,14 +86,14 @@ pub async fn init(options: Init) -> Result<Installation> {
     init_after_preflight(options)
 }
 
-/// As [`init`], for a caller that has made those checks.
-pub fn init_after_preflight(options: Init) -> Result<Installation> {
+/// Prepares the data directory of a first master like [`init`], but without the port and CIDR checks.
+pub fn init_after_preflight(options: InitOptions) -> Result<MachineInstallation> {
     let settings = options.flags.resolve(&Default::default())?;
     run::check_snapshot_dir(&options.data_dir, &settings)?;
-    let draft = Draft::begin(&options.data_dir)?;
-    let created = master::create(&master::Create {
+    let pending = PendingDataDir::begin(&options.data_dir)?;
+    let created = master::create(&master::CreateClusterOptions {
         data_dir: options.data_dir.clone(),
-        kubeconfig: options.data_dir.join(FILE),
+        kubeconfig: options.data_dir.join(ADMIN_KUBECONFIG),
         advertise_api: options.advertise_api.clone(),
         api_names: run::api_names(),
         node: options.node.clone(),
@@ -105,7 +105,7 @@ pub fn init_after_preflight(options: Init) -> Result<Installation> {
         uid,
         masters: vec![options.advertise_api.clone()],
     });
-    let installation = Installation {
+    let installation = MachineInstallation {
         cluster_id: created.cluster_id,
         epoch: created.epoch,
         name: options.name,
@@ -115,21 +115,24 @@ pub fn init_after_preflight(options: Init) -> Result<Installation> {
             advertise_peer: options.advertise_peer,
         }),
         node,
-        settings: recorded(options.flags.given(), settings.fixed()),
+        settings: settings_to_record(options.flags.given(), settings.immutable_values()),
     };
     installation.save(&options.data_dir)?;
-    draft.keep();
+    pending.commit();
     Ok(installation)
 }
 
 /// Checks a master's ports, then joins and prepares the data dir.
-pub async fn join(options: Join) -> Result<Installation> {
+pub async fn join(options: JoinOptions) -> Result<MachineInstallation> {
     join_instance(options, None).await
 }
 
-/// As [`join`]. With `cloud`, this machine also proves its instance identity in that cloud.
-pub async fn join_instance(options: Join, cloud: Option<&control::cloud::Settings>) -> Result<Installation> {
-    Installation::reject_existing(&options.data_dir)?;
+/// Joins the cluster like [`join`]. If `cloud` is given, the machine also proves its instance identity in that cloud.
+pub async fn join_instance(
+    options: JoinOptions,
+    cloud: Option<&control::cloud::CloudSettings>,
+) -> Result<MachineInstallation> {
+    MachineInstallation::reject_existing(&options.data_dir)?;
     if options.master.is_some() {
         let settings = options.flags.resolve(&Default::default())?;
         for name in ["listen-api", "listen-peer"] {
@@ -141,33 +144,33 @@ pub async fn join_instance(options: Join, cloud: Option<&control::cloud::Setting
     register(options, cloud).await
 }
 
-/// As [`join`], for a caller that has made those checks.
-pub async fn join_after_preflight(options: Join) -> Result<Installation> {
+/// Joins the cluster like [`join`], but without the port checks.
+pub async fn join_after_preflight(options: JoinOptions) -> Result<MachineInstallation> {
     register(options, None).await
 }
 
-async fn register(options: Join, cloud: Option<&control::cloud::Settings>) -> Result<Installation> {
+async fn register(options: JoinOptions, cloud: Option<&control::cloud::CloudSettings>) -> Result<MachineInstallation> {
     let settings = options.flags.resolve(&Default::default())?;
     if options.master.is_some() {
         run::check_snapshot_dir(&options.data_dir, &settings)?;
     }
-    let draft = Draft::begin(&options.data_dir)?;
-    let asked = options.request(draft.nonce()?);
-    let joined = match master::join_instance(&asked, cloud).await {
+    let pending = PendingDataDir::begin(&options.data_dir)?;
+    let request = options.request(pending.nonce()?);
+    let joined = match master::join_instance(&request, cloud).await {
         Ok(joined) => joined,
         // An instance is admitted with the first nonce that it used, and with no other.
-        Err(error) if cloud.is_some() || matches!(error, master::Error::Lost(_)) => {
-            draft.keep_nonce();
+        Err(error) if cloud.is_some() || matches!(error, master::Error::ResponseLost(_)) => {
+            pending.keep_nonce();
             return Err(error.into());
         }
         Err(error) => return Err(error.into()),
     };
-    if let Err(error) = settings.keeps(&joined.settings) {
-        // It has joined, and asks again once that is mended.
-        draft.keep_nonce();
-        return Err(error.context("this machine cannot run in that cluster; mend this and join again"));
+    if let Err(error) = settings.check_immutable(&joined.settings) {
+        // The master has registered this machine, which retries with the same nonce once the setting is fixed.
+        pending.keep_nonce();
+        return Err(error.context("this machine cannot run in that cluster; fix this and join again"));
     }
-    // The node keeps the first address for good: behind NAT or a load balancer it may be the only one that works.
+    // The node keeps the first address permanently: behind NAT or a load balancer it may be the only one that works.
     let mut masters = vec![options.address.clone()];
     masters.extend(joined.masters.iter().filter(|address| **address != options.address).cloned());
     let node = options.node.zip(joined.node_uid).map(|(name, uid)| NodeRole { name, uid, masters });
@@ -176,10 +179,10 @@ async fn register(options: Join, cloud: Option<&control::cloud::Settings>) -> Re
         advertise_api,
         advertise_peer,
     });
-    let mut shared = settings.fixed();
+    let mut shared = settings.immutable_values();
     shared.extend(joined.settings);
-    let recorded = recorded(options.flags.given(), shared);
-    let installation = Installation {
+    let recorded = settings_to_record(options.flags.given(), shared);
+    let installation = MachineInstallation {
         cluster_id: joined.cluster_id,
         epoch: joined.epoch,
         name: options.name,
@@ -188,19 +191,22 @@ async fn register(options: Join, cloud: Option<&control::cloud::Settings>) -> Re
         settings: recorded,
     };
     installation.save(&options.data_dir)?;
-    draft.keep();
+    pending.commit();
     Ok(installation)
 }
 
-/// The settings to write down: those given here and those that all machines share. What `init` fixed wins over what a
-/// joiner says.
-pub fn recorded(given: BTreeMap<String, String>, shared: BTreeMap<String, String>) -> BTreeMap<String, String> {
+/// Returns the settings to record in `hactl.json`: those `given` on this machine, plus the cluster's `shared` ones. For
+/// immutable settings the cluster's value wins.
+pub fn settings_to_record(
+    given: BTreeMap<String, String>,
+    shared: BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
     let mut recorded = given;
     for (name, value) in shared {
         // A newer master may share settings that this version does not know.
-        if FIXED.contains(&name.as_str()) {
+        if IMMUTABLE_SETTINGS.contains(&name.as_str()) {
             recorded.insert(name, value);
-        } else if SHARED.contains(&name.as_str())
+        } else if INHERITED_SETTINGS.contains(&name.as_str())
             || name.starts_with("cloud-") && super::super::settings::find(&name).is_some()
         {
             recorded.entry(name).or_insert(value);
@@ -209,8 +215,10 @@ pub fn recorded(given: BTreeMap<String, String>, shared: BTreeMap<String, String
     recorded
 }
 
+/// Checks that `address` can be bound, before anything is created.
+///
 /// # Errors
-/// When another process listens there: found out before anything is made.
+/// Fails if another process listens there. The message suggests changing `setting`.
 pub fn check_port(address: &str, setting: &str) -> Result<()> {
     match std::net::TcpListener::bind(address) {
         Ok(_) => Ok(()),
@@ -220,9 +228,8 @@ pub fn check_port(address: &str, setting: &str) -> Result<()> {
     }
 }
 
-/// # Errors
-/// When the ranges of pods and Services overlap each other or a network of this host.
-fn check_ranges(settings: &Settings) -> Result<()> {
+/// Fails if the pod and Service CIDRs overlap each other or a network of this host.
+fn check_ranges(settings: &ResolvedSettings) -> Result<()> {
     routes::check_disjoint(settings)?;
     match routes::conflicts_of_new_cluster(settings)?.first() {
         Some(conflict) => bail!("{conflict}"),
@@ -230,8 +237,9 @@ fn check_ranges(settings: &Settings) -> Result<()> {
     }
 }
 
-/// A range for the pods of a local cluster that neither `taken` nor a network of this host overlaps. Several clusters live side
-/// by side, and a range shows as taken only once its first node has its bridge: so where the search begins is left to chance.
+/// Returns a pod CIDR for a local cluster that overlaps neither `taken` nor a network of this host. The search starts
+/// at a random range, because several clusters can start concurrently and a range is visible as used only after its
+/// first node has a bridge.
 pub fn free_range(taken: &str) -> Result<String> {
     let mut networks: Vec<Ipv4Net> = routes::read()?.into_iter().map(|route| route.network).collect();
     networks.extend(taken.parse::<Ipv4Net>());
@@ -246,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_init_fixed_wins_over_what_a_joiner_says() {
+    fn immutable_cluster_settings_override_those_of_a_joining_machine() {
         let map = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
             pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
         };
@@ -263,13 +271,13 @@ mod tests {
             ("log", "debug"),
             ("eviction-after", "5000ms"),
         ]);
-        assert_eq!(recorded(given, shared), want);
+        assert_eq!(settings_to_record(given, shared), want);
     }
 
     #[test]
-    fn pods_and_services_have_ranges_of_their_own() {
+    fn pod_and_service_cidrs_must_not_overlap() {
         let ranges = |pods: &str, services: &str| {
-            let mut flags = Flags::default();
+            let mut flags = SettingFlags::default();
             flags.set("cluster-cidr", pods);
             flags.set("service-cidr", services);
             check_ranges(&flags.resolve(&Default::default()).expect("valid")).map_err(|error| error.to_string())

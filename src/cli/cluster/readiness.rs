@@ -7,38 +7,39 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use control::json;
+use control::object::json;
 use http_body_util::BodyExt;
-use rpc::client::Masters;
+use rpc::client::MasterFailoverClient;
 use rpc::pki;
 use serde_json::Value;
 use tower::ServiceExt;
 
-use super::super::installation::{Installation, NodeRole};
-use super::super::progress::{Progress, note};
+use super::super::installation::{MachineInstallation, NodeRole};
+use super::super::progress::{ProgressLine, note};
 
-/// The limit for a node that has not reported yet, which is normal on a slow machine.
+/// Timeout for a node that has not reported its status yet, which can take long on a slow machine.
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
-/// The limit for a node that keeps reporting the same reason for not being Ready.
+/// Timeout for a node that keeps reporting the same reason for not being Ready.
 const SAME_REASON_TIMEOUT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a node that has joined is watched for the results of its first network checks.
 pub const PROBLEM_WATCH: Duration = Duration::from_secs(15);
 
-/// Waits for the installation's node, if it has one. Then watches it for problems for `watch`, and prints those.
+/// Waits until the installation's node, if it has one, is Ready. Then monitors it for the duration `watch` and prints
+/// its problems.
 ///
 /// With `is_server`, this process runs the node. It then prints the error instead of returning it, so that the node stays up and
 /// becomes Ready once the cause is fixed.
 ///
 /// # Errors
-/// When the Node does not become Ready in time; with the reason that it reports.
-pub async fn wait(data_dir: &Path, installation: &Installation, is_server: bool, watch: Duration) -> Result<()> {
+/// Fails with the Node's reported reason if it does not become Ready in time.
+pub async fn wait(data_dir: &Path, installation: &MachineInstallation, is_server: bool, watch: Duration) -> Result<()> {
     let Some(role) = &installation.node else { return Ok(()) };
     let result = async {
         let reader = NodeReader::new(data_dir, role)?;
         let node = wait_until_ready(&reader).await?;
-        // A server logs its problems by itself.
+        // A server process logs its problems itself.
         let problems = watch_problems(&reader, &node, if is_server { Duration::ZERO } else { watch }).await;
         let verdict = if problems.is_empty() { "is Ready" } else { "is Ready, but reports problems" };
         println!("node {} of cluster {} {verdict}", role.name, installation.cluster_id);
@@ -53,7 +54,7 @@ pub async fn wait(data_dir: &Path, installation: &Installation, is_server: bool,
 }
 
 async fn wait_until_ready(reader: &NodeReader) -> Result<Value> {
-    let mut progress = Progress::start("waiting until the node is Ready");
+    let mut progress = ProgressLine::start("waiting until the node is Ready");
     let (started, mut last, mut unchanged_since) = (Instant::now(), String::new(), Instant::now());
     loop {
         let (reason, is_reported) = match reader.get().await {
@@ -76,7 +77,7 @@ async fn wait_until_ready(reader: &NodeReader) -> Result<Value> {
             );
         }
         // The whole message would not fit on the line.
-        progress.detail(last.split(':').next().unwrap_or_default());
+        progress.update(last.split(':').next().unwrap_or_default());
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -87,15 +88,15 @@ async fn watch_problems(reader: &NodeReader, node: &Value, duration: Duration) -
     if duration.is_zero() {
         return found;
     }
-    let (mut progress, started) = (Progress::start("waiting for the node's network checks"), Instant::now());
+    let (mut progress, started) = (ProgressLine::start("waiting for the node's network checks"), Instant::now());
     while started.elapsed() < duration {
         tokio::time::sleep(POLL_INTERVAL).await;
         match reader.get().await {
             Ok(node) => {
                 found = problems(&node);
-                progress.detail("");
+                progress.update("");
             }
-            Err(_) => progress.detail("the masters do not respond"),
+            Err(_) => progress.update("the masters do not respond"),
         }
     }
     progress.done("done");
@@ -108,7 +109,7 @@ fn not_ready_reason(node: &Value) -> String {
     Vec::from_iter(ready.into_iter().chain(problems(node))).join("; ")
 }
 
-/// Returns the conditions that are True and stand for a fault.
+/// Returns the Node's `*Problem` and `*Pressure` conditions that are True, with their messages.
 fn problems(node: &Value) -> BTreeSet<String> {
     let is_fault = |kind: &str| kind.ends_with("Problem") || kind.ends_with("Pressure");
     let conditions = json::items(node, "status.conditions").iter();
@@ -120,16 +121,16 @@ fn problems(node: &Value) -> BTreeSet<String> {
 
 /// Reads this machine's Node from any master.
 struct NodeReader {
-    masters: Masters,
+    masters: MasterFailoverClient,
     name: String,
 }
 
 impl NodeReader {
     fn new(data_dir: &Path, role: &NodeRole) -> Result<Self> {
-        let dir = pki::Dir::of(data_dir);
-        let certificate = rpc::tls::Certificate::new(&dir.credential(pki::files::NODE)?, "node")?;
+        let dir = pki::PkiDir::new(data_dir);
+        let certificate = rpc::tls::ReloadableCertificate::new(&dir.credential(pki::files::NODE)?, "node")?;
         let tls = rpc::tls::api_client(&dir.bundles()?.client, Some(&certificate))?;
-        Ok(Self { masters: Masters::new(role.masters.clone(), tls), name: role.name.clone() })
+        Ok(Self { masters: MasterFailoverClient::new(role.masters.clone(), tls), name: role.name.clone() })
     }
 
     async fn get(&self) -> Result<Value> {
@@ -150,7 +151,7 @@ impl NodeReader {
             .await
             .context("the master does not respond")
             .and_then(|result| result);
-        result.inspect_err(|_| self.masters.move_on())
+        result.inspect_err(|_| self.masters.fail_over())
     }
 }
 

@@ -4,13 +4,13 @@
 use anyhow::{Context, Result};
 
 use super::super::advertise;
-use super::super::installation::Installation;
-use super::super::settings::Flags;
-use super::DataDir;
+use super::super::installation::MachineInstallation;
+use super::super::settings::SettingFlags;
+use super::DataDirFlag;
 
 /// Change the address of this master, or tell this node where the masters are now
 #[derive(Debug, clap::Args)]
-pub struct SetAddress {
+pub struct SetAddressArgs {
     /// On a master: the address or name that users, nodes and other masters reach it at from now on
     #[arg(long, value_name = "HOST", required_unless_present = "master")]
     advertise: Option<String>,
@@ -18,25 +18,27 @@ pub struct SetAddress {
     #[arg(long, value_name = "ADDRESS")]
     master: Option<String>,
     #[command(flatten)]
-    data_dir: DataDir,
+    data_dir: DataDirFlag,
 }
 
-impl SetAddress {
+impl SetAddressArgs {
+    /// Updates the advertised address or the list of masters in `hactl.json`.
+    ///
     /// # Errors
-    /// When the machine does not have the role, or the address cannot be used.
+    /// Fails if the machine does not have the required role, or the address is invalid.
     pub fn run(self) -> Result<()> {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
         if let Some(host) = &self.advertise {
-            let settings = Flags::default().resolve(&Installation::load(&data_dir)?.settings)?;
-            let (api, peer) = advertise::addresses(Some(host.as_str()), None, &settings)?;
+            let settings = SettingFlags::default().resolve(&MachineInstallation::load(&data_dir)?.settings)?;
+            let (api, peer) = advertise::advertised_addresses(Some(host.as_str()), None, &settings)?;
             advertise::set_advertised(&data_dir, (api.clone(), peer))?;
             println!("This master advertises {api} now; no restart is needed.");
             println!("On nodes that cannot reach any master, run: hactl cluster set-address --master {api}");
         }
         if let Some(master) = &self.master {
             let address = advertise::master_address(master)?;
-            let mut installation = Installation::load(&data_dir)?;
-            let node = installation.node.as_mut().context("this machine is no node")?;
+            let mut installation = MachineInstallation::load(&data_dir)?;
+            let node = installation.node.as_mut().context("this machine is not a node")?;
             node.masters.retain(|known| *known != address);
             node.masters.insert(0, address.clone());
             installation.save(&data_dir)?;

@@ -1,9 +1,10 @@
-//! The forwarder of a local cluster: one port that always reaches a living master, because kubectl knows one server only.
+//! The TCP forwarder of a local cluster: one port that always reaches a running master, because kubectl supports only
+//! one server per cluster.
 //!
-//! It copies bytes and terminates nothing, so TLS stays between client and master. A new connection goes to the master
-//! that served last; when that one refuses, to the next. One that says it is not ready, such as one with a full disk, comes
-//! after all others. A broken connection is closed towards the client, which connects again and is then served by a living
-//! master.
+//! It only copies bytes, so TLS stays end to end. A new connection goes to the master that served the last one, or to
+//! the next master if that one refuses the connection. Masters that report not ready, for example with a full disk, are
+//! tried last. If a connection to a master breaks, the client's connection is closed, and the client reconnects to a
+//! running master.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -16,43 +17,45 @@ use anyhow::{Context, Result};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use super::super::credentials::client_of;
-use super::layout::Layout;
-use super::ports::Keeper;
+use super::super::credentials::client_for_master;
+use super::layout::LocalCluster;
+use super::ports::PortReservations;
 
-/// On loopback a living master accepts at once; only a stopped (not dead) process makes a connect wait. The next one is
-/// then tried as well.
+/// Delay before the next master is tried in parallel. On loopback a running master accepts immediately; only a
+/// suspended process makes a connect wait.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-const RELOAD_EVERY: Duration = Duration::from_secs(2);
-/// A master that does not say within this whether it is ready counts as ready: connecting finds out more.
-const SAYS_WITHIN: Duration = Duration::from_secs(1);
-/// Rounds over all masters before a client's connection is given up, and the pause between two rounds.
-const ROUNDS_MAX: usize = 20;
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout of a readiness probe. A master that does not respond in time counts as ready, and a connection attempt
+/// decides.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of rounds over all masters before a client's connection is dropped.
+const MAX_ROUNDS: usize = 20;
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 
-struct Masters {
+struct ForwarderBackends {
     ports: std::sync::RwLock<Vec<u16>>,
-    /// Of those, whoever said that it is not ready.
+    /// API ports of the masters that reported not ready.
     unready: std::sync::RwLock<Vec<u16>>,
-    /// The index that served last.
+    /// Index of the master that served the last connection.
     last: AtomicUsize,
 }
 
-/// Runs until `shutdown`.
+/// Forwards connections to the masters of the local cluster in `dir` until `shutdown` is cancelled.
 pub async fn run(dir: PathBuf, shutdown: CancellationToken) -> Result<()> {
-    let layout = Layout::load(&dir)?;
-    let port = layout.plan.port;
+    let layout = LocalCluster::load(&dir)?;
+    let port = layout.spec.port;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
         .await
         .with_context(|| format!("port {port} is taken; stop what uses it (`ss -ltnp 'sport = :{port}'`)"))?;
-    let masters = Arc::new(Masters::new(ports(&layout)));
-    let _looks = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(look(layout.clone(), masters.clone())));
-    let mut kept = Keeper::default();
-    let mut reload = tokio::time::interval(RELOAD_EVERY);
+    let masters = Arc::new(ForwarderBackends::new(ports(&layout)));
+    let _looks =
+        tokio_util::task::AbortOnDropHandle::new(tokio::spawn(probe_readiness(layout.clone(), masters.clone())));
+    let mut reservations = PortReservations::default();
+    let mut reload = tokio::time::interval(RELOAD_INTERVAL);
     loop {
         tokio::select! {
             () = shutdown.cancelled() => return Ok(()),
-            _ = reload.tick() => refresh(&dir, &masters, &mut kept),
+            _ = reload.tick() => refresh(&dir, &masters, &mut reservations),
             accepted = listener.accept() => match accepted {
                 Ok((client, _)) => { tokio::spawn(serve(client, masters.clone())); }
                 Err(error) => {
@@ -64,28 +67,29 @@ pub async fn run(dir: PathBuf, shutdown: CancellationToken) -> Result<()> {
     }
 }
 
-fn ports(layout: &Layout) -> Vec<u16> {
-    layout.plan.masters.iter().map(|master| master.api).collect()
+fn ports(layout: &LocalCluster) -> Vec<u16> {
+    layout.spec.masters.iter().map(|master| master.api).collect()
 }
 
-/// Masters added by a later `up` are served as well. A dead one's ports are kept from other clusters on this machine.
-fn refresh(dir: &Path, masters: &Masters, kept: &mut Keeper) {
-    let Ok(layout) = Layout::load(dir) else { return };
-    for master in &layout.plan.masters {
-        kept.share(master.api);
-        kept.share(master.peer);
+/// Reloads the layout to pick up masters that a later `up` added, and reserves the ports of stopped masters against
+/// other local clusters.
+fn refresh(dir: &Path, masters: &ForwarderBackends, reservations: &mut PortReservations) {
+    let Ok(layout) = LocalCluster::load(dir) else { return };
+    for master in &layout.spec.masters {
+        reservations.reserve_shared(master.api);
+        reservations.reserve_shared(master.peer);
     }
     if let Ok(mut known) = masters.ports.write() {
         *known = ports(&layout);
     }
 }
 
-impl Masters {
+impl ForwarderBackends {
     fn new(ports: Vec<u16>) -> Self {
         Self { ports: std::sync::RwLock::new(ports), unready: Default::default(), last: AtomicUsize::new(0) }
     }
 
-    /// In the order to try them.
+    /// Returns the index and port of each master, in the order in which to try them.
     fn order(&self) -> Vec<(usize, u16)> {
         let ports = self.ports.read().map(|ports| ports.clone()).unwrap_or_default();
         let unready = self.unready.read().map(|unready| unready.clone()).unwrap_or_default();
@@ -97,22 +101,22 @@ impl Masters {
     }
 }
 
-/// Asks every master again and again whether it is ready, on connections that stay.
-async fn look(layout: Layout, masters: Arc<Masters>) {
+/// Polls `/readyz` of every master over persistent connections, and records those that are not ready.
+async fn probe_readiness(layout: LocalCluster, masters: Arc<ForwarderBackends>) {
     let mut clients: BTreeMap<u16, kube::Client> = BTreeMap::new();
     loop {
-        tokio::time::sleep(RELOAD_EVERY).await;
+        tokio::time::sleep(RELOAD_INTERVAL).await;
         let ports = masters.ports.read().map(|ports| ports.clone()).unwrap_or_default();
-        let asked = ports.into_iter().map(|port| {
+        let probes = ports.into_iter().map(|port| {
             let (kubeconfig, known) = (layout.kubeconfig(), clients.remove(&port));
             async move {
-                let asked = tokio::time::timeout(SAYS_WITHIN, is_ready(&kubeconfig, port, known));
-                asked.await.ok().flatten().map(|(client, ready)| (port, client, ready))
+                let probes = tokio::time::timeout(PROBE_TIMEOUT, is_ready(&kubeconfig, port, known));
+                probes.await.ok().flatten().map(|(client, ready)| (port, client, ready))
             }
         });
-        let said = futures::future::join_all(asked).await.into_iter().flatten();
+        let results = futures::future::join_all(probes).await.into_iter().flatten();
         let mut unready = Vec::new();
-        for (port, client, ready) in said {
+        for (port, client, ready) in results {
             clients.insert(port, client);
             unready.extend((!ready).then_some(port));
         }
@@ -122,12 +126,12 @@ async fn look(layout: Layout, masters: Arc<Masters>) {
     }
 }
 
-/// Whether the master behind this port says that it is ready, and the client that asked. Silence says nothing, nor do
-/// credentials that have ended.
+/// Probes the master at `port`, and returns the client and whether the master is ready. Returns `None` if there is no
+/// response, for example because the credentials expired.
 async fn is_ready(kubeconfig: &Path, port: u16, known: Option<kube::Client>) -> Option<(kube::Client, bool)> {
     let client = match known {
         Some(client) => client,
-        None => client_of(kubeconfig, &format!("https://127.0.0.1:{port}"), SAYS_WITHIN).await.ok()?,
+        None => client_for_master(kubeconfig, &format!("https://127.0.0.1:{port}"), PROBE_TIMEOUT).await.ok()?,
     };
     let request = http::Request::get("/readyz").body(Vec::new()).ok()?;
     match client.request_text(request).await {
@@ -137,20 +141,20 @@ async fn is_ready(kubeconfig: &Path, port: u16, known: Option<kube::Client>) -> 
     }
 }
 
-async fn serve(client: TcpStream, masters: Arc<Masters>) {
+async fn serve(client: TcpStream, masters: Arc<ForwarderBackends>) {
     let Some(master) = connect(&masters).await else {
         tracing::warn!("no master accepts connections");
         return;
     };
-    proxy::forward::join(client, master).await;
+    proxy::forward::relay(client, master).await;
 }
 
-async fn connect(masters: &Masters) -> Option<TcpStream> {
-    for _ in 0..ROUNDS_MAX {
+async fn connect(masters: &ForwarderBackends) -> Option<TcpStream> {
+    for _ in 0..MAX_ROUNDS {
         let order = masters.order();
         let addresses: Vec<SocketAddr> = order.iter().map(|(_, port)| (Ipv4Addr::LOCALHOST, *port).into()).collect();
-        if let Some((place, stream)) = proxy::forward::connect_any(&addresses, ATTEMPT_DELAY).await {
-            masters.last.store(order[place].0, Ordering::Relaxed);
+        if let Some((index, stream)) = proxy::forward::connect_any(&addresses, ATTEMPT_DELAY).await {
+            masters.last.store(order[index].0, Ordering::Relaxed);
             return Some(stream);
         }
         tokio::time::sleep(ROUND_PAUSE).await;
@@ -170,7 +174,7 @@ mod tests {
         drop(dead);
         let living = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("bind");
         let living_port = living.local_addr().expect("address").port();
-        let masters = Masters::new(vec![dead_port, living_port]);
+        let masters = ForwarderBackends::new(vec![dead_port, living_port]);
         let mut stream = connect(&masters).await.expect("the living one");
         let (mut served, _) = living.accept().await.expect("accepted");
         stream.write_all(b"hello").await.expect("write");
@@ -181,8 +185,8 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_not_ready_comes_last() {
-        let masters = Masters::new(vec![1, 2, 3]);
+    fn an_unready_master_is_tried_last() {
+        let masters = ForwarderBackends::new(vec![1, 2, 3]);
         masters.last.store(1, Ordering::Relaxed);
         for (unready, expected) in
             [(vec![], [2, 3, 1]), (vec![2], [3, 1, 2]), (vec![3, 2], [1, 2, 3]), (vec![1, 2, 3], [2, 3, 1])]

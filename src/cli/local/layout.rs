@@ -1,13 +1,14 @@
-//! What `D/local.json` remembers of a local cluster: names and ports, chosen once. No process is touched here.
+//! The names and ports of a local cluster, which are chosen once and stored in `local.json`. This module does not start
+//! or stop processes.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 
-use super::super::installation::Installation;
-use super::ports::Ports;
-use super::process::Process;
+use super::super::installation::MachineInstallation;
+use super::ports::LocalPortAllocator;
+use super::process::BackgroundProcess;
 
 const FILE: &str = "local.json";
 
@@ -22,56 +23,65 @@ pub fn is_recovery_key(name: &str) -> bool {
     name == "recovery.key" || (name.starts_with("recovery-until-") && name.ends_with(".key"))
 }
 
-/// A local cluster's directory and what is in it.
+/// A local cluster's directory, with the names and ports of its machines.
 #[derive(Clone, Debug)]
-pub struct Layout {
+pub struct LocalCluster {
     pub dir: PathBuf,
-    pub plan: Plan,
+    pub spec: LocalClusterSpec,
 }
 
+/// Contents of `local.json`: the masters, nodes and ports of a local cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Plan {
-    /// Where the forwarder listens, and what `admin.kubeconfig` names.
+pub struct LocalClusterSpec {
+    /// Port of the TCP forwarder, which `admin.kubeconfig` points to.
     pub port: u16,
-    pub masters: Vec<Master>,
-    pub nodes: Vec<Node>,
+    pub masters: Vec<LocalMaster>,
+    pub nodes: Vec<LocalNode>,
 }
 
+/// The name and loopback ports of a master in a local cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Master {
+pub struct LocalMaster {
     pub name: String,
     pub api: u16,
     pub peer: u16,
 }
 
+/// The name of a node in a local cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Node {
+pub struct LocalNode {
     pub name: String,
 }
 
-impl Master {
+impl LocalMaster {
+    /// Returns the URL of this master's API server.
     pub fn url(&self) -> String {
         format!("https://127.0.0.1:{}", self.api)
     }
 }
 
-impl Layout {
-    /// The directory of the cluster people mean when they name none.
+impl LocalCluster {
+    /// Returns the default directory of a local cluster, `~/.hactl/local`.
     pub fn default_dir() -> PathBuf {
-        // Without `HOME`, the user database is asked.
+        // Without `RUNTIME_DIR`, the user database is asked.
         std::env::home_dir().unwrap_or_else(|| PathBuf::from("/root")).join(".hactl/local")
     }
 
+    /// Returns whether `dir` contains a local cluster.
     pub fn exists(dir: &Path) -> bool {
         dir.join(FILE).exists()
     }
 
+    /// Loads the local cluster in `dir`.
+    ///
+    /// # Errors
+    /// Fails if `local.json` is missing, unreadable or corrupt.
     pub fn load(dir: &Path) -> Result<Self> {
         let path = dir.join(FILE);
         let text = match std::fs::read(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                bail!("there is no local cluster in {}; make one with `hactl local up --dir {0}`", dir.display())
+                bail!("there is no local cluster in {}; create one with `hactl local up --dir {0}`", dir.display())
             }
             Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
         };
@@ -82,78 +92,97 @@ impl Layout {
                 path.display()
             )
         })?;
-        Ok(Self { dir: std::fs::canonicalize(dir)?, plan })
+        Ok(Self { dir: std::fs::canonicalize(dir)?, spec: plan })
     }
 
-    /// Loads the layout, or plans one, and makes it have at least the given numbers of masters and nodes. Ports that nobody
-    /// knows yet are chosen anew if somebody else took them since; all of them are kept until the `Ports` are dropped. A master of
-    /// a formed cluster whose data is lost joins again where it was, for those who know it there.
-    pub fn load_or_plan(dir: &Path, masters: usize, nodes: usize) -> Result<(Self, Ports)> {
+    /// Loads or creates the local cluster's `local.json`, and extends it to at least the given numbers of masters and
+    /// nodes.
+    ///
+    /// Ports that are not in use yet are replaced if another process has taken them. All ports stay reserved until the
+    /// returned allocator is dropped. A master of an existing cluster that lost its data rejoins on its previous ports,
+    /// where the others expect it.
+    pub fn load_or_create(dir: &Path, masters: usize, nodes: usize) -> Result<(Self, LocalPortAllocator)> {
         let mut layout = if Self::exists(dir) {
             Self::load(dir)?
         } else {
-            Self { dir: std::fs::canonicalize(dir)?, plan: Plan::default() }
+            Self { dir: std::fs::canonicalize(dir)?, spec: LocalClusterSpec::default() }
         };
-        let mut ports = Ports::new(layout.plan.taken());
+        let mut ports = LocalPortAllocator::new(layout.spec.used_ports());
         // The kubeconfig names the forwarder's port, and the others know a master's once it has joined.
         let formed = layout.kubeconfig().exists();
         if !formed {
-            layout.plan.port = ports.again(layout.plan.port)?;
+            layout.spec.port = ports.reserve_or_allocate(layout.spec.port)?;
         }
-        let made: Vec<bool> =
-            layout.plan.masters.iter().map(|master| Installation::exists(&layout.data_dir(&master.name))).collect();
-        let plan = &mut layout.plan;
-        for (master, _) in plan.masters.iter_mut().zip(made).filter(|(_, made)| !made) {
-            let mut chosen = |port| if formed { ports.back(port) } else { ports.again(port) };
+        let created: Vec<bool> = layout
+            .spec
+            .masters
+            .iter()
+            .map(|master| MachineInstallation::exists(&layout.data_dir(&master.name)))
+            .collect();
+        let plan = &mut layout.spec;
+        for (master, _) in plan.masters.iter_mut().zip(created).filter(|(_, created)| !created) {
+            let mut chosen =
+                |port| if formed { ports.reclaim_or_allocate(port) } else { ports.reserve_or_allocate(port) };
             (master.api, master.peer) = (chosen(master.api)?, chosen(master.peer)?);
         }
         for number in plan.masters.len() + 1..=masters {
-            plan.masters.push(Master { name: format!("master-{number}"), api: ports.next()?, peer: ports.next()? });
+            plan.masters.push(LocalMaster {
+                name: format!("master-{number}"),
+                api: ports.allocate()?,
+                peer: ports.allocate()?,
+            });
         }
         for number in plan.nodes.len() + 1..=nodes {
-            plan.nodes.push(Node { name: format!("node-{number}") });
+            plan.nodes.push(LocalNode { name: format!("node-{number}") });
         }
         layout.save()?;
         Ok((layout, ports))
     }
 
     fn save(&self) -> Result<()> {
-        let text = serde_json::to_vec_pretty(&self.plan)?;
+        let text = serde_json::to_vec_pretty(&self.spec)?;
         let path = self.dir.join(FILE);
-        let draft = self.dir.join(".local.json");
-        std::fs::write(&draft, text)
-            .and_then(|()| std::fs::rename(&draft, &path))
+        let temp_path = self.dir.join(".local.json");
+        std::fs::write(&temp_path, text)
+            .and_then(|()| std::fs::rename(&temp_path, &path))
             .with_context(|| format!("cannot write {}", path.display()))
     }
 
+    /// Returns the data directory of the machine with this name.
     pub fn data_dir(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
 
-    pub fn process(&self, name: &str) -> Process {
-        Process::at(self.data_dir(name))
+    /// Returns the handle of the background process of the machine with this name.
+    pub fn process(&self, name: &str) -> BackgroundProcess {
+        BackgroundProcess::new(self.data_dir(name))
     }
 
-    pub fn forwarder(&self) -> Process {
+    /// Returns the handle of the TCP forwarder's process.
+    pub fn forwarder(&self) -> BackgroundProcess {
         self.process("forwarder")
     }
 
+    /// Returns the path of the cluster's administrator kubeconfig.
     pub fn kubeconfig(&self) -> PathBuf {
         self.dir.join("admin.kubeconfig")
     }
 
+    /// Returns whether `name` is one of the cluster's nodes.
     pub fn is_node(&self, name: &str) -> bool {
-        self.plan.nodes.iter().any(|node| node.name == name)
+        self.spec.nodes.iter().any(|node| node.name == name)
     }
 
-    /// All names, masters first.
+    /// Returns the names of all machines, masters first.
     pub fn names(&self) -> Vec<String> {
-        let masters = self.plan.masters.iter().map(|master| master.name.clone());
-        masters.chain(self.plan.nodes.iter().map(|node| node.name.clone())).collect()
+        let masters = self.spec.masters.iter().map(|master| master.name.clone());
+        masters.chain(self.spec.nodes.iter().map(|node| node.name.clone())).collect()
     }
 
+    /// Checks that the cluster has a machine with this name.
+    ///
     /// # Errors
-    /// Lists the names there are.
+    /// Fails with the list of valid names.
     pub fn check_name(&self, name: &str) -> Result<()> {
         let names = self.names();
         if names.iter().any(|known| known == name) {
@@ -163,8 +192,8 @@ impl Layout {
     }
 }
 
-impl Plan {
-    fn taken(&self) -> Vec<u16> {
+impl LocalClusterSpec {
+    fn used_ports(&self) -> Vec<u16> {
         let masters = self.masters.iter().flat_map(|master| [master.api, master.peer]);
         masters.chain([self.port]).collect()
     }
@@ -177,45 +206,45 @@ mod tests {
     #[test]
     fn ports_are_distinct_and_kept() {
         let dir = tempfile::tempdir().expect("dir");
-        let (first, kept) = Layout::load_or_plan(dir.path(), 3, 2).expect("plan");
-        let mut ports = first.plan.taken();
+        let (first, kept) = LocalCluster::load_or_create(dir.path(), 3, 2).expect("plan");
+        let mut ports = first.spec.used_ports();
         assert_eq!(ports.len(), 7);
         ports.sort_unstable();
         ports.dedup();
         assert_eq!(ports.len(), 7, "distinct");
         drop(kept);
-        let (again, kept) = Layout::load_or_plan(dir.path(), 3, 3).expect("again");
-        assert_eq!(again.plan.taken(), first.plan.taken());
+        let (again, kept) = LocalCluster::load_or_create(dir.path(), 3, 3).expect("again");
+        assert_eq!(again.spec.used_ports(), first.spec.used_ports());
         assert_eq!(again.names(), ["master-1", "master-2", "master-3", "node-1", "node-2", "node-3"]);
         drop(kept);
 
-        // Of what was planned only, a port that somebody took is chosen anew; what a master joined with stays.
-        let [one, two] = [&first.plan.masters[0], &first.plan.masters[1]];
+        // A port that was only planned is replaced if another process took it; the ports of a joined master stay.
+        let [one, two] = [&first.spec.masters[0], &first.spec.masters[1]];
         std::fs::create_dir(first.data_dir(&one.name)).expect("dir");
         std::fs::write(first.data_dir(&one.name).join("hactl.json"), "{}").expect("write");
         let taken = [one.api, two.peer].map(|port| std::net::TcpListener::bind(("127.0.0.1", port)).expect("free"));
-        let (third, _kept) = Layout::load_or_plan(dir.path(), 3, 2).expect("again");
+        let (third, _kept) = LocalCluster::load_or_create(dir.path(), 3, 2).expect("again");
         drop(taken);
-        let [same, moved] = [&third.plan.masters[0], &third.plan.masters[1]];
+        let [same, moved] = [&third.spec.masters[0], &third.spec.masters[1]];
         assert_eq!((same.api, same.peer, moved.api), (one.api, one.peer, two.api));
         assert_ne!(moved.peer, two.peer);
-        assert_eq!(Layout::load(dir.path()).expect("kept").plan.taken(), third.plan.taken());
+        assert_eq!(LocalCluster::load(dir.path()).expect("kept").spec.used_ports(), third.spec.used_ports());
     }
 
     #[test]
-    fn a_master_that_lost_its_data_keeps_the_ports_that_its_cluster_kept_for_it() {
+    fn a_master_that_lost_its_data_gets_its_reserved_ports_back() {
         let dir = tempfile::tempdir().expect("dir");
-        let (first, kept) = Layout::load_or_plan(dir.path(), 3, 0).expect("plan");
+        let (first, kept) = LocalCluster::load_or_create(dir.path(), 3, 0).expect("plan");
         drop(kept);
         std::fs::write(first.kubeconfig(), "").expect("write");
-        let (lost, moved) = (&first.plan.masters[0], &first.plan.masters[1]);
-        let mut forwarder = super::super::ports::Keeper::default();
-        assert!(forwarder.share(lost.api) && forwarder.share(lost.peer));
+        let (lost, moved) = (&first.spec.masters[0], &first.spec.masters[1]);
+        let mut forwarder = super::super::ports::PortReservations::default();
+        assert!(forwarder.reserve_shared(lost.api) && forwarder.reserve_shared(lost.peer));
         let taken = std::net::TcpListener::bind(("127.0.0.1", moved.api)).expect("free");
-        let (again, _kept) = Layout::load_or_plan(dir.path(), 3, 0).expect("again");
+        let (again, _kept) = LocalCluster::load_or_create(dir.path(), 3, 0).expect("again");
         drop(taken);
-        assert_eq!((again.plan.masters[0].api, again.plan.masters[0].peer), (lost.api, lost.peer));
-        assert_ne!(again.plan.masters[1].api, moved.api, "somebody listens there");
-        assert_eq!(again.plan.masters[1].peer, moved.peer);
+        assert_eq!((again.spec.masters[0].api, again.spec.masters[0].peer), (lost.api, lost.peer));
+        assert_ne!(again.spec.masters[1].api, moved.api, "somebody listens there");
+        assert_eq!(again.spec.masters[1].peer, moved.peer);
     }
 }

@@ -1,4 +1,5 @@
-//! A whole cluster as processes of this binary on this machine, for trying, developing and testing.
+//! `hactl local`: runs a whole cluster as processes of this binary on this machine, for evaluation, development and
+//! tests.
 //!
 //! ```text
 //! D/local.json          names and ports, chosen once          D/admin.kubeconfig  names the forwarder, then each master
@@ -7,8 +8,8 @@
 //! D/<name>/process.json pid and start time                    D/forwarder/        the TCP forwarder
 //! ```
 //!
-//! **Invariant:** each process is what a real machine runs, `hactl run --data-dir D/<name>`; nothing in a role knows that
-//! the cluster is local.
+//! **Invariant:** each process runs the same command as on a real machine, `hactl run --data-dir D/<name>`. No role
+//! knows that the cluster is local.
 
 mod forward;
 mod layout;
@@ -23,63 +24,71 @@ use std::path::PathBuf;
 use anyhow::Result;
 use tokio_util::sync::CancellationToken;
 
-pub use layout::{Layout, Master};
+pub use layout::{LocalCluster, LocalMaster};
 pub use status::collect;
 pub use stop::{kill, start, start_and_wait};
 
+/// The subcommands of `hactl local`.
 #[derive(Debug, clap::Subcommand)]
-pub enum Verb {
+pub enum LocalCommand {
     /// Start a cluster in the background and return when it is ready; running it again is harmless
-    Up(up::Up),
-    /// Stop all its processes and pods
-    Down(stop::Down),
-    /// `kill -9` one process: the power plug of one machine
-    Kill(stop::Kill),
+    Up(up::LocalUpArgs),
+    /// Stop all processes and pods of the cluster
+    Down(stop::LocalDownArgs),
+    /// Kill one process with SIGKILL, to simulate a power failure of one machine
+    Kill(stop::LocalKillArgs),
     /// Start a killed process again, and wait until it serves
-    Start(stop::Start),
-    /// Show its processes
-    Status(status::Show),
-    /// The forwarder process
+    Start(stop::LocalStartArgs),
+    /// Show the processes of the cluster
+    Status(status::LocalStatusArgs),
+    /// Run the TCP forwarder to the masters
     #[command(hide = true)]
-    Forward(Forward),
+    Forward(LocalForwardArgs),
 }
 
-/// Which local cluster.
+/// The `--dir` flag that selects a local cluster.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Dir {
+pub struct LocalDirFlag {
     /// The cluster's directory [default: ~/.hactl/local]
     #[arg(long, value_name = "DIR", env = "HACTL_LOCAL_DIR", hide_env = true)]
     dir: Option<PathBuf>,
 }
 
-impl Dir {
+impl LocalDirFlag {
+    /// Returns the local cluster's directory: `--dir` or the default.
     pub fn path(&self) -> PathBuf {
-        self.dir.clone().unwrap_or_else(Layout::default_dir)
+        self.dir.clone().unwrap_or_else(LocalCluster::default_dir)
     }
 
-    pub fn load(&self) -> Result<Layout> {
-        Layout::load(&self.path())
+    /// Loads the local cluster in the selected directory.
+    ///
+    /// # Errors
+    /// Fails if the directory holds no local cluster.
+    pub fn load(&self) -> Result<LocalCluster> {
+        LocalCluster::load(&self.path())
     }
 }
 
+/// Arguments of the hidden `hactl local forward` command.
 #[derive(Debug, clap::Args)]
-pub struct Forward {
+pub struct LocalForwardArgs {
     #[command(flatten)]
-    dir: Dir,
+    dir: LocalDirFlag,
 }
 
-impl Verb {
+impl LocalCommand {
+    /// Runs the selected `hactl local` subcommand.
     pub async fn run(self) -> Result<()> {
         match self {
-            Verb::Up(verb) => verb.run().await,
-            Verb::Down(verb) => verb.run().await,
-            Verb::Kill(verb) => verb.run().await,
-            Verb::Start(verb) => verb.run().await,
-            Verb::Status(verb) => verb.run().await,
-            Verb::Forward(verb) => {
+            LocalCommand::Up(command) => command.run().await,
+            LocalCommand::Down(command) => command.run().await,
+            LocalCommand::Kill(command) => command.run().await,
+            LocalCommand::Start(command) => command.run().await,
+            LocalCommand::Status(command) => command.run().await,
+            LocalCommand::Forward(command) => {
                 let shutdown = CancellationToken::new();
                 super::run::cancel_on_signal(shutdown.clone())?;
-                forward::run(verb.dir.path(), shutdown).await
+                forward::run(command.dir.path(), shutdown).await
             }
         }
     }

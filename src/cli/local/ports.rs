@@ -1,12 +1,12 @@
-//! The ports of a local cluster: chosen free, and kept from other clusters on this machine while nobody listens there yet, or
-//! just now, because its process was killed.
+//! Allocates free ports for a local cluster, and reserves them against other clusters on this machine while their
+//! process is not listening: before it starts, or after it was killed.
 //!
-//! A port is kept by a socket that is bound to it and does not listen. Bound without SO_REUSEADDR it finds out whether
-//! anybody else has the port, other keepers included; allowed to be reused from then on, it lets in the process that the
-//! port is for, since every server binds with SO_REUSEADDR.
+//! A port is reserved by a socket that is bound to it but does not listen. Binding without `SO_REUSEADDR` detects any
+//! other user of the port, including other reservations. The option is then enabled so that the intended process can
+//! bind too, since every server binds with `SO_REUSEADDR`.
 //!
-//! **Invariant:** what two clusters choose at the same time differs. A lost master's port is taken back without asking who keeps
-//! it: that is its own cluster's forwarder, and another only if that one was down too.
+//! **Invariant:** two clusters that allocate concurrently get different ports. A lost master's port is reclaimed
+//! without checking who reserved it: that is its own cluster's forwarder, unless the forwarder was down too.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -15,31 +15,37 @@ use anyhow::{Result, bail};
 use rand::Rng;
 use tokio::net::TcpSocket;
 
-/// Ports are taken from here, less the ephemeral range: an outgoing connection must never sit on a port a master wants
-/// back after a restart. NodePorts begin at 30000.
+/// Range from which ports are allocated. Ports in the kernel's ephemeral range are skipped, so that an outgoing
+/// connection never occupies a port that a master needs after a restart. NodePorts begin at 30000.
 const RANGE: std::ops::Range<u16> = 10_000..30_000;
 
-/// Free ports, each handed out once and kept until this is dropped.
-pub struct Ports {
+/// Allocates free ports for a local cluster. Each port is returned once and stays reserved until the allocator is
+/// dropped.
+pub struct LocalPortAllocator {
     ephemeral: std::ops::RangeInclusive<u16>,
     taken: Vec<u16>,
-    kept: Keeper,
+    reservations: PortReservations,
 }
 
-impl Ports {
-    /// `taken` are the ports that are not handed out, free or not.
+impl LocalPortAllocator {
+    /// Creates an allocator that never returns the ports in `taken`, even if they are free.
     pub fn new(taken: Vec<u16>) -> Self {
         // Where the file cannot be read, Linux's default holds.
         let text = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
-        Self { ephemeral: ephemeral(&text), taken, kept: Keeper::default() }
+        Self { ephemeral: ephemeral(&text), taken, reservations: PortReservations::default() }
     }
 
+    /// Allocates and reserves a random free port.
+    ///
     /// # Errors
-    /// When all are in use.
-    pub fn next(&mut self) -> Result<u16> {
+    /// Fails if all ports in the range are in use.
+    pub fn allocate(&mut self) -> Result<u16> {
         let start = rand::rng().random_range(RANGE);
         for port in (start..RANGE.end).chain(RANGE.start..start) {
-            if !self.taken.contains(&port) && !self.ephemeral.contains(&port) && self.kept.choose(port) {
+            if !self.taken.contains(&port)
+                && !self.ephemeral.contains(&port)
+                && self.reservations.reserve_exclusive(port)
+            {
                 self.taken.push(port);
                 return Ok(port);
             }
@@ -51,30 +57,31 @@ impl Ports {
         )
     }
 
-    /// A port chosen earlier that nobody listens on yet: this one, or another if somebody took it meanwhile.
-    pub fn again(&mut self, port: u16) -> Result<u16> {
-        if port != 0 && self.kept.choose(port) { Ok(port) } else { self.next() }
+    /// Reserves a previously chosen port that is not in use yet, or allocates another one if it has been taken.
+    pub fn reserve_or_allocate(&mut self, port: u16) -> Result<u16> {
+        if port != 0 && self.reservations.reserve_exclusive(port) { Ok(port) } else { self.allocate() }
     }
 
-    /// The port of a process that is gone and comes back, which its cluster has kept for it: this one, or another if somebody
+    /// Reclaims the port of a returning process, which its cluster has reserved, or allocates another one if something
     /// listens there.
-    pub fn back(&mut self, port: u16) -> Result<u16> {
-        if port != 0 && self.kept.share(port) { Ok(port) } else { self.next() }
+    pub fn reclaim_or_allocate(&mut self, port: u16) -> Result<u16> {
+        if port != 0 && self.reservations.reserve_shared(port) { Ok(port) } else { self.allocate() }
     }
 }
 
-/// Sockets that keep ports.
+/// Bound, non-listening sockets that reserve ports.
 #[derive(Default)]
-pub struct Keeper(BTreeMap<u16, TcpSocket>);
+pub struct PortReservations(BTreeMap<u16, TcpSocket>);
 
-impl Keeper {
-    /// Keeps a port that nobody has. False: somebody has it.
-    fn choose(&mut self, port: u16) -> bool {
+impl PortReservations {
+    /// Reserves a port exclusively. Returns `false` if it is in use or already reserved by another process.
+    fn reserve_exclusive(&mut self, port: u16) -> bool {
         self.bind(port, false)
     }
 
-    /// Keeps a port for the process that it is for, unless somebody listens there; who keeps it too does not matter.
-    pub fn share(&mut self, port: u16) -> bool {
+    /// Reserves a port for its intended process, even if others have reserved it too. Returns `false` if something
+    /// listens there.
+    pub fn reserve_shared(&mut self, port: u16) -> bool {
         self.bind(port, true)
     }
 
@@ -109,29 +116,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chosen_port_is_kept_for_its_process_and_from_every_other_cluster() {
-        let mut ports = Ports::new(Vec::new());
-        let port = ports.next().expect("a port");
-        let mut other = Ports::new(Vec::new());
-        assert_ne!(other.again(port).expect("another"), port, "chosen already");
+    fn an_allocated_port_is_reserved_for_its_process_only() {
+        let mut ports = LocalPortAllocator::new(Vec::new());
+        let port = ports.allocate().expect("a port");
+        let mut other = LocalPortAllocator::new(Vec::new());
+        assert_ne!(other.reserve_or_allocate(port).expect("another"), port, "chosen already");
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).expect("its own process may listen");
         drop(ports);
-        assert_ne!(other.again(port).expect("another"), port, "listened on");
-        let mut keeper = Keeper::default();
-        keeper.share(port);
+        assert_ne!(other.reserve_or_allocate(port).expect("another"), port, "listened on");
+        let mut reservations = PortReservations::default();
+        reservations.reserve_shared(port);
         drop(listener);
-        keeper.share(port);
-        assert_ne!(other.again(port).expect("another"), port, "kept while its process is dead");
+        reservations.reserve_shared(port);
+        assert_ne!(other.reserve_or_allocate(port).expect("another"), port, "kept while its process is dead");
         TcpListener::bind((Ipv4Addr::LOCALHOST, port)).expect("it may come back");
-        drop(keeper);
-        assert_eq!(other.again(port).expect("free"), port);
+        drop(reservations);
+        assert_eq!(other.reserve_or_allocate(port).expect("free"), port);
     }
 
     #[test]
     fn no_port_lies_in_the_ephemeral_range() {
-        let mut ports = Ports { ephemeral: ephemeral("10000\t29990\n"), ..Ports::new(Vec::new()) };
+        let mut ports =
+            LocalPortAllocator { ephemeral: ephemeral("10000\t29990\n"), ..LocalPortAllocator::new(Vec::new()) };
         for _ in 0..3 {
-            assert!(ports.next().expect("port") > 29_990);
+            assert!(ports.allocate().expect("port") > 29_990);
         }
         assert_eq!(ephemeral(""), 32_768..=60_999);
     }

@@ -1,5 +1,5 @@
-//! One background process: started in a session of its own, remembered with its start time, and signalled only while
-//! that start time still holds, so that a reused pid never gets a signal meant for another.
+//! Background processes of a local cluster. Each runs in its own session and is recorded with its start time. It is
+//! signalled only if the start time still matches, so a reused PID never receives a signal meant for another process.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::process::CommandExt;
@@ -12,40 +12,42 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
-/// Where a process's output goes.
+/// Name of the file that receives a background process's stdout and stderr.
 pub const LOG: &str = "hactl.log";
 const FILE: &str = "process.json";
-/// How long a process may take to end after SIGTERM before it is killed.
-const STOP_WITHIN: Duration = Duration::from_secs(20);
-/// Of its output, what is looked at for an error message.
+/// Time that a process gets to exit after SIGTERM before it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Number of bytes at the end of a process's log that are read for an error message.
 const TAIL_BYTES: u64 = 16 * 1024;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Remembered {
+struct ProcessRecord {
     pid: i32,
     /// Field 22 of `/proc/<pid>/stat`: clock ticks from boot to the process's start.
     started: u64,
 }
 
-/// The process whose files are in one directory.
-pub struct Process {
+/// Handle of a local cluster's background process, whose PID record and log are in one directory.
+pub struct BackgroundProcess {
     dir: PathBuf,
 }
 
-impl Process {
-    pub fn at(dir: impl Into<PathBuf>) -> Self {
+impl BackgroundProcess {
+    /// Creates a handle for the process whose files are in `dir`, without starting it.
+    pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self { dir: dir.into() }
     }
 
-    /// The pid while it lives.
+    /// Returns the PID if the process is running.
     pub fn pid(&self) -> Option<i32> {
         let text = std::fs::read(self.dir.join(FILE)).ok()?;
-        let remembered: Remembered = serde_json::from_slice(&text).ok()?;
-        let (state, started) = stat(remembered.pid)?;
-        (started == remembered.started && state != 'Z' && state != 'X').then_some(remembered.pid)
+        let record: ProcessRecord = serde_json::from_slice(&text).ok()?;
+        let (state, started) = stat(record.pid)?;
+        (started == record.started && state != 'Z' && state != 'X').then_some(record.pid)
     }
 
-    /// Starts this very program with `arguments`, unless it runs already.
+    /// Starts the current executable with `arguments` in the background, unless the process already runs. Returns the
+    /// PID.
     pub fn start(&self, arguments: &[&std::ffi::OsStr]) -> Result<i32> {
         if let Some(pid) = self.pid() {
             return Ok(pid);
@@ -64,8 +66,8 @@ impl Process {
         }
         let child = command.spawn().context("cannot start a background process")?;
         let pid = child.id() as i32;
-        let (_, started) = stat(pid).with_context(|| format!("process {pid} ended at once"))?;
-        let text = serde_json::to_vec(&Remembered { pid, started })?;
+        let (_, started) = stat(pid).with_context(|| format!("process {pid} exited immediately"))?;
+        let text = serde_json::to_vec(&ProcessRecord { pid, started })?;
         std::fs::write(self.dir.join(FILE), text)?;
         // Reaps the child should it end while this program still runs, so that it does not stay as a zombie.
         std::thread::spawn(move || {
@@ -75,22 +77,22 @@ impl Process {
         Ok(pid)
     }
 
-    /// Where its output goes.
+    /// Returns the path of the process's log file.
     pub fn log(&self) -> PathBuf {
         self.dir.join(LOG)
     }
 
-    /// How much it has said so far; see [`Self::last_words`].
+    /// Returns the current size of the log in bytes, for use with [`Self::last_error`].
     pub fn log_length(&self) -> u64 {
         std::fs::metadata(self.log()).map_or(0, |metadata| metadata.len())
     }
 
-    /// Why it ended: the last error, or else the last line, of what it said since its log had this length.
-    pub fn last_words(&self, since: u64) -> String {
-        let said = tail_bytes(&self.log(), self.log_length().saturating_sub(since).min(TAIL_BYTES));
-        let lines = || said.lines().map(str::trim).filter(|line| !line.is_empty());
+    /// Returns the last error that the process logged after byte offset `since`, or else its last line.
+    pub fn last_error(&self, since: u64) -> String {
+        let output = tail_bytes(&self.log(), self.log_length().saturating_sub(since).min(TAIL_BYTES));
+        let lines = || output.lines().map(str::trim).filter(|line| !line.is_empty());
         let error = lines().filter_map(|line| line.strip_prefix("error: ")).next_back();
-        error.or_else(|| lines().next_back()).unwrap_or("it said nothing").to_owned()
+        error.or_else(|| lines().next_back()).unwrap_or("no log output").to_owned()
     }
 
     fn log_file(&self) -> Result<File> {
@@ -102,23 +104,23 @@ impl Process {
             .with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// `kill -9` and wait until it is gone. False: it was dead already.
+    /// Sends SIGKILL and waits until the process is gone. Returns `false` if it was not running.
     pub fn kill(&self) -> Result<bool> {
         self.signal(Signal::SIGKILL)
     }
 
-    /// SIGTERM, and SIGKILL should it not end in time.
+    /// Sends SIGTERM, and SIGKILL if the process does not exit in time. Returns `false` if it was not running.
     pub fn stop(&self) -> Result<bool> {
         let Some(pid) = self.pid() else { return Ok(false) };
         send(pid, Signal::SIGTERM)?;
-        if !self.gone_within(STOP_WITHIN) {
+        if !self.wait_for_exit(STOP_TIMEOUT) {
             self.signal(Signal::SIGKILL)?;
         }
         Ok(true)
     }
 
-    /// Sends SIGTERM without waiting; several processes then end side by side.
-    pub fn ask_to_stop(&self) -> Result<bool> {
+    /// Sends SIGTERM without waiting, so that several processes can shut down concurrently.
+    pub fn terminate(&self) -> Result<bool> {
         let Some(pid) = self.pid() else { return Ok(false) };
         send(pid, Signal::SIGTERM)?;
         Ok(true)
@@ -127,13 +129,13 @@ impl Process {
     fn signal(&self, signal: Signal) -> Result<bool> {
         let Some(pid) = self.pid() else { return Ok(false) };
         send(pid, signal)?;
-        if !self.gone_within(STOP_WITHIN) {
-            bail!("process {pid} does not end; look at `cat /proc/{pid}/stack`");
+        if !self.wait_for_exit(STOP_TIMEOUT) {
+            bail!("process {pid} does not exit; check `cat /proc/{pid}/stack`");
         }
         Ok(true)
     }
 
-    fn gone_within(&self, limit: Duration) -> bool {
+    fn wait_for_exit(&self, limit: Duration) -> bool {
         let since = Instant::now();
         while self.pid().is_some() {
             if since.elapsed() > limit {
@@ -144,7 +146,7 @@ impl Process {
         true
     }
 
-    /// The last lines of its output, for an error message.
+    /// Returns the last `lines` lines of the process's log, formatted for an error message.
     pub fn tail(&self, lines: usize) -> String {
         let path = self.dir.join(LOG);
         let text = tail_bytes(&path, TAIL_BYTES);
@@ -154,12 +156,12 @@ impl Process {
     }
 }
 
-fn tail_bytes(path: &Path, most: u64) -> String {
+fn tail_bytes(path: &Path, max_bytes: u64) -> String {
     use std::io::{Read, Seek, SeekFrom};
     let mut bytes = Vec::new();
     if let Ok(mut file) = File::open(path) {
         let length = file.metadata().map(|meta| meta.len()).unwrap_or(0);
-        if file.seek(SeekFrom::Start(length.saturating_sub(most))).is_ok() {
+        if file.seek(SeekFrom::Start(length.saturating_sub(max_bytes))).is_ok() {
             // A tail that cannot be read only makes the message shorter.
             let _ = file.read_to_end(&mut bytes);
         }
@@ -174,7 +176,7 @@ fn send(pid: i32, signal: Signal) -> Result<()> {
     }
 }
 
-/// State and start time of a process.
+/// Returns the state and start time of a process from `/proc/<pid>/stat`.
 fn stat(pid: i32) -> Option<(char, u64)> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The second field is the command in parentheses and may hold spaces; the rest begins behind the last of them.
@@ -195,26 +197,26 @@ mod tests {
         let me = std::process::id() as i32;
         let (_, started) = stat(me).expect("own stat");
         for (started, expected) in [(started, Some(me)), (started + 1, None)] {
-            let text = serde_json::to_vec(&Remembered { pid: me, started }).expect("json");
+            let text = serde_json::to_vec(&ProcessRecord { pid: me, started }).expect("json");
             std::fs::write(dir.path().join(FILE), text).expect("write");
-            assert_eq!(Process::at(dir.path()).pid(), expected);
+            assert_eq!(BackgroundProcess::new(dir.path()).pid(), expected);
         }
     }
 
     #[test]
-    fn the_last_error_since_it_was_started_says_why_it_ended() {
+    fn the_last_error_since_the_start_is_reported() {
         let dir = tempfile::tempdir().expect("dir");
-        let process = Process::at(dir.path());
-        assert_eq!(process.last_words(0), "it said nothing");
+        let process = BackgroundProcess::new(dir.path());
+        assert_eq!(process.last_error(0), "no log output");
         let before = "INFO started\nerror: of long ago\n";
-        for (said, expected) in [
+        for (output, expected) in [
             ("INFO started\nerror: the port is taken\n", "the port is taken"),
             ("error: first\nerror: second\nWARN a task was left\n", "second"),
             ("INFO started\nINFO stopped\n\n", "INFO stopped"),
-            ("", "it said nothing"),
+            ("", "no log output"),
         ] {
-            std::fs::write(process.log(), format!("{before}{said}")).expect("write");
-            assert_eq!(process.last_words(before.len() as u64), expected);
+            std::fs::write(process.log(), format!("{before}{output}")).expect("write");
+            assert_eq!(process.last_error(before.len() as u64), expected);
         }
     }
 }

@@ -1,72 +1,79 @@
-//! `hactl local status`: which processes live, and who leads.
+//! `hactl local status`: shows which processes are running and which master is the leader.
 
 use anyhow::{Result, bail};
 use serde::Serialize;
 
 use super::super::cluster;
-use super::super::credentials::Access;
-use super::super::progress::count;
-use super::Dir;
-use super::layout::Layout;
+use super::super::credentials::KubeconfigFlags;
+use super::super::progress::pluralize;
+use super::LocalDirFlag;
+use super::layout::LocalCluster;
 
-/// Show its processes
+/// Show the processes of the cluster
 #[derive(Debug, clap::Args)]
-pub struct Show {
+pub struct LocalStatusArgs {
     #[command(flatten)]
-    dir: Dir,
-    /// `json` for scripts
+    dir: LocalDirFlag,
+    /// Output format: `json`
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
 }
 
-/// The form of `-o json`; its names are a contract.
+/// The output of `hactl local status -o json`. Scripts depend on its field names.
 #[derive(Clone, Debug, Serialize)]
-pub struct Status {
-    pub masters: Vec<MasterStatus>,
-    pub nodes: Vec<NodeStatus>,
+pub struct LocalClusterStatus {
+    pub masters: Vec<LocalMasterStatus>,
+    pub nodes: Vec<LocalNodeStatus>,
 }
 
+/// The process ID, API URL and leadership of a master in a local cluster.
 #[derive(Clone, Debug, Serialize)]
-pub struct MasterStatus {
+pub struct LocalMasterStatus {
     pub name: String,
     pub pid: Option<i32>,
     pub api: String,
     pub leader: bool,
 }
 
+/// The process ID of a node in a local cluster, if it is running.
 #[derive(Clone, Debug, Serialize)]
-pub struct NodeStatus {
+pub struct LocalNodeStatus {
     pub name: String,
     pub pid: Option<i32>,
 }
 
-impl Status {
+impl LocalClusterStatus {
+    /// Returns the name of the running master that is the leader, if any.
     pub fn leader(&self) -> Option<&str> {
         self.masters.iter().find(|master| master.leader && master.pid.is_some()).map(|master| master.name.as_str())
     }
 }
 
-/// The processes, and the leader where a master answers.
-pub async fn collect(layout: &Layout) -> Status {
+/// Collects the state of the cluster's processes, and the leader if a master responds.
+pub async fn collect(layout: &LocalCluster) -> LocalClusterStatus {
     let alive = |name: &str| layout.process(name).pid();
-    let masters: Vec<MasterStatus> = layout
-        .plan
+    let masters: Vec<LocalMasterStatus> = layout
+        .spec
         .masters
         .iter()
-        .map(|master| MasterStatus {
+        .map(|master| LocalMasterStatus {
             name: master.name.clone(),
             pid: alive(&master.name),
             api: master.url(),
             leader: false,
         })
         .collect();
-    let nodes =
-        layout.plan.nodes.iter().map(|node| NodeStatus { name: node.name.clone(), pid: alive(&node.name) }).collect();
-    let mut status = Status { masters, nodes };
+    let nodes = layout
+        .spec
+        .nodes
+        .iter()
+        .map(|node| LocalNodeStatus { name: node.name.clone(), pid: alive(&node.name) })
+        .collect();
+    let mut status = LocalClusterStatus { masters, nodes };
     if status.masters.iter().any(|master| master.pid.is_some()) && layout.kubeconfig().exists() {
-        // Nobody leads as far as can be told when no master answers.
-        if let Ok(answer) = cluster::status_of(&Access::of(layout.kubeconfig())).await {
-            let leader = cluster::leader_name(&answer);
+        // If no master responds, no leader is reported.
+        if let Ok(response) = cluster::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await {
+            let leader = cluster::leader_name(&response);
             for master in &mut status.masters {
                 master.leader = master.pid.is_some() && leader.as_deref() == Some(&master.name);
             }
@@ -75,7 +82,8 @@ pub async fn collect(layout: &Layout) -> Status {
     status
 }
 
-impl Show {
+impl LocalStatusArgs {
+    /// Prints the processes of the local cluster as a table or as JSON.
     pub async fn run(self) -> Result<()> {
         let layout = self.dir.load()?;
         if let Err(error) = std::fs::File::open(layout.kubeconfig())
@@ -94,7 +102,7 @@ impl Show {
             let needed = all / 2 + 1;
             println!(
                 "\nNobody leads: {living} of {} {}, {needed} {} needed (`hactl local start NAME`).",
-                count(all, "master"),
+                pluralize(all, "master"),
                 if living == 1 { "runs" } else { "run" },
                 if needed == 1 { "is" } else { "are" }
             );
@@ -104,7 +112,8 @@ impl Show {
     }
 }
 
-pub fn render(status: &Status) -> String {
+/// Formats the status of a local cluster as a table.
+pub fn render(status: &LocalClusterStatus) -> String {
     let pid = |pid: Option<i32>| pid.map_or("dead".to_owned(), |pid| pid.to_string());
     let mut text = format!("{:<12} {:<8} {:<7} {}\n", "NAME", "PID", "LEADS", "API");
     for master in &status.masters {
@@ -124,14 +133,14 @@ mod tests {
 
     #[test]
     fn the_json_form_is_the_contract() {
-        let status = Status {
-            masters: vec![MasterStatus {
+        let status = LocalClusterStatus {
+            masters: vec![LocalMasterStatus {
                 name: "master-1".into(),
                 pid: Some(7),
                 api: "https://127.0.0.1:1".into(),
                 leader: true,
             }],
-            nodes: vec![NodeStatus { name: "node-1".into(), pid: None }],
+            nodes: vec![LocalNodeStatus { name: "node-1".into(), pid: None }],
         };
         let expected = r#"{"masters":[{"name":"master-1","pid":7,"api":"https://127.0.0.1:1","leader":true}],"nodes":[{"name":"node-1","pid":null}]}"#;
         assert_eq!(serde_json::to_string(&status).expect("json"), expected);

@@ -5,83 +5,84 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use rpc::pki;
 
-use super::super::credentials::Access;
-use super::super::installation::Installation;
-use super::super::progress::{Progress, note};
-use super::super::settings::Flags;
+use super::super::credentials::KubeconfigFlags;
+use super::super::installation::MachineInstallation;
+use super::super::progress::{ProgressLine, note};
+use super::super::settings::SettingFlags;
 use super::super::{cleanup, cluster};
-use super::layout::{self, Layout, Master};
-use super::{Dir, up};
+use super::layout::{self, LocalCluster, LocalMaster};
+use super::{LocalDirFlag, up};
 
-/// How long a process may take until it serves; a master with a large state reads it first.
-const SERVES_WITHIN: Duration = Duration::from_secs(60);
-/// A node that has lived for so long is not about to end for its own reasons; without a leader it is not waited for longer.
+/// Timeout for a started process to begin serving; a master first loads its whole state.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Uptime after which a node counts as started if there is no leader to confirm its session.
 const SETTLED_AFTER: Duration = Duration::from_secs(3);
-/// The pause between two looks.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// Interval between checks of a starting process.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Stop all its processes and pods
+/// Stop all processes and pods of the cluster
 #[derive(Debug, clap::Args)]
-pub struct Down {
+pub struct LocalDownArgs {
     #[command(flatten)]
-    dir: Dir,
-    /// Remove the cluster's state and keys as well; the data of its claims is kept
+    dir: LocalDirFlag,
+    /// Also delete the cluster's state and keys; volume data is kept
     #[arg(long)]
     delete: bool,
-    /// With --delete: also delete the data of its claims
+    /// With --delete: also delete the volume data
     #[arg(long, requires = "delete")]
     delete_volumes: bool,
 }
 
-/// `kill -9` one process
+/// Kill one process with SIGKILL
 #[derive(Debug, clap::Args)]
-pub struct Kill {
-    /// `master-1`, `node-2`
+pub struct LocalKillArgs {
+    /// Name of the machine, such as `master-1` or `node-2`
     name: String,
-    /// Of a node: its containers and its dataplane process too, as if the machine had died
+    /// For a node: also kill its containers and its dataplane process, as if the machine had failed
     #[arg(long)]
     with_pods: bool,
     #[command(flatten)]
-    dir: Dir,
+    dir: LocalDirFlag,
 }
 
 /// Start a killed process again, and wait until it serves
 #[derive(Debug, clap::Args)]
-pub struct Start {
-    /// `master-1`, `node-2`
+pub struct LocalStartArgs {
+    /// Name of the machine, such as `master-1` or `node-2`
     name: String,
-    /// Return at once, whatever becomes of it
+    /// Return immediately instead of waiting until the process serves
     #[arg(long, env = "HACTL_LOCAL_NO_WAIT", hide_env = true)]
     no_wait: bool,
     #[command(flatten)]
-    dir: Dir,
+    dir: LocalDirFlag,
 }
 
-impl Down {
+impl LocalDownArgs {
+    /// Stops all processes, removes the pods, and with `--delete` also deletes the cluster's files.
     pub async fn run(self) -> Result<()> {
         let path = self.dir.path();
-        if !Layout::exists(&path) {
+        if !LocalCluster::exists(&path) {
             note(format!("there is no local cluster in {}; nothing to do", path.display()));
             return Ok(());
         }
-        let layout = Layout::load(&path)?;
+        let layout = LocalCluster::load(&path)?;
         let _lock = up::lock(&layout.dir)?;
-        let mut progress = Progress::start("stopping the cluster");
-        // Nodes first, so that no kubelet starts again what is being removed; then all masters at once.
-        let nodes: Vec<String> = layout.plan.nodes.iter().map(|node| node.name.clone()).collect();
-        let masters: Vec<String> = layout.plan.masters.iter().map(|master| master.name.clone()).collect();
+        let mut progress = ProgressLine::start("stopping the cluster");
+        // Stop the nodes first, so that no kubelet restarts the pods being removed; then stop all masters together.
+        let nodes: Vec<String> = layout.spec.nodes.iter().map(|node| node.name.clone()).collect();
+        let masters: Vec<String> = layout.spec.masters.iter().map(|master| master.name.clone()).collect();
         for names in [&nodes, &masters] {
             for name in names {
-                layout.process(name).ask_to_stop()?;
+                layout.process(name).terminate()?;
             }
             for name in names {
-                progress.detail(name);
+                progress.update(name);
                 layout.process(name).stop()?;
             }
         }
         layout.forwarder().stop()?;
         for name in &nodes {
-            progress.detail(&format!("the pods of {name}"));
+            progress.update(&format!("the pods of {name}"));
             teardown(&layout, name).await?;
         }
         progress.done("stopped");
@@ -98,7 +99,7 @@ impl Down {
 }
 
 /// Removes the files of a stopped cluster. `--dir` may name a directory that holds other files too; those stay.
-fn delete(layout: &Layout, delete_volumes: bool) -> Result<()> {
+fn delete(layout: &LocalCluster, delete_volumes: bool) -> Result<()> {
     let mut names = layout.names();
     names.push("forwarder".to_owned());
     let mut has_unknown_files = false;
@@ -143,13 +144,13 @@ fn keep_recovery_key(mut key: std::path::PathBuf) -> Result<()> {
     Ok(())
 }
 
-/// Removes a node's containers, network and rules from the engine; nothing where the node never joined.
-async fn teardown(layout: &Layout, name: &str) -> Result<()> {
+/// Removes a node's containers, network and nftables rules. Does nothing if the node never joined.
+async fn teardown(layout: &LocalCluster, name: &str) -> Result<()> {
     let data_dir = layout.data_dir(name);
-    if !Installation::exists(&data_dir) {
+    if !MachineInstallation::exists(&data_dir) {
         return Ok(());
     }
-    let installation = Installation::load(&data_dir)?;
+    let installation = MachineInstallation::load(&data_dir)?;
     let Some(node) = &installation.node else { return Ok(()) };
     let docker = docker_host(&installation)?;
     crate::cli::run::remove_network(&data_dir, &installation, node).await?;
@@ -158,12 +159,13 @@ async fn teardown(layout: &Layout, name: &str) -> Result<()> {
         .with_context(|| format!("cannot remove the pods of {name}; is Docker running?"))
 }
 
-fn docker_host(installation: &Installation) -> Result<String> {
-    let settings = Flags::default().resolve(&installation.settings)?;
+fn docker_host(installation: &MachineInstallation) -> Result<String> {
+    let settings = SettingFlags::default().resolve(&installation.settings)?;
     Ok(settings.text("docker-host").unwrap_or_default().to_owned())
 }
 
-impl Kill {
+impl LocalKillArgs {
+    /// Kills the machine's process, and with `--with-pods` also its containers.
     pub async fn run(self) -> Result<()> {
         let layout = self.dir.load()?;
         layout.check_name(&self.name)?;
@@ -176,7 +178,7 @@ impl Kill {
         note(format!("{} {}", self.name, if killed { "killed" } else { "was dead already" }));
         if self.with_pods {
             proxy::dataplane::kill(&layout.data_dir(&self.name)).await?;
-            let installation = Installation::load(&layout.data_dir(&self.name))?;
+            let installation = MachineInstallation::load(&layout.data_dir(&self.name))?;
             let Some(node) = &installation.node else { return Ok(()) };
             let docker = docker_host(&installation)?;
             let count = kubelet::kill_containers(&docker, &installation.cluster_id, &node.uid).await?;
@@ -186,7 +188,8 @@ impl Kill {
     }
 }
 
-impl Start {
+impl LocalStartArgs {
+    /// Starts the machine's process unless it is already running.
     pub async fn run(self) -> Result<()> {
         let layout = self.dir.load()?;
         layout.check_name(&self.name)?;
@@ -205,67 +208,71 @@ impl Start {
     }
 }
 
-/// `kill -9` by name. False: it was dead already.
-pub fn kill(layout: &Layout, name: &str) -> Result<bool> {
+/// Kills the process of the machine with this name with SIGKILL. Returns `false` if it was not running.
+pub fn kill(layout: &LocalCluster, name: &str) -> Result<bool> {
     layout.process(name).kill()
 }
 
-/// Starts the process of one machine and waits until it serves: a master answers, a node has a session with one.
+/// Starts the process of one machine and waits until it serves: a master accepts connections, or a node has a session
+/// with a master.
 ///
 /// # Errors
-/// Why it ended, or that it takes long.
-pub async fn start_and_wait(layout: &Layout, name: &str) -> Result<()> {
+/// Fails with the process's last error if it exits or times out.
+pub async fn start_and_wait(layout: &LocalCluster, name: &str) -> Result<()> {
     let process = layout.process(name);
-    let (said, since) = (process.log_length(), Instant::now());
-    let mut progress = Progress::start(format!("starting {name}"));
+    let (log_offset, since) = (process.log_length(), Instant::now());
+    let mut progress = ProgressLine::start(format!("starting {name}"));
     start(layout, name)?;
-    let master = layout.plan.masters.iter().find(|master| master.name == name);
+    let master = layout.spec.masters.iter().find(|master| master.name == name);
     loop {
         let found = match master {
-            Some(master) => answers(layout, master).await,
+            Some(master) => accepts_connections(layout, master).await,
             None => has_session(layout, name, since.elapsed()).await,
         };
-        // Before what was found out is believed: on its port somebody else may answer.
+        // Check the process first, because another process may be responding on its port.
         if process.pid().is_none() {
             drop(progress);
-            bail!("{name} ended: {} (its log: {})", process.last_words(said), process.log().display());
+            bail!("{name} ended: {} (its log: {})", process.last_error(log_offset), process.log().display());
         }
         let missing = match found {
-            Ok(does) => {
-                progress.done(does);
+            Ok(result) => {
+                progress.done(result);
                 return Ok(());
             }
             Err(missing) => missing,
         };
-        if since.elapsed() > SERVES_WITHIN {
+        if since.elapsed() > START_TIMEOUT {
             drop(progress);
             bail!(
-                "{name} runs and does not serve after {} s ({missing}); it said last: {} (its log: {})",
-                SERVES_WITHIN.as_secs(),
-                process.last_words(said),
+                "{name} is running but not serving after {} s ({missing}); last log line: {} (its log: {})",
+                START_TIMEOUT.as_secs(),
+                process.last_error(log_offset),
                 process.log().display()
             );
         }
-        progress.detail(&missing);
-        tokio::time::sleep(LOOK_EVERY).await;
+        progress.update(&missing);
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// That this master takes connections, or what is missing until it does.
-async fn answers(layout: &Layout, master: &Master) -> Result<&'static str, String> {
+/// Checks that a master accepts TLS connections. Returns the progress text for success or failure.
+async fn accepts_connections(layout: &LocalCluster, master: &LocalMaster) -> Result<&'static str, String> {
     let address = format!("127.0.0.1:{}", master.api);
     let connected = async {
-        // Without credentials of ours, which may have ended.
-        let bundles = pki::Dir::of(&layout.data_dir(&master.name)).bundles()?;
+        // Connect without a client certificate, because ours may have expired.
+        let bundles = pki::PkiDir::new(&layout.data_dir(&master.name)).bundles()?;
         let tls = rpc::tls::api_client(&bundles.client, None)?;
-        anyhow::Ok(rpc::client::Masters::new(vec![address.clone()], tls).connect_to(&address).await.map(drop)?)
+        anyhow::Ok(
+            rpc::client::MasterFailoverClient::new(vec![address.clone()], tls).connect_to(&address).await.map(drop)?,
+        )
     };
-    connected.await.map(|()| "serves").map_err(|_| "it does not answer yet".to_owned())
+    connected.await.map(|()| "serves").map_err(|_| "no response yet".to_owned())
 }
 
-/// That a master has a session of this node, or what is missing until one does; without a leader there is nobody to have one.
-async fn has_session(layout: &Layout, name: &str, since: Duration) -> Result<&'static str, String> {
-    let status = cluster::status_of(&Access::of(layout.kubeconfig())).await.ok();
+/// Checks that a master has a session with this node. Returns the progress text for success or failure. Without a
+/// leader no session is expected, and a short uptime is enough.
+async fn has_session(layout: &LocalCluster, name: &str, since: Duration) -> Result<&'static str, String> {
+    let status = cluster::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await.ok();
     let status = status.filter(|status| cluster::leader_name(status).is_some());
     let Some(status) = status else {
         let settled = since >= SETTLED_AFTER;
@@ -279,12 +286,12 @@ async fn has_session(layout: &Layout, name: &str, since: Duration) -> Result<&'s
 /// Starts the process of one machine.
 ///
 /// # Errors
-/// When the machine never joined, or its data is gone.
-pub fn start(layout: &Layout, name: &str) -> Result<i32> {
+/// Fails if the machine never joined, or its data is gone.
+pub fn start(layout: &LocalCluster, name: &str) -> Result<i32> {
     let data_dir = layout.data_dir(name);
-    if !Installation::exists(&data_dir) {
-        bail!("{name} has no data any more; `hactl local up --dir {}` makes it anew", layout.dir.display());
+    if !MachineInstallation::exists(&data_dir) {
+        bail!("{name} has no data any more; `hactl local up --dir {}` creates it again", layout.dir.display());
     }
-    Installation::load(&data_dir)?;
+    MachineInstallation::load(&data_dir)?;
     up::start_machine(layout, name)
 }

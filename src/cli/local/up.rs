@@ -1,6 +1,6 @@
-//! `hactl local up`: from nothing, or from whatever is there, to a cluster whose masters vote and whose nodes are Ready.
+//! `hactl local up`: creates or completes a local cluster, until all masters are voters and all nodes are Ready.
 //!
-//! Each step looks whether it is done already, so that a second `up`, or one after an interrupted one, only does what is missing.
+//! Each step first checks whether it is already done, so a repeated or resumed `up` only does what is missing.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -9,43 +9,46 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use nix::fcntl::{Flock, FlockArg};
 
-use super::super::cluster::{self, prepare, recovery_key};
-use super::super::credentials::Access;
+use super::super::cluster::recovery::recovery_key;
+use super::super::cluster::{self, prepare};
+use super::super::credentials::KubeconfigFlags;
 use super::super::docker_host;
-use super::super::installation::Installation;
-use super::super::progress::{Progress, count, note};
+use super::super::installation::MachineInstallation;
+use super::super::progress::{ProgressLine, note, pluralize};
 use super::super::run;
-use super::super::settings::Flags;
-use super::Dir;
-use super::layout::{Layout, Master};
-use super::process::Process;
+use super::super::settings::SettingFlags;
+use super::LocalDirFlag;
+use super::layout::{LocalCluster, LocalMaster};
+use super::process::BackgroundProcess;
 
-/// The pause between two looks at a condition.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Interval between checks of a condition that `up` waits for.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How many lines of a failed process's log are shown.
 const TAIL_LINES: usize = 15;
-/// The join tokens of `up` are used at once and then revoked; one of an `up` that was killed meanwhile ends by its age.
+/// Lifetime of the join tokens that `up` creates. They are revoked right after use, and expire on their own if `up` is
+/// killed.
 const TOKEN_TTL: Duration = Duration::from_secs(600);
 
 /// Start a cluster in the background and return when it is ready
 #[derive(Debug, clap::Args)]
-pub struct Up {
-    /// How many masters: 1, 3, 5 or 7 [default: as many as there are, at first 3]
+pub struct LocalUpArgs {
+    /// Number of masters: 1, 3, 5 or 7 [default: unchanged, or 3 for a new cluster]
     #[arg(long, value_name = "N")]
     masters: Option<usize>,
-    /// How many nodes [default: as many as there are, at first 2]
+    /// Number of nodes [default: unchanged, or 2 for a new cluster]
     #[arg(long, value_name = "N")]
     nodes: Option<usize>,
     #[command(flatten)]
-    dir: Dir,
-    /// The longest wait for each step, in seconds
+    dir: LocalDirFlag,
+    /// Timeout for each step, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 120)]
     timeout: u64,
     #[command(flatten)]
-    flags: Flags,
+    flags: SettingFlags,
 }
 
-impl Up {
+impl LocalUpArgs {
+    /// Creates and starts the missing masters and nodes, and waits until the cluster is ready.
     pub async fn run(mut self) -> Result<()> {
         if self.masters.is_some_and(|count| count == 0 || count.is_multiple_of(2) || count > 7) {
             bail!("--masters must be 1, 3, 5 or 7: an even number survives no more failures than one less");
@@ -54,35 +57,37 @@ impl Up {
         if let Some(name) = ["listen-api", "listen-peer"].into_iter().find(|name| given.contains_key(*name)) {
             bail!("--{name}: a local cluster chooses its ports itself; `hactl local status` shows them");
         }
-        // Nothing is made, and no size written down, for what cannot be.
+        // Validate the settings before anything is created or recorded.
         self.flags.resolve(&std::collections::BTreeMap::new())?;
         let dir = self.dir.path();
-        let present = if Layout::exists(&dir) { Some(Layout::load(&dir)?) } else { None };
-        let size = |flag: Option<usize>, first: usize| flag.unwrap_or(if present.is_some() { 0 } else { first });
+        let current = if LocalCluster::exists(&dir) { Some(LocalCluster::load(&dir)?) } else { None };
+        let size = |flag: Option<usize>, first: usize| flag.unwrap_or(if current.is_some() { 0 } else { first });
         let (masters, nodes) = (size(self.masters, 3), size(self.nodes, 2));
-        if nodes > 0 || present.as_ref().is_some_and(|layout| !layout.plan.nodes.is_empty()) {
-            self.select_docker(present.as_ref())?;
+        if nodes > 0 || current.as_ref().is_some_and(|layout| !layout.spec.nodes.is_empty()) {
+            self.select_docker(current.as_ref())?;
             check_docker(&self.flags).await?;
         }
-        if let Some(layout) = &present {
-            refuse_orphans(layout)?;
+        if let Some(layout) = &current {
+            reject_orphaned_cluster(layout)?;
         }
         let _lock = lock(&dir)?;
-        // Until every process listens.
-        let (layout, _ports) = Layout::load_or_plan(&dir, masters, nodes)?;
-        // Those that joined earlier first: one alone of three cannot lead.
-        for master in layout.plan.masters.iter().filter(|master| Installation::exists(&layout.data_dir(&master.name))) {
+        // The ports stay reserved until every process listens.
+        let (layout, _ports) = LocalCluster::load_or_create(&dir, masters, nodes)?;
+        // Start the existing masters first, because one master out of three has no quorum.
+        for master in
+            layout.spec.masters.iter().filter(|master| MachineInstallation::exists(&layout.data_dir(&master.name)))
+        {
             start_machine(&layout, &master.name)?;
         }
-        let first = founder(&layout)?;
-        self.first(&layout, first).await?;
+        let first = bootstrap_master(&layout)?;
+        self.start_first_master(&layout, first).await?;
         self.recovery_key(&layout).await?;
         self.forwarder(&layout).await?;
-        for master in layout.plan.masters.iter().filter(|master| master.name != first.name) {
+        for master in layout.spec.masters.iter().filter(|master| master.name != first.name) {
             self.join_master(&layout, master).await?;
         }
         self.wait_for_masters(&layout).await?;
-        for node in &layout.plan.nodes {
+        for node in &layout.spec.nodes {
             self.join_node(&layout, &node.name).await?;
         }
         self.wait_for_nodes(&layout).await?;
@@ -91,48 +96,48 @@ impl Up {
     }
 
     /// A cluster that has a node stays on that node's engine; a new one takes the engine from the environment.
-    fn select_docker(&mut self, present: Option<&Layout>) -> Result<()> {
+    fn select_docker(&mut self, current: Option<&LocalCluster>) -> Result<()> {
         let mut nodes =
-            present.into_iter().flat_map(|layout| layout.plan.nodes.iter().map(|node| layout.data_dir(&node.name)));
-        let existing = nodes.find(|data_dir| Installation::exists(data_dir));
+            current.into_iter().flat_map(|layout| layout.spec.nodes.iter().map(|node| layout.data_dir(&node.name)));
+        let existing = nodes.find(|data_dir| MachineInstallation::exists(data_dir));
         let Some(data_dir) = existing.filter(|_| !self.flags.given().contains_key("docker-host")) else {
             return docker_host::select(&mut self.flags);
         };
-        let settings = self.flags.resolve(&Installation::load(&data_dir)?.settings)?;
-        if let Some(warning) = docker_host::mismatch(&settings) {
+        let settings = self.flags.resolve(&MachineInstallation::load(&data_dir)?.settings)?;
+        if let Some(warning) = docker_host::mismatch_warning(&settings) {
             note(format!("warning: {warning}"));
         }
         self.flags.set("docker-host", settings.text("docker-host").unwrap_or_default());
         Ok(())
     }
 
-    fn limit(&self) -> Duration {
+    fn step_timeout(&self) -> Duration {
         Duration::from_secs(self.timeout)
     }
 
-    /// The settings given to `up` go into every machine's record.
-    fn settings(&self) -> Flags {
+    /// Returns the settings given to `up`, which are recorded for every machine.
+    fn settings(&self) -> SettingFlags {
         self.flags.clone()
     }
 
-    fn master_settings(&self, master: &Master) -> Flags {
+    fn master_settings(&self, master: &LocalMaster) -> SettingFlags {
         let mut flags = self.settings();
         flags.set("listen-api", format!("127.0.0.1:{}", master.api));
         flags.set("listen-peer", format!("127.0.0.1:{}", master.peer));
         flags
     }
 
-    async fn first(&self, layout: &Layout, first: &Master) -> Result<()> {
+    async fn start_first_master(&self, layout: &LocalCluster, first: &LocalMaster) -> Result<()> {
         let data_dir = layout.data_dir(&first.name);
-        if !Installation::exists(&data_dir) {
-            let progress = Progress::start(format!("making the cluster with {}", first.name));
+        if !MachineInstallation::exists(&data_dir) {
+            let progress = ProgressLine::start(format!("creating the cluster with {}", first.name));
             let mut flags = self.master_settings(first);
             let settings = flags.resolve(&Default::default())?;
             if settings.is_default("cluster-cidr") {
                 let services = settings.text("service-cidr").unwrap_or_default();
                 flags.set("cluster-cidr", prepare::free_range(services)?);
             }
-            prepare::init(prepare::Init {
+            prepare::init(prepare::InitOptions {
                 data_dir: data_dir.clone(),
                 name: first.name.clone(),
                 advertise_api: format!("127.0.0.1:{}", first.api),
@@ -141,59 +146,60 @@ impl Up {
                 flags,
             })
             .await?;
-            progress.done("made");
+            progress.done("created");
         }
         start_machine(layout, &first.name)?;
         write_kubeconfig(layout)?;
-        self.wait("waiting until a master leads", &[layout.process(&first.name)], async || {
-            let answer = cluster::status_of(&Access::of(layout.kubeconfig())).await;
-            Ok(match answer {
-                Ok(answer) if cluster::leader_name(&answer).is_some() => None,
+        self.wait("waiting for a leader", &[layout.process(&first.name)], async || {
+            let response = cluster::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await;
+            Ok(match response {
+                Ok(response) if cluster::leader_name(&response).is_some() => None,
                 Ok(_) => Some("no leader yet".to_owned()),
-                Err(_) => Some("it does not answer yet".to_owned()),
+                Err(_) => Some("no response yet".to_owned()),
             })
         })
         .await
     }
 
-    /// Where `cluster init` shows the key, this keeps it in a file: the cluster and its key lie on one machine anyway.
-    async fn recovery_key(&self, layout: &Layout) -> Result<()> {
+    /// Creates the recovery key and stores it in a file instead of printing it, since the cluster and its key are on
+    /// one machine anyway.
+    async fn recovery_key(&self, layout: &LocalCluster) -> Result<()> {
         let file = layout.dir.join(recovery_key::LOCAL_FILE);
         if file.exists() {
             return Ok(());
         }
         let key = ::master::snapshot::RecoveryKey::generate();
         recovery_key::write(&file, &key)?;
-        let first = recovery_key::set(&Access::of(layout.kubeconfig()), &key, true).await;
+        let first = recovery_key::set(&KubeconfigFlags::from_path(layout.kubeconfig()), &key, true).await;
         match first {
-            Ok(true) => give_to_caller(&file),
+            Ok(true) => chown_to_sudo_user(&file),
             Ok(false) => std::fs::remove_file(&file).with_context(|| format!("cannot remove {}", file.display())),
-            Err(error) => Err(recovery_key::give_up(Some(&file), error)),
+            Err(error) => Err(recovery_key::handle_set_failure(Some(&file), error)),
         }
     }
 
-    async fn forwarder(&self, layout: &Layout) -> Result<()> {
+    async fn forwarder(&self, layout: &LocalCluster) -> Result<()> {
         let dir = layout.dir.as_os_str();
         let process = layout.forwarder();
         process.start(&[OsStr::new("local"), OsStr::new("forward"), OsStr::new("--dir"), dir])?;
         self.wait("starting the forwarder", &[process], async || {
-            // That it does not listen in its first moments is no news.
-            let connected = tokio::net::TcpStream::connect(("127.0.0.1", layout.plan.port)).await;
+            // The forwarder is expected not to listen at first, so no detail is shown.
+            let connected = tokio::net::TcpStream::connect(("127.0.0.1", layout.spec.port)).await;
             Ok(connected.err().map(|_| String::new()))
         })
         .await
     }
 
-    async fn join_master(&self, layout: &Layout, master: &Master) -> Result<()> {
+    async fn join_master(&self, layout: &LocalCluster, master: &LocalMaster) -> Result<()> {
         let data_dir = layout.data_dir(&master.name);
-        if !Installation::exists(&data_dir) {
-            let progress = Progress::start(format!("joining {}", master.name));
-            let token = Token::create(layout, true).await?;
+        if !MachineInstallation::exists(&data_dir) {
+            let progress = ProgressLine::start(format!("joining {}", master.name));
+            let token = LocalJoinToken::create(layout, true).await?;
             let replaces = self.lost_member(layout, master).await?;
-            let joined = prepare::join(prepare::Join {
+            let joined = prepare::join(prepare::JoinOptions {
                 data_dir,
                 name: master.name.clone(),
-                address: format!("127.0.0.1:{}", self.living(layout)?.api),
+                address: format!("127.0.0.1:{}", self.running_master(layout)?.api),
                 token: token.0.clone(),
                 master: Some((format!("127.0.0.1:{}", master.api), format!("127.0.0.1:{}", master.peer))),
                 node: None,
@@ -208,25 +214,26 @@ impl Up {
         start_machine(layout, &master.name).map(drop)
     }
 
-    /// The member that this master was before its data dir was lost: it would stay a voter that never answers.
-    async fn lost_member(&self, layout: &Layout, master: &Master) -> Result<Option<String>> {
-        let status = cluster::status_of(&Access::of(layout.kubeconfig())).await?;
+    /// Returns the ID of the unreachable member that this master was before it lost its data directory. Unless
+    /// replaced, that member would remain a voter.
+    async fn lost_member(&self, layout: &LocalCluster, master: &LocalMaster) -> Result<Option<String>> {
+        let status = cluster::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await?;
         let same = |info: &&rpc::pb::MemberInfo| info.name == master.name;
-        let silent = status.members.iter().filter(|member| !member.reachable);
-        Ok(silent.filter_map(|member| member.member.as_ref()).find(same).map(|info| info.id.to_string()))
+        let unreachable = status.members.iter().filter(|member| !member.reachable);
+        Ok(unreachable.filter_map(|member| member.member.as_ref()).find(same).map(|info| info.id.to_string()))
     }
 
-    async fn join_node(&self, layout: &Layout, name: &str) -> Result<()> {
+    async fn join_node(&self, layout: &LocalCluster, name: &str) -> Result<()> {
         let data_dir = layout.data_dir(name);
-        if !Installation::exists(&data_dir) {
-            let progress = Progress::start(format!("joining {name}"));
+        if !MachineInstallation::exists(&data_dir) {
+            let progress = ProgressLine::start(format!("joining {name}"));
             let mut flags = self.settings();
-            divide(&mut flags, layout.plan.nodes.len())?;
-            let token = Token::create(layout, false).await?;
-            let joined = prepare::join(prepare::Join {
+            split_node_capacity(&mut flags, layout.spec.nodes.len())?;
+            let token = LocalJoinToken::create(layout, false).await?;
+            let joined = prepare::join(prepare::JoinOptions {
                 data_dir,
                 name: name.to_owned(),
-                address: format!("127.0.0.1:{}", self.living(layout)?.api),
+                address: format!("127.0.0.1:{}", self.running_master(layout)?.api),
                 token: token.0.clone(),
                 master: None,
                 node: Some(name.to_owned()),
@@ -241,29 +248,30 @@ impl Up {
         start_machine(layout, name).map(drop)
     }
 
-    /// A master that can be joined through.
-    fn living<'a>(&self, layout: &'a Layout) -> Result<&'a Master> {
-        let serves = |master: &&Master| {
+    /// Returns a running master through which a machine can join.
+    fn running_master<'a>(&self, layout: &'a LocalCluster) -> Result<&'a LocalMaster> {
+        let serves = |master: &&LocalMaster| {
             // One that was only just started may not listen yet.
             let address = std::net::SocketAddr::from(([127, 0, 0, 1], master.api));
             let connected = std::net::TcpStream::connect_timeout(&address, Duration::from_millis(250));
             layout.process(&master.name).pid().is_some() && connected.is_ok()
         };
-        let living = layout.plan.masters.iter().find(serves);
+        let living = layout.spec.masters.iter().find(serves);
         living.context("no master is running; look at the logs in the cluster's directory")
     }
 
-    async fn wait_for_masters(&self, layout: &Layout) -> Result<()> {
-        let all = layout.plan.masters.len();
-        let processes: Vec<Process> = layout.plan.masters.iter().map(|master| layout.process(&master.name)).collect();
-        let (who, verb) = (count(all, "master"), if all == 1 { "votes" } else { "vote" });
-        self.wait(&format!("waiting until {who} {verb}"), &processes, async || {
-            let answer = match cluster::status_of(&Access::of(layout.kubeconfig())).await {
-                Ok(answer) => answer,
+    async fn wait_for_masters(&self, layout: &LocalCluster) -> Result<()> {
+        let all = layout.spec.masters.len();
+        let processes: Vec<BackgroundProcess> =
+            layout.spec.masters.iter().map(|master| layout.process(&master.name)).collect();
+        let (who, predicate) = (pluralize(all, "master"), if all == 1 { "votes" } else { "vote" });
+        self.wait(&format!("waiting until {who} {predicate}"), &processes, async || {
+            let response = match cluster::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await {
+                Ok(response) => response,
                 Err(error) => return Ok(Some(first_line(&error))),
             };
-            let voting = answer.members.iter().filter(|member| member.voter && member.reachable).count();
-            let leads = cluster::leader_name(&answer).is_some();
+            let voting = response.members.iter().filter(|member| member.voter && member.reachable).count();
+            let leads = cluster::leader_name(&response).is_some();
             Ok(match (voting >= all, leads) {
                 (true, true) => None,
                 (_, false) => Some("no leader yet".to_owned()),
@@ -273,15 +281,15 @@ impl Up {
         .await
     }
 
-    async fn wait_for_nodes(&self, layout: &Layout) -> Result<()> {
-        let names: Vec<&str> = layout.plan.nodes.iter().map(|node| node.name.as_str()).collect();
+    async fn wait_for_nodes(&self, layout: &LocalCluster) -> Result<()> {
+        let names: Vec<&str> = layout.spec.nodes.iter().map(|node| node.name.as_str()).collect();
         if names.is_empty() {
             return Ok(());
         }
-        let processes: Vec<Process> = names.iter().map(|name| layout.process(name)).collect();
-        let client = Access::of(layout.kubeconfig()).kube().await?;
-        let (who, verb) = (count(names.len(), "node"), if names.len() == 1 { "is" } else { "are" });
-        self.wait(&format!("waiting until {who} {verb} Ready"), &processes, async || {
+        let processes: Vec<BackgroundProcess> = names.iter().map(|name| layout.process(name)).collect();
+        let client = KubeconfigFlags::from_path(layout.kubeconfig()).kube_client().await?;
+        let (who, predicate) = (pluralize(names.len(), "node"), if names.len() == 1 { "is" } else { "are" });
+        self.wait(&format!("waiting until {who} {predicate} Ready"), &processes, async || {
             let missing = match unready(&client, &names).await {
                 Ok(missing) => missing,
                 Err(error) => return Ok(Some(first_line(&error))),
@@ -291,15 +299,15 @@ impl Up {
         .await
     }
 
-    /// Looks until `check` says that nothing is missing; fails when one of the processes dies or time is up.
+    /// Polls until `check` returns `None`. Fails if one of the processes exits or the step times out.
     async fn wait(
         &self,
         what: &str,
-        processes: &[Process],
+        processes: &[BackgroundProcess],
         mut check: impl AsyncFnMut() -> Result<Option<String>>,
     ) -> Result<()> {
         let since = Instant::now();
-        let mut progress = Progress::start(what);
+        let mut progress = ProgressLine::start(what);
         loop {
             let missing = check().await?;
             let Some(missing) = missing else {
@@ -310,35 +318,38 @@ impl Up {
                 drop(progress);
                 bail!("{what} failed because a process ended; {}", dead.tail(TAIL_LINES));
             }
-            if since.elapsed() > self.limit() {
+            if since.elapsed() > self.step_timeout() {
                 drop(progress);
                 let tail = processes.last().map(|process| process.tail(TAIL_LINES)).unwrap_or_default();
                 bail!("{what} took longer than {} s ({missing}); {tail}", self.timeout);
             }
-            progress.detail(&missing);
-            tokio::time::sleep(LOOK_EVERY).await;
+            progress.update(&missing);
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// A join token for one machine.
-struct Token(String);
+/// A short-lived join token for one machine of a local cluster.
+struct LocalJoinToken(String);
 
-impl Token {
-    /// Of a master, or of a node.
-    async fn create(layout: &Layout, master: bool) -> Result<Self> {
-        let access = Access::of(layout.kubeconfig());
+impl LocalJoinToken {
+    /// Creates a join token for a master if `master` is set, and for a node otherwise.
+    async fn create(layout: &LocalCluster, master: bool) -> Result<Self> {
+        let access = KubeconfigFlags::from_path(layout.kubeconfig());
         cluster::create_token(&access, master, !master, TOKEN_TTL, "hactl local up").await.map(Self)
     }
 
-    /// Nobody needs it any more. Where that cannot be said to the masters now, its age ends it.
-    async fn revoke(self, layout: &Layout) {
+    /// Revokes the token. If that fails, prints a note; the token then expires on its own.
+    async fn revoke(self, layout: &LocalCluster) {
         let revoked = async {
-            let id = rpc::token::Token::parse(&self.0)?.id;
-            cluster::revoke_token(&Access::of(layout.kubeconfig()), &id).await
+            let id = rpc::token::JoinToken::parse(&self.0)?.id;
+            cluster::revoke_token(&KubeconfigFlags::from_path(layout.kubeconfig()), &id).await
         };
         if let Err(error) = revoked.await {
-            note(format!("a join token could not be revoked and ends in {} min: {error:#}", TOKEN_TTL.as_secs() / 60));
+            note(format!(
+                "a join token could not be revoked and expires in {} min: {error:#}",
+                TOKEN_TTL.as_secs() / 60
+            ));
         }
     }
 }
@@ -359,61 +370,64 @@ async fn unready(client: &kube::Client, names: &[&str]) -> Result<Vec<String>> {
     Ok(names.iter().filter(|name| !ready(name)).map(|name| (*name).to_owned()).collect())
 }
 
-/// The master that the others join: the first that is one already, else the first of the plan, which then makes the cluster.
-fn founder(layout: &Layout) -> Result<&Master> {
-    let mut masters = layout.plan.masters.iter();
-    let made = masters.find(|master| Installation::exists(&layout.data_dir(&master.name)));
-    made.or(layout.plan.masters.first()).context("a cluster has a master")
+/// Returns the master that the others join: the first one that is already installed, or else the first one listed,
+/// which then creates the cluster.
+fn bootstrap_master(layout: &LocalCluster) -> Result<&LocalMaster> {
+    let mut masters = layout.spec.masters.iter();
+    let created = masters.find(|master| MachineInstallation::exists(&layout.data_dir(&master.name)));
+    created.or(layout.spec.masters.first()).context("a cluster has a master")
 }
 
 /// Starts `hactl run` for one machine, unless it runs.
-pub fn start_machine(layout: &Layout, name: &str) -> Result<i32> {
+pub fn start_machine(layout: &LocalCluster, name: &str) -> Result<i32> {
     let data_dir = layout.data_dir(name);
     layout.process(name).start(&[OsStr::new("run"), OsStr::new("--data-dir"), data_dir.as_os_str()])
 }
 
-/// One `up` or `down` of a directory at a time.
+/// Locks the cluster's directory, so that only one `up` or `down` runs in it at a time.
 pub fn lock(dir: &Path) -> Result<Flock<std::fs::File>> {
-    let made = std::fs::create_dir_all(dir).and_then(|()| std::fs::File::create(dir.join(".lock")));
-    let file = made.with_context(|| format!("cannot write in {}; choose another place with --dir", dir.display()))?;
+    let created = std::fs::create_dir_all(dir).and_then(|()| std::fs::File::create(dir.join(".lock")));
+    let file =
+        created.with_context(|| format!("cannot write in {}; choose another place with --dir", dir.display()))?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock)
         .map_err(|_| anyhow::anyhow!("another `hactl local up` or `down` works in {}; wait for it", dir.display()))
 }
 
-/// # Errors
-/// When the masters' data is gone and something of their cluster is left: another cluster in their place would lose it.
-fn refuse_orphans(layout: &Layout) -> Result<()> {
-    let made = |name: &String| Installation::exists(&layout.data_dir(name));
-    let nodes: Vec<&str> = layout.plan.nodes.iter().map(|node| node.name.as_str()).collect();
-    let left = nodes.iter().any(|name| made(&(*name).to_owned())) || layout.dir.join(recovery_key::LOCAL_FILE).exists();
-    if !left || layout.plan.masters.iter().any(|master| made(&master.name)) {
+/// Fails if all masters have lost their data but nodes or the recovery key remain, because creating a new cluster would
+/// discard those.
+fn reject_orphaned_cluster(layout: &LocalCluster) -> Result<()> {
+    let created = |name: &String| MachineInstallation::exists(&layout.data_dir(name));
+    let nodes: Vec<&str> = layout.spec.nodes.iter().map(|node| node.name.as_str()).collect();
+    let left =
+        nodes.iter().any(|name| created(&(*name).to_owned())) || layout.dir.join(recovery_key::LOCAL_FILE).exists();
+    if !left || layout.spec.masters.iter().any(|master| created(&master.name)) {
         return Ok(());
     }
     let dir = layout.dir.display();
-    let first = layout.plan.masters.first().map_or("master-1", |master| master.name.as_str());
+    let first = layout.spec.masters.first().map_or("master-1", |master| master.name.as_str());
     bail!(
         "no master of the cluster in {dir} has its data any more. From a snapshot: `hactl cluster snapshot restore FILE \
          --recovery-key-file {dir}/recovery.key --data-dir {dir}/{first} --start`; or start over: `hactl local down --delete --dir {dir}`"
     );
 }
 
-async fn check_docker(flags: &Flags) -> Result<()> {
+async fn check_docker(flags: &SettingFlags) -> Result<()> {
     let settings = flags.resolve(&std::collections::BTreeMap::new())?;
     let host = settings.text("docker-host").unwrap_or_default();
     let Some(path) = host.strip_prefix("unix://") else { return Ok(()) };
-    let answer = tokio::time::timeout(Duration::from_secs(5), tokio::net::UnixStream::connect(path)).await;
-    match answer {
+    let response = tokio::time::timeout(Duration::from_secs(5), tokio::net::UnixStream::connect(path)).await;
+    match response {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => bail!(
-            "no Docker engine answers at {host} ({error}); start it (`systemctl start docker`, or `dockerd &`), \
+            "cannot connect to Docker at {host} ({error}); start it (`systemctl start docker`, or `dockerd &`), \
              or give --docker-host, or --nodes 0"
         ),
-        Err(_) => bail!("the Docker engine at {host} does not answer; restart it"),
+        Err(_) => bail!("the Docker engine at {host} does not respond; restart it"),
     }
 }
 
-/// Gives each node its part of the machine, unless the user said how much.
-fn divide(flags: &mut Flags, nodes: usize) -> Result<()> {
+/// Gives each node an equal share of the machine's CPU and memory, unless the user has set them.
+fn split_node_capacity(flags: &mut SettingFlags, nodes: usize) -> Result<()> {
     let given = flags.given();
     let nodes = nodes.max(1) as u64;
     if !given.contains_key("node-cpu") {
@@ -432,23 +446,23 @@ fn divide(flags: &mut Flags, nodes: usize) -> Result<()> {
     Ok(())
 }
 
-/// The admin's kubeconfig: the forwarder first, then every master as a further context.
-fn write_kubeconfig(layout: &Layout) -> Result<()> {
-    let first = founder(layout)?;
-    let mut addresses = vec![("local".to_owned(), format!("https://127.0.0.1:{}", layout.plan.port))];
-    addresses.extend(layout.plan.masters.iter().map(|master| (master.name.clone(), master.url())));
+/// Writes the administrator's kubeconfig, with the forwarder as the first context and one more context per master.
+fn write_kubeconfig(layout: &LocalCluster) -> Result<()> {
+    let first = bootstrap_master(layout)?;
+    let mut addresses = vec![("local".to_owned(), format!("https://127.0.0.1:{}", layout.spec.port))];
+    addresses.extend(layout.spec.masters.iter().map(|master| (master.name.clone(), master.url())));
     let servers: Vec<_> = addresses
         .into_iter()
-        .map(|(context, url)| rpc::pki::kubeconfig::Server { context, url, tls_name: None })
+        .map(|(context, url)| rpc::pki::kubeconfig::KubeconfigServer { context, url, tls_name: None })
         .collect();
-    let installation = Installation::load(&layout.data_dir(&first.name))?;
-    let lifetimes = run::lifetimes(&Flags::default().resolve(&installation.settings)?)?;
+    let installation = MachineInstallation::load(&layout.data_dir(&first.name))?;
+    let lifetimes = run::lifetimes(&SettingFlags::default().resolve(&installation.settings)?)?;
     master::write_kubeconfig(&layout.data_dir(&first.name), &layout.kubeconfig(), &servers, &lifetimes)?;
-    give_to_caller(&layout.kubeconfig())
+    chown_to_sudo_user(&layout.kubeconfig())
 }
 
-/// A file that the user who asked for root by sudo(8) shall read; nothing without sudo.
-fn give_to_caller(path: &Path) -> Result<()> {
+/// Makes the user who invoked sudo the owner of a file. Does nothing without sudo.
+fn chown_to_sudo_user(path: &Path) -> Result<()> {
     let id = |name: &str| std::env::var(name).ok().and_then(|id| id.parse().ok());
     let (Some(user), Some(group)) = (id("SUDO_UID"), id("SUDO_GID")) else { return Ok(()) };
     if !nix::unistd::geteuid().is_root() {

@@ -1,31 +1,32 @@
-//! `hactl settings`: the table for the terminal.
+//! `hactl settings`: prints the settings table in the terminal.
 
 use anyhow::Result;
 use serde_json::json;
 
-use super::{ALL, Group, Setting, variable};
+use super::{ALL, SettingDefinition, SettingGroup, env_var_name};
 
-/// The columns of a terminal that help texts are wrapped to.
+/// Width in columns to which the help texts are wrapped.
 const WIDTH: usize = 100;
 
-/// Show every setting, its default and what it means
+/// List all settings with their defaults and descriptions
 #[derive(Debug, clap::Args)]
-pub struct Show {
-    /// Only settings whose name or meaning contains this
+pub struct SettingsArgs {
+    /// Show only settings whose name or description contains this word
     #[arg(value_name = "WORD")]
     word: Option<String>,
-    /// `json` for scripts
+    /// Output format: `json`
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
 }
 
-impl Show {
+impl SettingsArgs {
+    /// Prints the matching settings as text or JSON.
     pub fn run(self) -> Result<()> {
         let word = self.word.as_deref().unwrap_or_default().to_lowercase();
-        let chosen: Vec<&Setting> = ALL.iter().filter(|setting| is_about(setting, &word)).collect();
+        let chosen: Vec<&SettingDefinition> = ALL.iter().filter(|setting| matches_word(setting, &word)).collect();
         anyhow::ensure!(!chosen.is_empty(), "no setting is about `{word}`; `hactl settings` lists all");
         if self.output.is_some() {
-            let rows: Vec<_> = chosen.iter().map(|setting| document(setting)).collect();
+            let rows: Vec<_> = chosen.iter().map(|setting| to_json(setting)).collect();
             println!("{}", serde_json::to_string_pretty(&rows)?);
         } else {
             print!("{}", render(&chosen));
@@ -34,24 +35,24 @@ impl Show {
     }
 }
 
-fn is_about(setting: &Setting, word: &str) -> bool {
+fn matches_word(setting: &SettingDefinition, word: &str) -> bool {
     setting.name.contains(word) || setting.help.to_lowercase().contains(word)
 }
 
-fn document(setting: &Setting) -> serde_json::Value {
+fn to_json(setting: &SettingDefinition) -> serde_json::Value {
     let default = Some(setting.default).filter(|text| !text.is_empty());
-    json!({ "name": setting.name, "variable": variable(setting.name), "default": default, "help": setting.help })
+    json!({ "name": setting.name, "variable": env_var_name(setting.name), "default": default, "help": setting.help })
 }
 
-fn render(settings: &[&Setting]) -> String {
+fn render(settings: &[&SettingDefinition]) -> String {
     let mut text = "Each is a flag (--name) of `hactl run`, `cluster init`, `cluster join` and `local up`, a variable (HACTL_NAME) and a\n\
                     line (name: value) of /etc/hactl/hactl.yaml.\n"
         .to_owned();
     for (group, title) in [
-        (Group::Machine, "Every machine"),
-        (Group::Cluster, "The cluster"),
-        (Group::Master, "Masters"),
-        (Group::Node, "Nodes"),
+        (SettingGroup::Machine, "Every machine"),
+        (SettingGroup::Cluster, "The cluster"),
+        (SettingGroup::Master, "Masters"),
+        (SettingGroup::Node, "Nodes"),
     ] {
         let mut rows = settings.iter().filter(|setting| setting.group == group).peekable();
         if rows.peek().is_some() {
@@ -68,7 +69,7 @@ fn render(settings: &[&Setting]) -> String {
     text
 }
 
-/// Lines of whole words.
+/// Wraps text at word boundaries into lines of at most `width` characters.
 fn wrapped(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
@@ -88,15 +89,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_setting_is_shown_and_a_word_chooses() {
-        let all: Vec<&Setting> = ALL.iter().collect();
+    fn all_settings_are_listed_and_can_be_filtered_by_a_word() {
+        let all: Vec<&SettingDefinition> = ALL.iter().collect();
         let text = render(&all);
         for setting in ALL {
             assert!(text.contains(&format!("\n  {}", setting.name)), "{}", setting.name);
         }
         assert!(text.lines().all(|line| line.chars().count() <= 120), "{text}");
         let some: Vec<&str> =
-            ALL.iter().filter(|setting| is_about(setting, "docker")).map(|setting| setting.name).collect();
+            ALL.iter().filter(|setting| matches_word(setting, "docker")).map(|setting| setting.name).collect();
         assert_eq!(some, ["docker-host"]);
     }
 }

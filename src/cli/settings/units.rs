@@ -1,111 +1,118 @@
-//! How values of settings are written: durations, sizes, cores, addresses. Parsing only; what a value means is the table's.
+//! Parses the values of settings: durations, sizes, CPU amounts and addresses. The meaning of a value is defined in the
+//! settings table.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use objects::names;
 
-/// The form of a setting's value.
+/// The type of a setting's value, which determines its syntax.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Unit {
+pub enum SettingType {
     Text,
     OneOf(&'static [&'static str]),
-    /// `40ms`, `5s`, `5m`, `1h`.
+    /// A duration, such as `40ms`, `5s`, `5m` or `1h`.
     Duration,
-    /// `64MiB`, `1.5GiB`, `10MB`.
+    /// A size in bytes, such as `64MiB`, `1.5GiB` or `10MB`.
     Size,
     Count,
-    /// `85%`.
+    /// A whole percentage, such as `85%`.
     Percent,
-    /// `2`, `1.5`, `500m`.
+    /// A number of CPU cores, such as `2`, `1.5` or `500m`.
     Cpu,
-    /// `0.0.0.0:6443`.
+    /// A socket address, such as `0.0.0.0:6443`.
     Address,
-    /// `10.244.0.0/16`.
+    /// An IPv4 CIDR range, such as `10.244.0.0/16`.
     Cidr,
-    /// `192.0.2.5`.
+    /// An IPv4 address, such as `192.0.2.5`.
     Ip,
-    /// `192.0.2.10-20,192.0.2.64/28`.
+    /// A list of IPv4 address ranges, such as `192.0.2.10-20,192.0.2.64/28`.
     Ranges,
-    /// `corp.example=10.0.0.53,9.9.9.9`.
+    /// A list of upstream DNS servers with optional stub domains, such as `corp.example=10.0.0.53,9.9.9.9`.
     Forwardings,
-    /// `disk=ssd,rack=7`.
+    /// A list of node labels, such as `disk=ssd,rack=7`.
     Labels,
     LabelValue,
-    /// `api.example.com,203.0.113.5`. The flag may be repeated, and the file may have a list.
+    /// A list of DNS names and IP addresses, such as `api.example.com,203.0.113.5`. The flag may be repeated, and the
+    /// file may have a YAML list.
     Hosts,
 }
 
-impl Unit {
-    /// The placeholder in `--help`.
-    pub fn word(self) -> &'static str {
+impl SettingType {
+    /// Returns the value placeholder for `--help`.
+    pub fn value_name(self) -> &'static str {
         match self {
-            Unit::Text => "TEXT",
-            Unit::OneOf(_) => "WORD",
-            Unit::Duration => "DURATION",
-            Unit::Size => "SIZE",
-            Unit::Count => "NUMBER",
-            Unit::Percent => "PERCENT",
-            Unit::Cpu => "CORES",
-            Unit::Address => "ADDRESS",
-            Unit::Cidr => "CIDR",
-            Unit::Ip => "IP",
-            Unit::Ranges => "RANGES",
-            Unit::Forwardings => "SERVERS",
-            Unit::Labels => "LABELS",
-            Unit::LabelValue => "NAME",
-            Unit::Hosts => "HOST",
+            SettingType::Text => "TEXT",
+            SettingType::OneOf(_) => "WORD",
+            SettingType::Duration => "DURATION",
+            SettingType::Size => "SIZE",
+            SettingType::Count => "NUMBER",
+            SettingType::Percent => "PERCENT",
+            SettingType::Cpu => "CORES",
+            SettingType::Address => "ADDRESS",
+            SettingType::Cidr => "CIDR",
+            SettingType::Ip => "IP",
+            SettingType::Ranges => "RANGES",
+            SettingType::Forwardings => "SERVERS",
+            SettingType::Labels => "LABELS",
+            SettingType::LabelValue => "NAME",
+            SettingType::Hosts => "HOST",
         }
     }
 
+    /// Returns a valid example value, for error messages.
     pub fn example(self) -> &'static str {
         match self {
-            Unit::Text => "info",
-            Unit::OneOf(words) => words[0],
-            Unit::Duration => "5s",
-            Unit::Size => "64MiB",
-            Unit::Count => "110",
-            Unit::Percent => "85%",
-            Unit::Cpu => "1.5",
-            Unit::Address => "0.0.0.0:6443",
-            Unit::Cidr => "10.244.0.0/16",
-            Unit::Ip => "192.0.2.5",
-            Unit::Ranges => "192.0.2.10-20",
-            Unit::Forwardings => "corp.example=10.0.0.53,9.9.9.9",
-            Unit::Labels => "disk=ssd,rack=7",
-            Unit::LabelValue => "west-1",
-            Unit::Hosts => "api.example.com,203.0.113.5",
+            SettingType::Text => "info",
+            SettingType::OneOf(words) => words[0],
+            SettingType::Duration => "5s",
+            SettingType::Size => "64MiB",
+            SettingType::Count => "110",
+            SettingType::Percent => "85%",
+            SettingType::Cpu => "1.5",
+            SettingType::Address => "0.0.0.0:6443",
+            SettingType::Cidr => "10.244.0.0/16",
+            SettingType::Ip => "192.0.2.5",
+            SettingType::Ranges => "192.0.2.10-20",
+            SettingType::Forwardings => "corp.example=10.0.0.53,9.9.9.9",
+            SettingType::Labels => "disk=ssd,rack=7",
+            SettingType::LabelValue => "west-1",
+            SettingType::Hosts => "api.example.com,203.0.113.5",
         }
     }
 
+    /// Checks that `text` is a valid value of this type.
+    ///
+    /// # Errors
+    /// Returns the reason why it is invalid.
     pub fn check(self, text: &str) -> Result<(), String> {
         match self {
-            Unit::Text if text.is_empty() => Err("it is empty".to_owned()),
-            Unit::Text => Ok(()),
-            Unit::OneOf(words) if words.contains(&text) => Ok(()),
-            Unit::OneOf(words) => Err(format!("it must be one of {}", words.join(", "))),
-            Unit::Duration => duration(text).map(drop),
-            Unit::Size => size(text).map(drop),
-            Unit::Count => text.parse::<u64>().map(drop).map_err(|_| "it must be a whole number".to_owned()),
-            Unit::Percent => percent(text).map(drop),
-            Unit::Cpu => cpu(text).map(drop),
-            Unit::Address => {
+            SettingType::Text if text.is_empty() => Err("it is empty".to_owned()),
+            SettingType::Text => Ok(()),
+            SettingType::OneOf(words) if words.contains(&text) => Ok(()),
+            SettingType::OneOf(words) => Err(format!("it must be one of {}", words.join(", "))),
+            SettingType::Duration => duration(text).map(drop),
+            SettingType::Size => size(text).map(drop),
+            SettingType::Count => text.parse::<u64>().map(drop).map_err(|_| "it must be a whole number".to_owned()),
+            SettingType::Percent => percent(text).map(drop),
+            SettingType::Cpu => cpu(text).map(drop),
+            SettingType::Address => {
                 text.parse::<SocketAddr>().map(drop).map_err(|_| "it must be an address and a port".to_owned())
             }
-            Unit::Cidr => cidr(text),
-            Unit::Ip => {
+            SettingType::Cidr => cidr(text),
+            SettingType::Ip => {
                 text.parse::<std::net::Ipv4Addr>().map(drop).map_err(|_| "it must be an IPv4 address".to_owned())
             }
-            Unit::Ranges => text.parse::<control::network::Ranges>().map(drop),
-            Unit::Forwardings => text.parse::<control::network::Forwardings>().map(drop),
-            Unit::Labels => labels(text).map(drop),
-            Unit::Hosts => hosts(text).map(drop),
-            Unit::LabelValue => names::label_value(text).pop().map_or(Ok(()), Err),
+            SettingType::Ranges => text.parse::<control::network::Ipv4Ranges>().map(drop),
+            SettingType::Forwardings => text.parse::<control::network::DnsForwarders>().map(drop),
+            SettingType::Labels => labels(text).map(drop),
+            SettingType::Hosts => hosts(text).map(drop),
+            SettingType::LabelValue => names::label_value(text).pop().map_or(Ok(()), Err),
         }
     }
 }
 
-/// Those that a node may set on itself.
+/// Parses comma-separated `name=value` labels, and rejects those that a node may not set on itself.
 pub fn labels(text: &str) -> Result<std::collections::BTreeMap<String, String>, String> {
     let label = |pair: &str| {
         let (name, value) = pair.trim().split_once('=').ok_or_else(|| format!("{pair:?} is not name=value"))?;
@@ -141,6 +148,10 @@ fn number(text: &str) -> Result<(f64, &str), String> {
     Ok((value, text[end..].trim()))
 }
 
+/// Parses a positive duration with the unit `ms`, `s`, `m`, `h` or `d`.
+///
+/// # Errors
+/// Returns the reason why the text is invalid.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let (value, unit) = number(text)?;
     let seconds = match unit {
@@ -150,7 +161,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         "h" => value * 3600.0,
         "d" => value * 86_400.0,
         "" => return Err("a duration needs a unit: ms, s, m, h or d".to_owned()),
-        other => return Err(format!("`{other}` is no unit of time (ms, s, m, h, d)")),
+        other => return Err(format!("`{other}` is not a unit of time (ms, s, m, h, d)")),
     };
     let duration = Duration::try_from_secs_f64(seconds).map_err(|_| "it is too long".to_owned())?;
     if duration.is_zero() {
@@ -159,6 +170,10 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     Ok(duration)
 }
 
+/// Parses a size with a decimal or binary unit, such as `10MB` or `1.5GiB`, into bytes.
+///
+/// # Errors
+/// Returns the reason why the text is invalid.
 pub fn size(text: &str) -> Result<u64, String> {
     let (value, unit) = number(text)?;
     let factor = match unit {
@@ -172,7 +187,7 @@ pub fn size(text: &str) -> Result<u64, String> {
         "GiB" | "Gi" => 1024.0 * 1024.0 * 1024.0,
         "TiB" | "Ti" => 1024.0 * 1024.0 * 1024.0 * 1024.0,
         "" => return Err("a size needs a unit: MiB, GiB, MB, GB".to_owned()),
-        other => return Err(format!("`{other}` is no unit of size (MiB, GiB, MB, GB)")),
+        other => return Err(format!("`{other}` is not a unit of size (MiB, GiB, MB, GB)")),
     };
     let bytes = value * factor;
     if !(1.0..9e18).contains(&bytes) {
@@ -181,18 +196,22 @@ pub fn size(text: &str) -> Result<u64, String> {
     Ok(bytes as u64)
 }
 
+/// Parses a whole percentage from `0%` to `100%`.
+///
+/// # Errors
+/// Returns the reason why the text is invalid.
 pub fn percent(text: &str) -> Result<u64, String> {
     let number = text.strip_suffix('%').ok_or("it needs a percent sign")?;
     number.parse().ok().filter(|number| *number <= 100).ok_or_else(|| "it must be a whole number up to 100%".to_owned())
 }
 
-/// Thousandths of a core.
+/// Parses a CPU amount, such as `1.5` or `500m`, into millicores.
 pub fn cpu(text: &str) -> Result<u64, String> {
     let (value, unit) = number(text)?;
     let milli = match unit {
         "" => value * 1000.0,
         "m" => value,
-        other => return Err(format!("`{other}` is no unit of cores (none, or m for thousandths)")),
+        other => return Err(format!("`{other}` is not a unit of cores (none, or m for thousandths)")),
     };
     if !(1.0..1e9).contains(&milli) {
         return Err("it is out of range".to_owned());
@@ -229,18 +248,18 @@ mod tests {
     }
 
     #[test]
-    fn refusals() {
+    fn invalid_values_are_rejected() {
         for (unit, text) in [
-            (Unit::Duration, "5"),
-            (Unit::Duration, "0s"),
-            (Unit::Duration, "5 parsecs"),
-            (Unit::Size, "64"),
-            (Unit::Size, "-1MiB"),
-            (Unit::Cpu, "0"),
-            (Unit::Cidr, "10.244.0.1/16"),
-            (Unit::Cidr, "10.244.0.0"),
-            (Unit::Address, "6443"),
-            (Unit::Count, "1.5"),
+            (SettingType::Duration, "5"),
+            (SettingType::Duration, "0s"),
+            (SettingType::Duration, "5 parsecs"),
+            (SettingType::Size, "64"),
+            (SettingType::Size, "-1MiB"),
+            (SettingType::Cpu, "0"),
+            (SettingType::Cidr, "10.244.0.1/16"),
+            (SettingType::Cidr, "10.244.0.0"),
+            (SettingType::Address, "6443"),
+            (SettingType::Count, "1.5"),
         ] {
             assert!(unit.check(text).is_err(), "{text}");
         }

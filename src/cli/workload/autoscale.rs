@@ -1,63 +1,65 @@
-//! `hactl autoscale`: a HorizontalPodAutoscaler on traffic or processor time.
+//! `hactl autoscale`: creates a HorizontalPodAutoscaler that scales on traffic or CPU usage.
 
 use anyhow::{Result, bail};
-use control::{json::items, traffic};
+use control::network::traffic;
+use control::object::json::items;
 use objects::meta;
 use serde_json::{Value, json};
 
-use super::discovery::Catalog;
-use super::making::Making;
-use super::{Scope, read};
+use super::discovery::ResourceCatalog;
+use super::dry_run::CreateFlags;
+use super::{NamespaceFlags, read};
 use crate::cli::progress::note;
 
-/// Have the number of pods follow the load
+/// Scale the number of pods automatically with the load
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("load").required(true).multiple(true))]
-pub struct Autoscale {
-    /// A deployment by its name, or `statefulset/db`
+pub struct AutoscaleArgs {
+    /// Name of a deployment, or a reference such as `statefulset/db`
     #[arg(required = true, value_name = "NAME")]
     what: Vec<String>,
-    /// So many requests through an Ingress for each pod
+    /// Target number of Ingress requests per second per pod
     #[arg(long, value_name = "N", group = "load")]
     requests_per_second: Option<f64>,
-    /// So many new connections to its Service for each pod
+    /// Target number of new Service connections per second per pod
     #[arg(long, value_name = "N", group = "load")]
     connections_per_second: Option<f64>,
-    /// So much of the processor time that each pod requests
+    /// Target CPU usage, as a percentage of each pod's request
     #[arg(long, value_name = "PERCENT", group = "load")]
     cpu_percent: Option<u32>,
-    /// The fewest pods; with traffic alone it may be 0
+    /// Minimum number of pods; may be 0 when scaling on traffic only
     #[arg(long, value_name = "N", default_value_t = 1)]
     min: u32,
-    /// The most pods
+    /// Maximum number of pods
     #[arg(long, value_name = "N")]
     max: u32,
-    /// Whose traffic counts [default: the one that selects the pods]
+    /// Service whose traffic is measured [default: the one that selects the pods]
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
     #[command(flatten)]
-    making: Making,
+    create_flags: CreateFlags,
     #[command(flatten)]
-    scope: Scope,
+    scope: NamespaceFlags,
 }
 
-impl Autoscale {
+impl AutoscaleArgs {
+    /// Builds the HorizontalPodAutoscaler for the target and creates it.
     pub async fn run(mut self) -> Result<()> {
         if matches!(&self.what[..], [name] if !name.contains('/')) {
             self.what.insert(0, "deployment".into());
         }
         let client = self.scope.client().await?;
-        let (catalog, namespace) = (Catalog::load(&client).await?, self.scope.namespace(&client));
-        let (resource, name) = catalog.object(&self.what)?;
-        let target = read(&client, &resource.object(namespace, name)).await?;
-        anyhow::ensure!(target["spec"]["replicas"].is_number(), "{} cannot be scaled", resource.label(name));
+        let (catalog, namespace) = (ResourceCatalog::load(&client).await?, self.scope.namespace(&client));
+        let (resource, name) = catalog.resolve_object(&self.what)?;
+        let target = read(&client, &resource.object_path(namespace, name)).await?;
+        anyhow::ensure!(target["spec"]["replicas"].is_number(), "{} cannot be scaled", resource.display_name(name));
         let mut containers = items(&target, "spec.template.spec.containers").iter().map(|one| &one["resources"]);
         if self.cpu_percent.is_some()
             && containers.any(|one| one["requests"]["cpu"].is_null() && one["limits"]["cpu"].is_null())
         {
             note("warning: --cpu-percent is a share of resources.requests.cpu, which not every container has");
         }
-        let list = async |plural| read(&client, &catalog.named(plural)?.collection(Some(namespace))).await;
+        let list = async |plural| read(&client, &catalog.find(plural)?.collection_path(Some(namespace))).await;
         let cpu = self
             .cpu_percent
             .map(|percent| json!({"name": "cpu", "target": {"type": "Utilization", "averageUtilization": percent}}));
@@ -70,7 +72,7 @@ impl Autoscale {
             if metric == traffic::REQUESTS
                 && !items(&list("ingresses").await?, "items")
                     .iter()
-                    .flat_map(control::network::backends)
+                    .flat_map(control::network::ingress_backends)
                     .any(|one| one == service)
             {
                 note(format!(
@@ -88,25 +90,25 @@ impl Autoscale {
             "spec": {
                 "scaleTargetRef": {"apiVersion": target["apiVersion"], "kind": target["kind"], "name": name},
                 "minReplicas": self.min, "maxReplicas": self.max, "metrics": metrics,
-                // A spike is answered in one step.
+                // Allow scaling to the maximum in one step, to absorb a spike.
                 "behavior": {"scaleUp": {"policies": [{"type": "Pods", "value": self.max, "periodSeconds": 15}]}},
             },
         });
-        self.making.make(&client, catalog.of(&autoscaler)?, namespace, autoscaler, "autoscaled").await
+        self.create_flags.create(&client, catalog.for_manifest(&autoscaler)?, namespace, autoscaler, "autoscaled").await
     }
 
     fn service_of(&self, target: &Value, services: &Value) -> Result<String> {
         let labels = &target["spec"]["template"]["metadata"]["labels"];
-        let is_meant = |service: &&Value| match &self.service {
+        let is_match = |service: &&Value| match &self.service {
             Some(name) => meta::name(service) == name,
             None => service["spec"]["selector"]
                 .as_object()
                 .is_some_and(|all| !all.is_empty() && all.iter().all(|(key, value)| labels[key] == *value)),
         };
-        match Vec::from_iter(items(services, "items").iter().filter(is_meant).map(meta::name))[..] {
+        match Vec::from_iter(items(services, "items").iter().filter(is_match).map(meta::name))[..] {
             [one] => Ok(one.to_owned()),
             [] => bail!(
-                "traffic is counted by Service, and none is found for {}; `hactl expose` makes one",
+                "traffic is counted by Service, and none is found for {}; `hactl expose` creates one",
                 meta::name(target)
             ),
             ref several => bail!("the Services {} select its pods; choose one with --service", several.join(", ")),

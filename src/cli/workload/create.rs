@@ -1,62 +1,64 @@
-//! `hactl create deployment`: from an image to what runs it.
+//! `hactl create deployment`: creates a Deployment that runs an image.
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
-use super::Scope;
-use super::discovery::Catalog;
-use super::making::Making;
+use super::NamespaceFlags;
+use super::discovery::ResourceCatalog;
+use super::dry_run::CreateFlags;
 
+/// The subcommands of `hactl create`.
 #[derive(Debug, clap::Subcommand)]
-pub enum Create {
-    Deployment(Deployment),
+pub enum CreateCommand {
+    Deployment(CreateDeploymentArgs),
 }
 
 /// Create a deployment that runs an image
 #[derive(Debug, clap::Args)]
 #[command(visible_alias = "deploy")]
-pub struct Deployment {
+pub struct CreateDeploymentArgs {
     #[arg(value_name = "NAME")]
     name: String,
-    /// The image to run; several make a container each
+    /// The image to run; each image becomes one container
     #[arg(long, value_name = "IMAGE", required = true, value_delimiter = ',')]
     image: Vec<String>,
-    /// How many pods
+    /// Number of pods
     #[arg(short, long, value_name = "N", default_value_t = 1)]
     replicas: u32,
     /// The port that the container listens on
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
-    /// What the container runs instead of the image's own command
+    /// Command to run instead of the image's entrypoint
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
     #[command(flatten)]
-    making: Making,
+    create_flags: CreateFlags,
     #[command(flatten)]
-    scope: Scope,
+    scope: NamespaceFlags,
 }
 
-impl Create {
+impl CreateCommand {
+    /// Runs the selected `hactl create` subcommand.
     pub async fn run(self) -> Result<()> {
         match self {
-            Self::Deployment(verb) => verb.run().await,
+            Self::Deployment(command) => command.run().await,
         }
     }
 }
 
-impl Deployment {
+impl CreateDeploymentArgs {
     async fn run(self) -> Result<()> {
         anyhow::ensure!(
             self.image.len() == 1 || (self.command.is_empty() && self.port.is_none()),
-            "--port and a command are of one container; give one --image"
+            "--port and a command apply to a single container; give one --image"
         );
         let client = self.scope.client().await?;
-        let catalog = Catalog::load(&client).await?;
-        let resource = catalog.named("deployments.apps")?;
+        let catalog = ResourceCatalog::load(&client).await?;
+        let resource = catalog.find("deployments.apps")?;
         let namespace = self.scope.namespace(&client).to_owned();
         let object = self.object(&namespace);
-        let made = self.making.make(&client, resource, &namespace, object, "created").await;
-        made.with_context(|| format!("cannot create {}", resource.label(&self.name)))
+        let created = self.create_flags.create(&client, resource, &namespace, object, "created").await;
+        created.with_context(|| format!("cannot create {}", resource.display_name(&self.name)))
     }
 
     fn object(&self, namespace: &str) -> Value {
@@ -90,7 +92,8 @@ impl Deployment {
     }
 }
 
-/// `nginx` of `docker.io/library/nginx:1.27@sha256:…`, as a container may be called.
+/// Derives a valid container name from an image reference, such as `nginx` from
+/// `docker.io/library/nginx:1.27@sha256:…`.
 fn container_name(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or(image);
     let bare = last.split(['@', ':']).next().unwrap_or(last).to_lowercase();
@@ -106,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_is_called_like_its_image() {
+    fn a_container_is_named_after_its_image() {
         for (image, name) in [
             ("nginx", "nginx"),
             ("nginx:1.27", "nginx"),

@@ -1,14 +1,15 @@
-//! From what a user types (`po`, `deploy/web`, a manifest's kind) to the path of the API, by the server's own discovery.
+//! Resolves what a user types (`po`, `deploy/web`, a manifest's kind) to an API path, with the server's discovery
+//! documents.
 
 use anyhow::{Context, Result, bail};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{APIResource, APIResourceList};
 use serde_json::Value;
 
-use super::{answered, explain};
+use super::{user_error, with_retries};
 
-/// One resource of the server.
+/// An API resource, as reported by the server's discovery.
 #[derive(Clone, Debug)]
-pub struct Resource {
+pub struct DiscoveredResource {
     pub group: String,
     pub version: String,
     pub kind: String,
@@ -18,47 +19,53 @@ pub struct Resource {
     categories: Vec<String>,
 }
 
-impl Resource {
-    /// The path of the collection (`namespace` `None`: of all namespaces).
-    pub fn collection(&self, namespace: Option<&str>) -> String {
-        let root = if self.group.is_empty() { "/api".to_owned() } else { format!("/apis/{}", self.group) };
+impl DiscoveredResource {
+    /// Returns the API path of the collection in `namespace`, or across all namespaces if it is `None`.
+    pub fn collection_path(&self, namespace: Option<&str>) -> String {
+        let prefix = if self.group.is_empty() { "/api".to_owned() } else { format!("/apis/{}", self.group) };
         match namespace.filter(|_| self.namespaced) {
-            Some(namespace) => format!("{root}/{}/namespaces/{namespace}/{}", self.version, self.plural),
-            None => format!("{root}/{}/{}", self.version, self.plural),
+            Some(namespace) => format!("{prefix}/{}/namespaces/{namespace}/{}", self.version, self.plural),
+            None => format!("{prefix}/{}/{}", self.version, self.plural),
         }
     }
 
-    pub fn object(&self, namespace: &str, name: &str) -> String {
-        format!("{}/{name}", self.collection(Some(namespace)))
+    /// Returns the API path of the object with this name. `namespace` is ignored for cluster-scoped resources.
+    pub fn object_path(&self, namespace: &str, name: &str) -> String {
+        format!("{}/{name}", self.collection_path(Some(namespace)))
     }
 
-    /// `deployment.apps/web`, as messages name an object.
-    pub fn label(&self, name: &str) -> String {
+    /// Returns the name by which messages refer to an object, such as `deployment.apps/web`.
+    pub fn display_name(&self, name: &str) -> String {
         let kind = self.kind.to_lowercase();
         if self.group.is_empty() { format!("{kind}/{name}") } else { format!("{kind}.{}/{name}", self.group) }
     }
 }
 
-/// All resources of the server, the core group first.
-pub struct Catalog(Vec<Resource>);
+/// All API resources that the server's discovery lists, with the core group first.
+pub struct ResourceCatalog(Vec<DiscoveredResource>);
 
-impl Catalog {
+impl ResourceCatalog {
+    /// Fetches the resources of the preferred version of every API group.
+    ///
+    /// # Errors
+    /// Fails if a discovery request fails.
     pub async fn load(client: &kube::Client) -> Result<Self> {
         let mut all = Vec::new();
-        let core = answered(async || client.list_core_api_resources("v1").await).await?.map_err(explain)?;
+        let core = with_retries(async || client.list_core_api_resources("v1").await).await?.map_err(user_error)?;
         all.extend(resources("", "v1", core));
-        let groups = answered(async || client.list_api_groups().await).await?.map_err(explain)?;
+        let groups = with_retries(async || client.list_api_groups().await).await?.map_err(user_error)?;
         for group in groups.groups {
             let Some(version) = group.preferred_version.or_else(|| group.versions.first().cloned()) else { continue };
-            let list = answered(async || client.list_api_group_resources(&version.group_version).await).await?;
-            let list = list.map_err(explain)?;
+            let list = with_retries(async || client.list_api_group_resources(&version.group_version).await).await?;
+            let list = list.map_err(user_error)?;
             all.extend(resources(&group.name, &version.version, list));
         }
         Ok(Self(all))
     }
 
-    /// By plural, singular, short name or kind; `plural.group` says which group.
-    pub fn named(&self, name: &str) -> Result<&Resource> {
+    /// Finds a resource by its plural, singular, short name or kind. A suffix as in `plural.group` selects the API
+    /// group.
+    pub fn find(&self, name: &str) -> Result<&DiscoveredResource> {
         let wanted = name.to_lowercase();
         let (wanted, group) = match wanted.split_once('.') {
             Some((name, group)) => (name.to_owned(), Some(group.to_owned())),
@@ -72,42 +79,42 @@ impl Catalog {
         })
     }
 
-    /// The resources of a category such as `all`, or the one of that name.
-    pub fn named_or_category(&self, name: &str) -> Result<Vec<&Resource>> {
-        let group: Vec<&Resource> =
+    /// Returns the resources in a category such as `all`, or else the one resource with that name.
+    pub fn find_with_categories(&self, name: &str) -> Result<Vec<&DiscoveredResource>> {
+        let group: Vec<&DiscoveredResource> =
             self.0.iter().filter(|resource| resource.categories.iter().any(|known| known == name)).collect();
-        if group.is_empty() { self.named(name).map(|one| vec![one]) } else { Ok(group) }
+        if group.is_empty() { self.find(name).map(|one| vec![one]) } else { Ok(group) }
     }
 
-    /// What `RESOURCE NAME…` or `RESOURCE/NAME…` name.
-    pub fn objects<'a>(&self, words: &'a [String]) -> Result<Vec<(&Resource, &'a str)>> {
+    /// Resolves the arguments `RESOURCE NAME…` or `RESOURCE/NAME…` to pairs of resource and object name.
+    pub fn resolve_objects<'a>(&self, words: &'a [String]) -> Result<Vec<(&DiscoveredResource, &'a str)>> {
         let Some((first, rest)) = words.split_first() else { return Ok(Vec::new()) };
         if first.contains('/') {
             let pairs = words.iter().map(|word| {
                 let (resource, name) = word.split_once('/').with_context(|| {
                     format!("`{word}`: either every word is RESOURCE/NAME or only the first is a resource")
                 })?;
-                anyhow::Ok((self.named(resource)?, name))
+                anyhow::Ok((self.find(resource)?, name))
             });
             return pairs.collect();
         }
         if rest.is_empty() {
             bail!("name one: `{first} NAME`, or `{first}/NAME`");
         }
-        let resource = self.named(first)?;
+        let resource = self.find(first)?;
         Ok(rest.iter().map(|name| (resource, name.as_str())).collect())
     }
 
-    /// As [`Self::objects`], where one is meant.
-    pub fn object<'a>(&self, words: &'a [String]) -> Result<(&Resource, &'a str)> {
-        match self.objects(words)?[..] {
+    /// Resolves arguments that must name exactly one object, like [`Self::resolve_objects`].
+    pub fn resolve_object<'a>(&self, words: &'a [String]) -> Result<(&DiscoveredResource, &'a str)> {
+        match self.resolve_objects(words)?[..] {
             [one] => Ok(one),
             ref several => bail!("name one object, not {}", several.len()),
         }
     }
 
-    /// The resource of a manifest.
-    pub fn of(&self, object: &Value) -> Result<&Resource> {
+    /// Finds the resource that matches a manifest's `apiVersion` and `kind`.
+    pub fn for_manifest(&self, object: &Value) -> Result<&DiscoveredResource> {
         let text = |name: &str| object.get(name).and_then(Value::as_str).unwrap_or_default();
         let (api, kind) = (text("apiVersion"), text("kind"));
         if api.is_empty() || kind.is_empty() {
@@ -124,15 +131,15 @@ impl Catalog {
     }
 }
 
-fn resources(group: &str, version: &str, list: APIResourceList) -> impl Iterator<Item = Resource> {
+fn resources(group: &str, version: &str, list: APIResourceList) -> impl Iterator<Item = DiscoveredResource> {
     let (group, version) = (group.to_owned(), version.to_owned());
     list.resources.into_iter().filter(|row| !row.name.contains('/')).map(move |row| resource(&group, &version, row))
 }
 
-fn resource(group: &str, version: &str, row: APIResource) -> Resource {
+fn resource(group: &str, version: &str, row: APIResource) -> DiscoveredResource {
     let mut names = vec![row.name.clone(), row.singular_name, row.kind.to_lowercase()];
     names.extend(row.short_names.unwrap_or_default());
-    Resource {
+    DiscoveredResource {
         group: group.to_owned(),
         version: version.to_owned(),
         kind: row.kind,

@@ -1,16 +1,16 @@
-//! `hactl expose`: a service in front of what a deployment, a pod or another service selects.
+//! `hactl expose`: creates a Service for the pods that a deployment, a pod or another Service selects.
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Map, Value, json};
 
-use super::discovery::Catalog;
-use super::making::Making;
-use super::{Scope, read};
+use super::discovery::ResourceCatalog;
+use super::dry_run::CreateFlags;
+use super::{NamespaceFlags, read};
 
-/// Make a service for the pods of a deployment, a pod or another service
+/// Create a service for the pods of a deployment, a pod or another service
 #[derive(Debug, clap::Args)]
-pub struct Expose {
-    /// What to expose: `deployment/web`, `deployment web`
+pub struct ExposeArgs {
+    /// Object to expose: `deployment/web`, `deployment web`
     #[arg(required = true, value_name = "RESOURCE NAME")]
     what: Vec<String>,
     /// The port of the service [default: those of the containers]
@@ -21,39 +21,41 @@ pub struct Expose {
     target_port: Option<String>,
     #[arg(long, value_parser = ["TCP", "UDP", "SCTP"], ignore_case = true, default_value = "TCP")]
     protocol: String,
-    /// The service's name [default: that of what is exposed]
+    /// Name of the service [default: the name of the exposed object]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     #[arg(long = "type", value_name = "TYPE", value_parser = ["ClusterIP", "NodePort", "LoadBalancer"])]
     kind: Option<String>,
-    /// The service's address; `None` makes it headless
+    /// Cluster IP of the service; `None` makes it headless
     #[arg(long, value_name = "ADDRESS")]
     cluster_ip: Option<String>,
-    /// Which pods [default: those of what is exposed]
+    /// Label selector for the pods [default: the selector of the exposed object]
     #[arg(long, value_name = "SELECTOR")]
     selector: Option<String>,
-    /// The service's labels [default: those of what is exposed]
+    /// Labels of the service [default: the labels of the exposed object]
     #[arg(short, long, value_name = "LABELS")]
     labels: Option<String>,
     #[command(flatten)]
-    making: Making,
+    create_flags: CreateFlags,
     #[command(flatten)]
-    scope: Scope,
+    scope: NamespaceFlags,
 }
 
-impl Expose {
+impl ExposeArgs {
+    /// Builds a Service from the exposed object and the flags, and creates it.
     pub async fn run(self) -> Result<()> {
         let client = self.scope.client().await?;
-        let catalog = Catalog::load(&client).await?;
+        let catalog = ResourceCatalog::load(&client).await?;
         let namespace = self.scope.namespace(&client).to_owned();
-        let (resource, name) = catalog.object(&self.what)?;
-        let label = resource.label(name);
-        let object = read(&client, &resource.object(&namespace, name)).await;
+        let (resource, name) = catalog.resolve_object(&self.what)?;
+        let label = resource.display_name(name);
+        let object = read(&client, &resource.object_path(&namespace, name)).await;
         let object = object.with_context(|| format!("cannot expose {label}"))?;
         let service = self.service(&resource.plural, &object, &namespace);
         let service = service.with_context(|| format!("cannot expose {label}"))?;
-        let made = self.making.make(&client, catalog.named("services")?, &namespace, service, "exposed").await;
-        made.with_context(|| format!("cannot expose {label}"))
+        let created =
+            self.create_flags.create(&client, catalog.find("services")?, &namespace, service, "exposed").await;
+        created.with_context(|| format!("cannot expose {label}"))
     }
 
     fn service(&self, plural: &str, object: &Value, namespace: &str) -> Result<Value> {
@@ -104,7 +106,7 @@ fn pairs(text: &str) -> Result<Map<String, Value>> {
     text.split(',').map(pair).collect()
 }
 
-/// The labels by which the object's pods are found.
+/// Returns the labels that select an object's pods.
 fn selector(plural: &str, object: &Value) -> Result<Map<String, Value>> {
     let found = match plural {
         "pods" => &object["metadata"]["labels"],
@@ -142,19 +144,19 @@ mod tests {
     use super::*;
 
     #[derive(clap::Parser)]
-    struct Line {
+    struct ExposeTestCli {
         #[command(flatten)]
-        expose: Expose,
+        expose: ExposeArgs,
     }
 
     fn service(line: &str, plural: &str, object: &Value) -> Result<Value, String> {
         let words = ["expose", "deploy/web"].into_iter().chain(line.split_whitespace());
-        let expose = Line::try_parse_from(words).map_err(|error| error.to_string())?.expose;
+        let expose = ExposeTestCli::try_parse_from(words).map_err(|error| error.to_string())?.expose;
         expose.service(plural, object, "default").map_err(|error| error.to_string())
     }
 
     #[test]
-    fn what_a_service_is_made_of() {
+    fn the_service_is_built_from_the_flags_and_the_exposed_object() {
         let container = |ports: Value| json!({"containers": [{"name": "c", "ports": ports}]});
         let deployment = |ports: Value| {
             json!({
@@ -163,10 +165,11 @@ mod tests {
             })
         };
         let plain = deployment(json!([]));
-        let made = service("--port 80 --target-port http --type NodePort", "deployments", &plain).expect("a service");
-        assert_eq!(made["metadata"], json!({"name": "web", "namespace": "default", "labels": {"tier": "front"}}));
+        let created =
+            service("--port 80 --target-port http --type NodePort", "deployments", &plain).expect("a service");
+        assert_eq!(created["metadata"], json!({"name": "web", "namespace": "default", "labels": {"tier": "front"}}));
         assert_eq!(
-            made["spec"],
+            created["spec"],
             json!({
                 "ports": [{"protocol": "TCP", "port": 80, "targetPort": "http"}],
                 "selector": {"app": "web"}, "type": "NodePort",
@@ -174,11 +177,11 @@ mod tests {
         );
         assert!(service("", "deployments", &plain).expect_err("no port").contains("--port"));
         let two = deployment(json!([{"containerPort": 80}, {"containerPort": 53, "protocol": "UDP"}]));
-        let made = service("--name other --selector a=b -l c=d", "deployments", &two).expect("a service");
-        assert_eq!(made["metadata"], json!({"name": "other", "namespace": "default", "labels": {"c": "d"}}));
-        assert_eq!(made["spec"]["selector"], json!({"a": "b"}));
+        let created = service("--name other --selector a=b -l c=d", "deployments", &two).expect("a service");
+        assert_eq!(created["metadata"], json!({"name": "other", "namespace": "default", "labels": {"c": "d"}}));
+        assert_eq!(created["spec"]["selector"], json!({"a": "b"}));
         assert_eq!(
-            made["spec"]["ports"],
+            created["spec"]["ports"],
             json!([
                 {"protocol": "TCP", "port": 80, "targetPort": 80, "name": "port-1"},
                 {"protocol": "UDP", "port": 53, "targetPort": 53, "name": "port-2"},

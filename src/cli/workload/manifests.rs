@@ -1,4 +1,4 @@
-//! What `-f` names: files, directories and standard input, as kubectl reads them.
+//! Reads manifests from the files, directories and standard input given with `-f`, as kubectl does.
 
 use std::path::{Path, PathBuf};
 
@@ -6,22 +6,22 @@ use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// The files of a directory that are read.
+/// Extensions of the files that are read from a manifest directory.
 const EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
 
-/// `-f`, any number of them.
+/// The `-f` and `-R` flags that select manifest files.
 #[derive(Debug, clap::Args)]
-pub struct Files {
+pub struct ManifestFlags {
     /// A YAML or JSON file, or a directory of them; `-` reads standard input
     #[arg(short, long = "filename", value_name = "FILE", value_delimiter = ',')]
     pub filename: Vec<String>,
-    /// Of a directory: those below it too
+    /// Read directories recursively
     #[arg(short = 'R', long)]
     recursive: bool,
 }
 
-impl Files {
-    /// Every object, in the order of the files; those of a directory by name.
+impl ManifestFlags {
+    /// Reads all objects in the order of the files. The files of a directory are sorted by name.
     pub fn objects(&self) -> Result<Vec<Value>> {
         let mut objects = Vec::new();
         for name in &self.filename {
@@ -70,18 +70,18 @@ impl Files {
     }
 }
 
-/// The documents of a YAML or JSON text.
-fn parse(text: &str, place: &str) -> Result<Vec<Value>> {
+/// Parses the documents of a YAML or JSON text, and flattens Lists.
+fn parse(text: &str, source: &str) -> Result<Vec<Value>> {
     let mut all = Vec::new();
     for document in serde_yaml::Deserializer::from_str(text) {
-        let value = Value::deserialize(document).with_context(|| format!("{place} is not valid YAML"))?;
+        let value = Value::deserialize(document).with_context(|| format!("{source} is not valid YAML"))?;
         match value.get("kind").and_then(Value::as_str) {
             _ if value.is_null() => {}
             Some("List") => all.extend(value["items"].as_array().cloned().unwrap_or_default()),
             _ => all.push(value),
         }
     }
-    anyhow::ensure!(!all.is_empty(), "{place} holds no object");
+    anyhow::ensure!(!all.is_empty(), "{source} holds no object");
     Ok(all)
 }
 
@@ -104,14 +104,14 @@ mod tests {
         std::fs::write(at("below/c.json"), r#"{"kind":"List","items":[{"metadata":{"name":"c"}}]}"#).expect("write");
         let names = |recursive, files: &[&Path]| -> Vec<String> {
             let filename = files.iter().map(|file| file.display().to_string()).collect();
-            let objects = Files { filename, recursive }.objects().expect("objects");
+            let objects = ManifestFlags { filename, recursive }.objects().expect("objects");
             objects.iter().map(|object| object["metadata"]["name"].as_str().unwrap_or("").to_owned()).collect()
         };
         assert_eq!(names(false, &[dir.path()]), ["a1", "a2", "b"]);
         assert_eq!(names(true, &[dir.path()]), ["a1", "a2", "b", "c"]);
         assert_eq!(names(false, &[&at("below"), &at("b.yml")]), ["c", "b"]);
         std::fs::remove_file(at("below/c.json")).expect("remove");
-        let empty = Files { filename: vec![at("below").display().to_string()], recursive: false };
+        let empty = ManifestFlags { filename: vec![at("below").display().to_string()], recursive: false };
         assert!(empty.objects().expect_err("nothing").to_string().contains("holds no file that ends in"));
     }
 }

@@ -1,48 +1,39 @@
-//! The daily verbs: enough for people without kubectl, over the same API as everyone else, in kubectl's words.
+//! The kubectl-like commands, for users without kubectl. They use the regular Kubernetes API and kubectl's terms.
 //!
-//! Not here: anything the server does not print or decide itself. What a resource is called comes from its discovery, what
-//! a table looks like from its Tables.
+//! These commands have no built-in knowledge that the server can provide: resource names come from discovery, and table
+//! columns from the server's Table responses.
 
-mod apply;
+pub(crate) mod apply;
 mod autoscale;
 mod create;
 mod delete;
-mod describe;
 mod discovery;
-mod events;
-mod exec;
+mod dry_run;
 mod expose;
-mod forward;
-mod get;
-mod logs;
-mod making;
+pub(crate) mod inspect;
 mod manifests;
-mod merge;
-mod patience;
-mod pods;
+mod retry;
 mod rollout;
 mod scale;
 mod set;
-mod terminal;
-mod top;
-mod why;
+pub(crate) mod streams;
 
-pub use apply::Apply;
-pub use autoscale::Autoscale;
-pub use create::Create;
-pub use delete::Delete;
-pub use describe::Describe;
-pub use events::Events;
-pub use exec::{Attach, Exec};
-pub use expose::Expose;
-pub use forward::PortForward;
-pub use get::Get;
-pub use logs::Logs;
-pub use rollout::Rollout;
-pub use scale::Scale;
-pub use set::Set;
-pub use top::Top;
-pub use why::Why;
+pub use apply::ApplyArgs;
+pub use autoscale::AutoscaleArgs;
+pub use create::CreateCommand;
+pub use delete::DeleteArgs;
+pub use expose::ExposeArgs;
+pub use inspect::describe::DescribeArgs;
+pub use inspect::events::EventsArgs;
+pub use inspect::get::GetArgs;
+pub use inspect::top::TopCommand;
+pub use inspect::why::WhyArgs;
+pub use rollout::RolloutCommand;
+pub use scale::ScaleArgs;
+pub use set::SetCommand;
+pub use streams::exec::{AttachArgs, ExecArgs};
+pub use streams::logs::LogsArgs;
+pub use streams::port_forward::PortForwardArgs;
 
 use std::io::Write;
 
@@ -50,24 +41,24 @@ use anyhow::{Context, Result};
 use http::Request;
 use serde_json::Value;
 
-use super::credentials::{self, Access};
-use manifests::Files;
-use patience::answered;
+use super::credentials::{self, KubeconfigFlags};
+use manifests::ManifestFlags;
+use retry::with_retries;
 
-/// Where a command acts.
+/// Flags that select the cluster and the namespace for a workload command.
 #[derive(Debug, clap::Args)]
-pub struct Scope {
+pub struct NamespaceFlags {
     /// The namespace [default: the context's, else `default`]
     #[arg(short, long, value_name = "NAME")]
     pub namespace: Option<String>,
     #[command(flatten)]
-    pub access: Access,
+    pub access: KubeconfigFlags,
 }
 
-impl Scope {
+impl NamespaceFlags {
     async fn client(&self) -> Result<kube::Client> {
         let mut config = self.access.config().await?;
-        // Asking again is `answered`'s, which says so.
+        // Retries are done by `with_retries`, which also shows progress.
         config.default_retry = false;
         credentials::client(config)
     }
@@ -86,21 +77,21 @@ fn request(method: &str, path: &str, accept: &str, content: Option<(&str, Vec<u8
         }
         None => Vec::new(),
     };
-    builder.body(body).with_context(|| format!("cannot ask for {path}"))
+    builder.body(body).with_context(|| format!("cannot build a request for {path}"))
 }
 
 async fn read(client: &kube::Client, path: &str) -> Result<Value> {
     json(client, request("GET", path, "application/json", None)?).await
 }
 
-/// Sends an object or a patch of this media type.
+/// Sends an object or a patch with the given media type, and returns the response.
 async fn send(client: &kube::Client, method: &str, path: &str, media: &str, body: &Value) -> Result<Value> {
     let content = Some((media, serde_json::to_vec(body)?));
     json(client, request(method, path, "application/json", content)?).await
 }
 
-/// A value in the query of a path.
-fn encoded(text: &str) -> String {
+/// Percent-encodes a value for use in a URL query.
+fn percent_encode(text: &str) -> String {
     let byte = |byte| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' => char::from(byte).to_string(),
         other => format!("%{other:02X}"),
@@ -108,16 +99,16 @@ fn encoded(text: &str) -> String {
     text.bytes().map(byte).collect()
 }
 
-/// `key=value,key=value` of an object's labels, as a selector.
-fn selector_of(labels: &serde_json::Map<String, Value>) -> String {
+/// Formats labels as a `key=value,key=value` label selector.
+fn label_selector(labels: &serde_json::Map<String, Value>) -> String {
     let pairs = labels.iter().map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()));
     pairs.collect::<Vec<_>>().join(",")
 }
 
-/// Prints; a reader that has gone, as in `… | head`, is no error.
+/// Writes bytes to stdout. A closed pipe, as in `… | head`, is not an error.
 ///
 /// # Errors
-/// Where it cannot be printed for another reason.
+/// Fails if the write fails for another reason.
 pub fn print_all(bytes: &[u8]) -> Result<()> {
     let mut out = std::io::stdout();
     match out.write_all(bytes).and_then(|()| out.flush()) {
@@ -127,29 +118,31 @@ pub fn print_all(bytes: &[u8]) -> Result<()> {
 }
 
 async fn json(client: &kube::Client, request: Request<Vec<u8>>) -> Result<Value> {
-    ask(client, request).await?.map_err(explain)
+    try_request(client, request).await?.map_err(user_error)
 }
 
-/// The server's answer, good or bad.
-async fn ask(client: &kube::Client, request: Request<Vec<u8>>) -> Result<Result<Value, kube::Error>> {
-    answered(async || client.request::<Value>(request.clone()).await).await
+/// Sends a request with retries. The outer error is a timeout; the inner result is the server's response or the
+/// client's error.
+async fn try_request(client: &kube::Client, request: Request<Vec<u8>>) -> Result<Result<Value, kube::Error>> {
+    with_retries(async || client.request::<Value>(request.clone()).await).await
 }
 
-/// The server's own words where it answered, what to do where it did not.
-pub fn explain(error: kube::Error) -> anyhow::Error {
+/// Converts a kube error into a user-facing one: the server's message if it responded, or a hint about the connection
+/// if it did not.
+pub fn user_error(error: kube::Error) -> anyhow::Error {
     match error {
         kube::Error::Api(status) => anyhow::anyhow!("{}", status.message),
         kube::Error::HyperError(_) | kube::Error::Service(_) => {
             let error = anyhow::Error::new(error);
-            let away = "no master answers; look at `hactl cluster status` or `hactl local status`";
-            let cure = super::credentials::foreign(&format!("{error:#}")).unwrap_or(away);
-            error.context(cure)
+            let default_hint = "no master responds; check `hactl cluster status` or `hactl local status`";
+            let remedy = super::credentials::wrong_cluster_hint(&format!("{error:#}")).unwrap_or(default_hint);
+            error.context(remedy)
         }
         other => anyhow::Error::new(other),
     }
 }
 
-/// Whether the server answered with this HTTP status.
+/// Returns whether the error is an API response with this HTTP status code.
 fn is_code(error: &kube::Error, code: u16) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == code)
 }

@@ -1,43 +1,44 @@
-//! `hactl scale`: how many pods a deployment, or anything else with a number of replicas, has.
+//! `hactl scale`: sets the number of replicas of a deployment or another scalable object.
 
 use anyhow::{Context, Result, bail};
 use serde_json::json;
 
-use super::discovery::Catalog;
-use super::{Scope, read, send};
+use super::discovery::ResourceCatalog;
+use super::{NamespaceFlags, read, send};
 
-/// Change how many pods a deployment has
+/// Set the number of replicas of a deployment
 #[derive(Debug, clap::Args)]
-pub struct Scale {
-    /// What to scale: `deployment/web`, `deployment web`
+pub struct ScaleArgs {
+    /// Objects to scale: `deployment/web`, `deployment web`
     #[arg(required = true, value_name = "RESOURCE NAME")]
     what: Vec<String>,
-    /// How many pods
+    /// New number of replicas
     #[arg(long, value_name = "N")]
     replicas: u32,
-    /// Only if it has so many now
+    /// Scale only if the current number of replicas is this
     #[arg(long, value_name = "N")]
     current_replicas: Option<u32>,
     #[command(flatten)]
-    scope: Scope,
+    scope: NamespaceFlags,
 }
 
-impl Scale {
+impl ScaleArgs {
+    /// Patches the `scale` subresource of each named object.
     pub async fn run(self) -> Result<()> {
         let client = self.scope.client().await?;
-        let catalog = Catalog::load(&client).await?;
+        let catalog = ResourceCatalog::load(&client).await?;
         let namespace = self.scope.namespace(&client).to_owned();
-        for (resource, name) in catalog.objects(&self.what)? {
-            let path = format!("{}/scale", resource.object(&namespace, name));
-            let label = resource.label(name);
+        for (resource, name) in catalog.resolve_objects(&self.what)? {
+            let path = format!("{}/scale", resource.object_path(&namespace, name));
+            let label = resource.display_name(name);
             let mut patch = json!({"spec": {"replicas": self.replicas}});
             if let Some(expected) = self.current_replicas {
                 let scale = read(&client, &path).await.with_context(|| format!("cannot scale {label}"))?;
-                let present = scale["spec"]["replicas"].as_u64().unwrap_or(0);
-                if present != u64::from(expected) {
-                    bail!("{label} is not scaled: it has {present} replicas, not {expected}");
+                let current = scale["spec"]["replicas"].as_u64().unwrap_or(0);
+                if current != u64::from(expected) {
+                    bail!("{label} is not scaled: it has {current} replicas, not {expected}");
                 }
-                // Nobody else has changed it meanwhile.
+                // Precondition: the object has not changed since it was read.
                 patch["metadata"] = json!({"resourceVersion": scale["metadata"]["resourceVersion"]});
             }
             let path = format!("{path}?fieldManager=hactl-scale");

@@ -1,45 +1,47 @@
-//! `hactl set image`: other images for the containers of a pod template.
+//! `hactl set image`: changes the container images of a pod template.
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
-use super::discovery::Catalog;
-use super::{Scope, read, send};
+use super::discovery::ResourceCatalog;
+use super::{NamespaceFlags, read, send};
 
+/// The subcommands of `hactl set`.
 #[derive(Debug, clap::Subcommand)]
-pub enum Set {
-    Image(Image),
+pub enum SetCommand {
+    Image(SetImageArgs),
 }
 
-/// Change the images of a deployment, or of anything else with pods
+/// Change the images of a deployment or another workload
 #[derive(Debug, clap::Args)]
-pub struct Image {
-    /// What to change, and each container's image: `deployment/web web=nginx:1.28`; `*=…` means all containers
+pub struct SetImageArgs {
+    /// The object, and each container's image: `deployment/web web=nginx:1.28`; `*=…` means all containers
     #[arg(required = true, value_name = "RESOURCE NAME CONTAINER=IMAGE")]
     what: Vec<String>,
     #[command(flatten)]
-    scope: Scope,
+    scope: NamespaceFlags,
 }
 
-impl Set {
+impl SetCommand {
+    /// Runs the selected `hactl set` subcommand.
     pub async fn run(self) -> Result<()> {
         match self {
-            Self::Image(verb) => verb.run().await,
+            Self::Image(command) => command.run().await,
         }
     }
 }
 
-impl Image {
+impl SetImageArgs {
     async fn run(self) -> Result<()> {
         let (images, words): (Vec<String>, Vec<String>) =
             self.what.iter().cloned().partition(|word| word.contains('='));
         let images: Vec<(&str, &str)> = images.iter().filter_map(|word| word.split_once('=')).collect();
         anyhow::ensure!(!images.is_empty(), "say which image: `hactl set image deployment/web CONTAINER=IMAGE`");
         let client = self.scope.client().await?;
-        let catalog = Catalog::load(&client).await?;
+        let catalog = ResourceCatalog::load(&client).await?;
         let namespace = self.scope.namespace(&client).to_owned();
-        for (resource, name) in catalog.objects(&words)? {
-            let (path, label) = (resource.object(&namespace, name), resource.label(name));
+        for (resource, name) in catalog.resolve_objects(&words)? {
+            let (path, label) = (resource.object_path(&namespace, name), resource.display_name(name));
             let object = read(&client, &path).await.with_context(|| format!("cannot change {label}"))?;
             let at = template_path(&resource.plural);
             let patch = patch(&object, at, &images).with_context(|| format!("cannot change {label}"))?;
@@ -53,7 +55,7 @@ impl Image {
     }
 }
 
-/// Where an object of this kind has the spec of its pods.
+/// Returns the field path of the pod spec in objects of this resource.
 fn template_path(plural: &str) -> &'static [&'static str] {
     match plural {
         "pods" => &["spec"],
@@ -62,7 +64,7 @@ fn template_path(plural: &str) -> &'static [&'static str] {
     }
 }
 
-/// What changes; `None` where all images are so already.
+/// Returns the strategic merge patch that sets the images, or `None` if they are already set.
 fn patch(object: &Value, at: &[&str], images: &[(&str, &str)]) -> Result<Option<Value>> {
     let pointer = format!("/{}", at.join("/"));
     let spec = object.pointer(&pointer).context("it has no containers")?;

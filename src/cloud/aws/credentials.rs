@@ -10,12 +10,12 @@ use aws_credential_types::provider::ProvideCredentials;
 use aws_credential_types::provider::error::CredentialsError;
 use aws_smithy_http_client::proxy::ProxyConfig;
 use aws_smithy_http_client::{Connector, tls};
-use control::cloud::model::Cause;
-use rpc::http_proxy::ProxyRules;
+use control::cloud::model::CloudErrorKind;
+use rpc::http_proxy::HttpProxyRules;
 use tokio::sync::Mutex;
 
 use crate::Result;
-use crate::calls::{sentence, unavailable};
+use crate::api_client::{format_error_chain, unavailable};
 
 /// Credentials are renewed this long before they expire.
 const RENEW_BEFORE: Duration = Duration::from_secs(120);
@@ -42,7 +42,7 @@ impl CredentialCache {
     /// Returns credentials that are not about to expire.
     ///
     /// # Errors
-    /// When no source has any.
+    /// Fails if no credential source provides credentials.
     pub async fn get(&self) -> Result<Credentials> {
         let mut cached = self.cached.lock().await;
         let is_fresh = |found: &&Credentials| found.expiry().is_none_or(|end| end > SystemTime::now() + RENEW_BEFORE);
@@ -54,9 +54,9 @@ impl CredentialCache {
                 CredentialsError::CredentialsNotLoaded(_) => {
                     "set AWS_PROFILE, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".into()
                 }
-                other => sentence(&other),
+                other => format_error_chain(&other),
             };
-            Cause::Unauthenticated.because(format!("no credentials of AWS: {why}"))
+            CloudErrorKind::Unauthenticated.with_message(format!("failed to load AWS credentials: {why}"))
         })?;
         Ok(cached.insert(fetched).clone())
     }
@@ -80,7 +80,7 @@ impl CredentialCache {
 
 /// Proxies HTTPS only. The plain HTTP requests of the chain go to the instance's or the container's own metadata service.
 fn proxy_config() -> Result<ProxyConfig> {
-    let rules = ProxyRules::from_env();
+    let rules = HttpProxyRules::from_env();
     let exempts_all = rules.no_proxy().split(',').any(|entry| entry.trim() == "*");
     let Some(proxy) = rules.https_proxy().map_err(unavailable)?.filter(|_| !exempts_all) else {
         return Ok(ProxyConfig::disabled());
@@ -96,7 +96,7 @@ fn proxy_config() -> Result<ProxyConfig> {
 async fn tls_context(ca_bundle: Option<&Path>) -> Result<tls::TlsContext> {
     let Some(path) = ca_bundle else { return Ok(tls::TlsContext::default()) };
     // The SDK panics on a malformed bundle, so it is validated first.
-    crate::calls::tls_config(Some(path.to_owned())).await?;
+    crate::api_client::tls_config(Some(path.to_owned())).await?;
     let pem = tokio::fs::read(path).await.map_err(unavailable)?;
     tls::TlsContext::builder()
         .with_trust_store(tls::TrustStore::empty().with_pem_certificate(pem))

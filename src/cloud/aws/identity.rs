@@ -5,18 +5,18 @@
 //! it needs a built-in certificate for each region.
 
 use aws_credential_types::Credentials;
-use control::cloud::model::Cause;
-use control::json::text;
+use control::cloud::model::CloudErrorKind;
+use control::object::json::text;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::query::{FORM, STS};
-use super::{Aws, machines};
+use super::{AwsProvider, machines};
 use crate::Result;
-use crate::agent::Metadata;
-use crate::calls::unavailable;
+use crate::agent::MetadataClient;
+use crate::api_client::unavailable;
 use crate::identity::{
-    BAD_SIGNATURE, InstanceIdentity, MALFORMED, NOT_A_MEMBER, VerifiedInstance, VerifyError, is_path_segment,
+    BAD_SIGNATURE, InstanceIdentity, MALFORMED, NOT_A_MEMBER, VerifiedInstance, VerifyIdentityError, is_path_segment,
 };
 
 const CREDENTIALS_PATH: &str = "latest/meta-data/identity-credentials/ec2/security-credentials/ec2-instance";
@@ -27,7 +27,7 @@ const SIGNED_HEADERS: &str = "content-type;host;x-amz-date;x-amz-security-token;
 
 /// The parts of the signed request that the master cannot know. It supplies all others itself.
 #[derive(Serialize, Deserialize)]
-struct Proof {
+struct AwsIdentityProof {
     credential: String,
     signature: String,
     date: String,
@@ -41,7 +41,7 @@ fn instance_id<'a>(arn: &'a str, account: &str) -> Option<&'a str> {
     is_path_segment(id).then_some(id)
 }
 
-impl Aws {
+impl AwsProvider {
     /// Returns the id of the account in which the masters run.
     async fn account(&self) -> Result<&String> {
         let fetch = async || Ok(text(&self.call(STS, ACTION, json!({})).await?, "Account").to_owned());
@@ -50,26 +50,26 @@ impl Aws {
 }
 
 #[async_trait::async_trait]
-impl InstanceIdentity for Aws {
-    async fn prove(&self, metadata: &Metadata, challenge: &str) -> Result<String> {
+impl InstanceIdentity for AwsProvider {
+    async fn prove(&self, metadata: &MetadataClient, challenge: &str) -> Result<String> {
         let key: Value = serde_json::from_str(&metadata.get(CREDENTIALS_PATH).await?).map_err(unavailable)?;
         let [id, secret, session_token] = ["AccessKeyId", "SecretAccessKey", "Token"].map(|name| text(&key, name));
         let credentials = Credentials::new(id, secret, Some(session_token.to_owned()), None, "instance identity");
-        let request = self.signed(STS, BODY.to_owned(), credentials, &[FORM, (CHALLENGE_HEADER, challenge)])?;
+        let request = self.sign_request(STS, BODY.to_owned(), credentials, &[FORM, (CHALLENGE_HEADER, challenge)])?;
         let header = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
         let part = |name: &str| header("authorization")?.split([' ', ',']).find_map(|part| part.strip_prefix(name));
         let (Some(credential), Some(signature), Some(date)) =
             (part("Credential="), part("Signature="), header("x-amz-date"))
         else {
-            return Err(Cause::Invalid.because("the request to STS has no signature"));
+            return Err(CloudErrorKind::Invalid.with_message("the request to STS has no signature"));
         };
         let [credential, signature, date, session_token] =
             [credential, signature, date, session_token].map(str::to_owned);
-        serde_json::to_string(&Proof { credential, signature, date, session_token }).map_err(unavailable)
+        serde_json::to_string(&AwsIdentityProof { credential, signature, date, session_token }).map_err(unavailable)
     }
 
-    async fn verify(&self, proof: &str, challenge: &str) -> std::result::Result<VerifiedInstance, VerifyError> {
-        let Proof { credential, signature, date, session_token } =
+    async fn verify(&self, proof: &str, challenge: &str) -> std::result::Result<VerifiedInstance, VerifyIdentityError> {
+        let AwsIdentityProof { credential, signature, date, session_token } =
             serde_json::from_str(proof).map_err(|_| MALFORMED)?;
         // Otherwise they could add their own list of signed headers, without the challenge.
         if !credential.split('/').all(is_path_segment) || !is_path_segment(&signature) {
@@ -85,13 +85,16 @@ impl InstanceIdentity for Aws {
             .header("x-amz-security-token", session_token)
             .body(BODY.to_owned())
             .map_err(|_| MALFORMED)?;
-        let caller = self.send(STS, ACTION, request).await.map_err(|problem| match problem.cause {
-            Cause::Unauthenticated | Cause::PermissionDenied | Cause::Invalid => BAD_SIGNATURE,
-            _ => problem.into(),
+        let caller = self.send(STS, ACTION, request).await.map_err(|error| match error.cause {
+            CloudErrorKind::Unauthenticated | CloudErrorKind::PermissionDenied | CloudErrorKind::Invalid => {
+                BAD_SIGNATURE
+            }
+            _ => error.into(),
         })?;
         let id = instance_id(text(&caller, "Arn"), self.account().await?).ok_or(NOT_A_MEMBER)?;
         let found = self.describe_instances("instance-id", &[id]).await?;
-        let instance = found.iter().find(|one| one["instanceId"] == id && self.is_ours(one)).map(machines::instance);
+        let instance =
+            found.iter().find(|one| one["instanceId"] == id && self.is_owned(one)).map(machines::parse_instance);
         let instance = instance.filter(|instance| !instance.stopping).ok_or(NOT_A_MEMBER)?;
         Ok(VerifiedInstance { unique_id: id.to_owned(), name: instance.name, pool: instance.pool })
     }

@@ -1,40 +1,46 @@
-//! AWS's Query protocol, which EC2, ELBv2, Auto Scaling and IAM speak: a signed form in, XML out; here both are JSON values.
+//! The AWS Query protocol, used by EC2, ELBv2, Auto Scaling and IAM. Requests are signed forms and responses are XML;
+//! this module represents both as JSON values.
 
 use std::time::SystemTime;
 
 use aws_credential_types::Credentials;
 use aws_sigv4::http_request::{SignableBody, SignableRequest, sign};
-use control::cloud::model::{Cause, Problem};
-use control::json;
+use control::cloud::model::{CloudError, CloudErrorKind};
+use control::object::json;
 use serde_json::Value;
 
-use super::Aws;
+use super::AwsProvider;
 use crate::Result;
-use crate::calls::{cause_of, unavailable};
+use crate::api_client::{classify_status, unavailable};
 
-/// Its name, as in permissions, and its version.
-pub type Service = (&'static str, &'static str);
-pub const EC2: Service = ("ec2", "2016-11-15");
-pub const ELB: Service = ("elasticloadbalancing", "2015-12-01");
-pub const SCALING: Service = ("autoscaling", "2011-01-01");
-pub const IAM: Service = ("iam", "2010-05-08");
-pub const STS: Service = ("sts", "2011-06-15");
-/// The header that every request has.
+/// An AWS service: its name as used in IAM permissions, and its API version.
+pub type AwsService = (&'static str, &'static str);
+/// The Amazon EC2 API.
+pub const EC2: AwsService = ("ec2", "2016-11-15");
+/// The AWS Elastic Load Balancing v2 API.
+pub const ELB: AwsService = ("elasticloadbalancing", "2015-12-01");
+/// The Amazon EC2 Auto Scaling API.
+pub const SCALING: AwsService = ("autoscaling", "2011-01-01");
+/// The AWS Identity and Access Management API.
+pub const IAM: AwsService = ("iam", "2010-05-08");
+/// The AWS Security Token Service API.
+pub const STS: AwsService = ("sts", "2011-06-15");
+/// The `Content-Type` header of every AWS Query request.
 pub const FORM: (&str, &str) = ("content-type", "application/x-www-form-urlencoded; charset=utf-8");
 
-/// By a part of the error's code; the first that fits.
+/// Classifies AWS errors by substrings of the error code. The first match wins.
 #[rustfmt::skip]
-const CAUSES: &[(Cause, &[&str])] = &[
-    (Cause::Throttled, &["RequestLimitExceeded", "Throttl"]),
-    (Cause::PermissionDenied, &["UnauthorizedOperation", "AccessDenied", "OptInRequired"]),
-    (Cause::Unauthenticated, &["AuthFailure", "Expired", "InvalidClientTokenId", "SignatureDoesNotMatch"]),
-    (Cause::QuotaExceeded, &["Exceeded", "TooMany", "Insufficient"]),
-    (Cause::NotFound, &["NotFound", "NoSuchEntity"]),
-    (Cause::Pending, &["Duplicate", "Already", "InUse", "InProgress", "Incorrect", "Conflict", "Dependency", "Contention"]),
+const CAUSES: &[(CloudErrorKind, &[&str])] = &[
+    (CloudErrorKind::Throttled, &["RequestLimitExceeded", "Throttl"]),
+    (CloudErrorKind::PermissionDenied, &["UnauthorizedOperation", "AccessDenied", "OptInRequired"]),
+    (CloudErrorKind::Unauthenticated, &["AuthFailure", "Expired", "InvalidClientTokenId", "SignatureDoesNotMatch"]),
+    (CloudErrorKind::QuotaExceeded, &["Exceeded", "TooMany", "Insufficient"]),
+    (CloudErrorKind::NotFound, &["NotFound", "NoSuchEntity"]),
+    (CloudErrorKind::Pending, &["Duplicate", "Already", "InUse", "InProgress", "Incorrect", "Conflict", "Dependency", "Contention"]),
 ];
 
-impl Aws {
-    pub(super) fn url(&self, service: Service) -> String {
+impl AwsProvider {
+    pub(super) fn url(&self, service: AwsService) -> String {
         let service_id = match service {
             ELB => "ELASTIC_LOAD_BALANCING_V2",
             SCALING => "AUTO_SCALING",
@@ -53,9 +59,9 @@ impl Aws {
         }
     }
 
-    pub(super) fn signed(
+    pub(super) fn sign_request(
         &self,
-        service: Service,
+        service: AwsService,
         body: String,
         credentials: Credentials,
         headers: &[(&str, &str)],
@@ -78,37 +84,44 @@ impl Aws {
         Ok(request)
     }
 
-    /// Numbers and flags of the answer are text.
-    pub(super) async fn call(&self, service: Service, action: &str, parameters: Value) -> Result<Value> {
+    /// Calls an AWS API action. Numbers and booleans in the response are strings.
+    pub(super) async fn call(&self, service: AwsService, action: &str, parameters: Value) -> Result<Value> {
         let mut pairs = vec![("Action".into(), action.into()), ("Version".into(), service.1.into())];
         flatten("", &parameters, if service == EC2 { "" } else { ".member" }, &mut pairs);
         let body = form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish();
-        let request = self.signed(service, body, self.credentials.get().await?, &[FORM])?;
-        let answer = self.send(service, action, request).await;
-        if answer.as_ref().is_err_and(|problem| problem.cause == Cause::Unauthenticated) {
+        let request = self.sign_request(service, body, self.credentials.get().await?, &[FORM])?;
+        let response = self.send(service, action, request).await;
+        if response.as_ref().is_err_and(|error| error.cause == CloudErrorKind::Unauthenticated) {
             self.credentials.invalidate().await;
         }
-        answer
+        response
     }
 
     /// Sends a signed request and returns the result in its response.
-    pub(super) async fn send(&self, service: Service, action: &str, request: http::Request<String>) -> Result<Value> {
-        let (_, text) = self.calls.send(request, |status, text| refusal(service, action, status, text)).await?;
+    pub(super) async fn send(
+        &self,
+        service: AwsService,
+        action: &str,
+        request: http::Request<String>,
+    ) -> Result<Value> {
+        let (_, text) = self.calls.send(request, |status, text| parse_error(service, action, status, text)).await?;
         let document = roxmltree::Document::parse(&text).map_err(unavailable)?;
-        // Anybody else's page would read as an empty list.
+        // A page from another server, such as a proxy, would otherwise be parsed as an empty list.
         let root = Some(document.root_element()).filter(|root| root.tag_name().name().ends_with("Response"));
-        let root = root.ok_or_else(|| Cause::Unavailable.because(format!("the answer to {action} is none of AWS")))?;
-        Ok(read(
+        let root = root.ok_or_else(|| {
+            CloudErrorKind::Unavailable.with_message(format!("the response to {action} is not from AWS"))
+        })?;
+        Ok(xml_to_json(
             root.children()
                 .find(|child| child.tag_name().name().strip_prefix(action) == Some("Result"))
                 .unwrap_or(root),
         ))
     }
 
-    /// The items of all pages.
+    /// Calls a paginated AWS API action and returns the items of all pages.
     pub(super) async fn list(
         &self,
-        service: Service,
+        service: AwsService,
         action: &str,
         mut parameters: Value,
         field: &str,
@@ -144,34 +157,34 @@ fn flatten(path: &str, value: &Value, member: &str, pairs: &mut Vec<(String, Str
     }
 }
 
-fn read(element: roxmltree::Node<'_, '_>) -> Value {
+fn xml_to_json(element: roxmltree::Node<'_, '_>) -> Value {
     let children = element.children().filter(roxmltree::Node::is_element);
     match element.first_element_child().map(|first| first.tag_name().name()) {
         None => element.text().unwrap_or_default().trim().into(),
-        Some("item" | "member") => children.map(read).collect(),
-        Some(_) => children.map(|child| (child.tag_name().name(), read(child))).collect(),
+        Some("item" | "member") => children.map(xml_to_json).collect(),
+        Some(_) => children.map(|child| (child.tag_name().name(), xml_to_json(child))).collect(),
     }
 }
 
-fn refusal(service: Service, action: &str, status: u16, text: &str) -> Problem {
+fn parse_error(service: AwsService, action: &str, status: u16, text: &str) -> CloudError {
     let document = roxmltree::Document::parse(text).ok();
-    let said = |name| {
+    let element_text = |name| {
         document
             .iter()
             .flat_map(|all| all.descendants())
             .find(|one| one.tag_name().name() == name)
             .and_then(|one| one.text())
     };
-    let (code, message) = (said("Code").unwrap_or("no code"), said("Message").unwrap_or_default());
+    let (code, message) = (element_text("Code").unwrap_or("no code"), element_text("Message").unwrap_or_default());
     let cause = match CAUSES.iter().find(|(_, parts)| parts.iter().any(|part| code.contains(part))) {
         Some((cause, _)) => *cause,
-        // EC2 hears of a new one seconds after IAM has made it.
-        None if message.contains("Invalid IAM Instance Profile") => Cause::Pending,
-        // It does not run yet, or no longer.
-        None if code == "InvalidTarget" => Cause::Pending,
-        None => cause_of(status),
+        // A new instance profile becomes visible to EC2 seconds after IAM has created it.
+        None if message.contains("Invalid IAM Instance Profile") => CloudErrorKind::Pending,
+        // The target instance is not running yet, or no longer.
+        None if code == "InvalidTarget" => CloudErrorKind::Pending,
+        None => classify_status(status),
     };
-    cause.because(format!(
+    cause.with_message(format!(
         "{}:{action}: {code}: {}",
         service.0,
         message.split(" Encoded authorization").next().unwrap_or_default()

@@ -5,8 +5,8 @@
 //! fetches a URL that it found in a proof. Tokens of a managed identity are not used, because nodes have none.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use control::cloud::model::Cause;
-use control::json::text;
+use control::cloud::model::CloudErrorKind;
+use control::object::json::text;
 use ring::signature::{RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey};
 use rustls::RootCertStore;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -16,22 +16,22 @@ use x509_parser::asn1_rs::{Any, FromDer as _};
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::oid_registry::OID_PKIX_ACCESS_DESCRIPTOR_CA_ISSUERS;
 
-use super::Azure;
+use super::AzureProvider;
 use super::machines::{MACHINES, pool_of};
 use crate::Result;
-use crate::agent::{Metadata, node_name};
-use crate::calls::{self, unavailable};
+use crate::agent::{MetadataClient, node_name};
+use crate::api_client::{self, unavailable};
 use crate::identity::{
-    BAD_SIGNATURE, CLOCK_SKEW_S, EXPIRED, InstanceIdentity, MALFORMED, NOT_A_MEMBER, OTHER_CHALLENGE, VerifiedInstance,
-    VerifyError, is_path_segment,
+    BAD_SIGNATURE, EXPIRED, InstanceIdentity, MALFORMED, MAX_CLOCK_SKEW_SECONDS, NOT_A_MEMBER, OTHER_CHALLENGE,
+    VerifiedInstance, VerifyIdentityError, is_path_segment,
 };
 
 const SIGNER_DOMAIN: &str = "metadata.azure.com";
-const INTERMEDIATES_MAX: usize = 4;
+const MAX_INTERMEDIATES: usize = 4;
 const DOWNLOAD_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 #[derive(Serialize, Deserialize)]
-struct Proof {
+struct AzureIdentityProof {
     /// The attested document, in base64.
     document: String,
     /// DER certificates, in base64.
@@ -41,18 +41,18 @@ struct Proof {
 }
 
 /// One element of a DER sequence or set.
-struct Element<'a> {
-    /// With its tag and length.
+struct DerElement<'a> {
+    /// The complete DER encoding of the element, including its tag and length.
     encoded: &'a [u8],
     content: &'a [u8],
 }
 
 /// Splits the content of a sequence or set, without descending into the elements.
-fn elements(mut der: &[u8]) -> Option<Vec<Element<'_>>> {
+fn elements(mut der: &[u8]) -> Option<Vec<DerElement<'_>>> {
     let mut all = Vec::new();
     while !der.is_empty() {
         let (rest, any) = Any::from_der(der).ok()?;
-        all.push(Element { encoded: &der[..der.len() - rest.len()], content: any.data });
+        all.push(DerElement { encoded: &der[..der.len() - rest.len()], content: any.data });
         der = rest;
     }
     Some(all)
@@ -65,13 +65,13 @@ fn descend<'a>(der: &'a [u8], path: &[usize]) -> Option<&'a [u8]> {
 
 /// The parts of PKCS #7 signed data (RFC 2315, section 9) as Azure makes it: one signer, whose certificate comes first,
 /// and no signed attributes. With anything else the signature does not verify.
-struct SignedData<'a> {
+struct Pkcs7SignedData<'a> {
     content: &'a [u8],
     certificate: &'a [u8],
     signature: &'a [u8],
 }
 
-impl<'a> SignedData<'a> {
+impl<'a> Pkcs7SignedData<'a> {
     fn parse(der: &'a [u8]) -> Option<Self> {
         let fields = elements(descend(der, &[0, 1, 0])?)?;
         let [_version, _algorithms, content, certificates, .., signers] = fields.as_slice() else { return None };
@@ -120,14 +120,16 @@ fn parse_time(time: &str) -> Option<i64> {
     jiff::Timestamp::strptime("%m/%d/%y %H:%M:%S %z", time).ok().map(jiff::Timestamp::as_second)
 }
 
-impl Azure {
+impl AzureProvider {
     /// Returns the root certificates of this machine.
     async fn roots(&self) -> Result<&RootCertStore> {
         let load = || {
             let (found, mut roots) = (rustls_native_certs::load_native_certs(), RootCertStore::empty());
             roots.add_parsable_certificates(found.certs);
             if roots.is_empty() {
-                return Err(Cause::Unavailable.because(format!("found no root certificates: {:?}", found.errors)));
+                return Err(
+                    CloudErrorKind::Unavailable.with_message(format!("found no root certificates: {:?}", found.errors))
+                );
             }
             Ok(roots)
         };
@@ -136,13 +138,14 @@ impl Azure {
 
     /// Downloads the issuers of `certificate` until they lead to a root of this machine.
     async fn download_intermediates(&self, certificate: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
-        let builder = calls::with_proxy_from_env(reqwest::Client::builder().timeout(DOWNLOAD_TIMEOUT));
-        let (client, roots) = (calls::client(builder, None).await?, self.roots().await?);
+        let builder = api_client::with_proxy_from_env(reqwest::Client::builder().timeout(DOWNLOAD_TIMEOUT));
+        let (client, roots) = (api_client::client(builder, None).await?, self.roots().await?);
         let mut chain: Vec<CertificateDer<'static>> = Vec::new();
         while !is_trusted(certificate, &chain, roots) {
             let url = issuer_url(chain.last().map_or(certificate, |issuer| &issuer[..]));
-            let Some(url) = url.filter(|_| chain.len() < INTERMEDIATES_MAX) else {
-                return Err(Cause::Invalid.because("this machine does not trust the signer of its attested document"));
+            let Some(url) = url.filter(|_| chain.len() < MAX_INTERMEDIATES) else {
+                return Err(CloudErrorKind::Invalid
+                    .with_message("this machine does not trust the signer of its attested document"));
             };
             let response = client.get(url).send().await.and_then(reqwest::Response::error_for_status);
             chain.push(response.map_err(unavailable)?.bytes().await.map_err(unavailable)?.to_vec().into());
@@ -152,15 +155,15 @@ impl Azure {
 }
 
 #[async_trait::async_trait]
-impl InstanceIdentity for Azure {
-    async fn prove(&self, metadata: &Metadata, challenge: &str) -> Result<String> {
+impl InstanceIdentity for AzureProvider {
+    async fn prove(&self, metadata: &MetadataClient, challenge: &str) -> Result<String> {
         let path = format!("metadata/attested/document?api-version=2021-02-01&nonce={challenge}");
         let response: Value = serde_json::from_str(&metadata.get(&path).await?).map_err(unavailable)?;
         let der = BASE64_STANDARD.decode(text(&response, "signature")).map_err(unavailable)?;
-        let signed =
-            SignedData::parse(&der).ok_or_else(|| Cause::Invalid.because("the attested document is malformed"))?;
+        let signed = Pkcs7SignedData::parse(&der)
+            .ok_or_else(|| CloudErrorKind::Invalid.with_message("the attested document is malformed"))?;
         let intermediates = self.download_intermediates(signed.certificate).await?;
-        let proof = Proof {
+        let proof = AzureIdentityProof {
             document: BASE64_STANDARD.encode(&der),
             intermediates: intermediates.iter().map(|der| BASE64_STANDARD.encode(der)).collect(),
             vm_name: metadata.instance_name().await?,
@@ -168,15 +171,16 @@ impl InstanceIdentity for Azure {
         serde_json::to_string(&proof).map_err(unavailable)
     }
 
-    async fn verify(&self, proof: &str, challenge: &str) -> std::result::Result<VerifiedInstance, VerifyError> {
-        let Proof { document, intermediates, vm_name } = serde_json::from_str(proof).map_err(|_| MALFORMED)?;
-        if intermediates.len() > INTERMEDIATES_MAX || !is_path_segment(&vm_name) {
+    async fn verify(&self, proof: &str, challenge: &str) -> std::result::Result<VerifiedInstance, VerifyIdentityError> {
+        let AzureIdentityProof { document, intermediates, vm_name } =
+            serde_json::from_str(proof).map_err(|_| MALFORMED)?;
+        if intermediates.len() > MAX_INTERMEDIATES || !is_path_segment(&vm_name) {
             return Err(MALFORMED);
         }
         let intermediates = intermediates.iter().map(|one| BASE64_STANDARD.decode(one).map(CertificateDer::from));
         let intermediates = intermediates.collect::<std::result::Result<Vec<_>, _>>().map_err(|_| MALFORMED)?;
         let der = BASE64_STANDARD.decode(document).map_err(|_| MALFORMED)?;
-        let signed = SignedData::parse(&der).ok_or(MALFORMED)?;
+        let signed = Pkcs7SignedData::parse(&der).ok_or(MALFORMED)?;
         let roots = self.roots().await?;
         if !is_trusted(signed.certificate, &intermediates, roots) || !signed.is_signed_by_metadata_service() {
             return Err(BAD_SIGNATURE);
@@ -185,7 +189,9 @@ impl InstanceIdentity for Azure {
         if claims["nonce"] != challenge {
             return Err(OTHER_CHALLENGE);
         }
-        if parse_time(text(&claims, "timeStamp.expiresOn")).ok_or(MALFORMED)? < rpc::pki::unix_now() - CLOCK_SKEW_S {
+        if parse_time(text(&claims, "timeStamp.expiresOn")).ok_or(MALFORMED)?
+            < rpc::pki::unix_now() - MAX_CLOCK_SKEW_SECONDS
+        {
             return Err(EXPIRED);
         }
         let id = text(&claims, "vmId").to_lowercase();
@@ -193,7 +199,7 @@ impl InstanceIdentity for Azure {
             return Err(NOT_A_MEMBER);
         }
         let is_member = |machine: &Value| {
-            self.is_ours(machine)
+            self.is_owned(machine)
                 && text(machine, "properties.vmId").eq_ignore_ascii_case(&id)
                 && text(machine, "properties.provisioningState") != "Deleting"
         };

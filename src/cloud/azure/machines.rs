@@ -1,27 +1,28 @@
-//! Virtual machines, and pools as flexible scale sets, whose members are machines like any other. A machine's interface, address
-//! and own disk come and go with it.
+//! Azure virtual machines, and pools as flexible scale sets, whose members are ordinary VMs. A VM's network interface,
+//! address and boot disk are created and deleted with it.
 
 use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use control::cloud::model::{Cause, Instance, Machine, Made, Pool};
-use control::json::{count, items, text};
+use control::cloud::model::{CloudErrorKind, CloudInstance, CloudMachineSpec, CloudResourceOutputs, InstancePool};
+use control::object::json::{count, items, text};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
 
 use super::rest::has_failed;
-use super::{Azure, zones};
-use crate::{Result, last};
+use super::{AzureProvider, zones};
+use crate::{Result, last_segment};
 
 pub(super) const MACHINES: &str = "Compute/virtualMachines";
 const ADMIN: &str = "hactl";
 
-/// Azure makes no machine without a key. The private half of this one is forgotten at once; the user's comes with the user data.
-fn nobodys_key() -> Result<String> {
+/// Generates an SSH public key and discards its private key, because Azure requires a key for every VM. The user's key
+/// is installed through user data.
+fn throwaway_ssh_key() -> Result<String> {
     let made = Ed25519KeyPair::generate_pkcs8(&ring::rand::SystemRandom::new())
         .ok()
         .and_then(|key| Ed25519KeyPair::from_pkcs8(key.as_ref()).ok());
-    let pair = made.ok_or_else(|| Cause::Unavailable.because("the system yields no randomness"))?;
+    let pair = made.ok_or_else(|| CloudErrorKind::Unavailable.with_message("failed to generate a random SSH key"))?;
     Ok(format!(
         "ssh-ed25519 {}",
         BASE64_STANDARD.encode([b"\0\0\0\x0bssh-ed25519\0\0\0\x20", pair.public_key().as_ref()].concat())
@@ -30,16 +31,17 @@ fn nobodys_key() -> Result<String> {
 
 /// Returns the name of a machine's scale set; it is empty for a master.
 pub(super) fn pool_of(machine: &Value) -> String {
-    last(text(machine, "properties.virtualMachineScaleSet.id")).to_lowercase()
+    last_segment(text(machine, "properties.virtualMachineScaleSet.id")).to_lowercase()
 }
 
-impl Azure {
-    /// Whether a machine runs Azure says only of one at a time: so only of the doubted.
-    pub(super) async fn list_instances(&self, doubted: &[String]) -> Result<Vec<Instance>> {
+impl AzureProvider {
+    /// Lists the cluster's VMs. Azure reports the power state for only one VM per request, so it is read only for the
+    /// given IDs.
+    pub(super) async fn list_instances(&self, doubted: &[String]) -> Result<Vec<CloudInstance>> {
         let mut machines = self.list(&self.id(MACHINES, "")).await?;
-        machines.retain(|one| self.is_ours(one) && doubted.iter().all(|id| one["name"] != last(id)));
+        machines.retain(|one| self.is_owned(one) && doubted.iter().all(|id| one["name"] != last_segment(id)));
         for id in doubted {
-            machines.extend(self.get(&format!("{}?$expand=instanceView", self.id(MACHINES, last(id)))).await?);
+            machines.extend(self.get(&format!("{}?$expand=instanceView", self.id(MACHINES, last_segment(id)))).await?);
         }
         let by = |path, all: Vec<Value>| {
             BTreeMap::from_iter(all.into_iter().map(|one| (text(&one, path).to_lowercase(), one)))
@@ -56,7 +58,7 @@ impl Azure {
                 .iter()
                 .find_map(|one| text(one, "code").strip_prefix("PowerState/"));
             let stopped = matches!(power, Some("stopped" | "deallocated"));
-            Instance {
+            CloudInstance {
                 id: format!("azure://{}", self.id(MACHINES, text(machine, "name"))),
                 name: crate::agent::node_name(text(machine, "name")),
                 pool: pool_of(machine),
@@ -73,8 +75,8 @@ impl Azure {
         Ok(machines.iter().map(instance).collect())
     }
 
-    /// What a machine and the model of a scale set share; `naming` is the field for the host name.
-    fn profile(&self, name: &str, naming: &str, machine: &Machine) -> Result<Value> {
+    /// Returns the properties common to a VM and a scale set's VM profile. `naming` is the field for the host name.
+    fn profile(&self, name: &str, naming: &str, machine: &CloudMachineSpec) -> Result<Value> {
         let image = if machine.image.is_empty() { "Debian:debian-12:12-gen2:latest" } else { &machine.image };
         let image = match Vec::from_iter(image.split(':'))[..] {
             [publisher, offer, sku, version] => {
@@ -83,7 +85,7 @@ impl Azure {
             _ => json!({"id": image}),
         };
         let disk = json!({"createOption": "FromImage", "deleteOption": "Delete", "diskSizeGB": machine.disk_gib, "managedDisk": {"storageAccountType": "Premium_LRS"}});
-        let key = json!({"path": format!("/home/{ADMIN}/.ssh/authorized_keys"), "keyData": nobodys_key()?});
+        let key = json!({"path": format!("/home/{ADMIN}/.ssh/authorized_keys"), "keyData": throwaway_ssh_key()?});
         let public = json!({"name": name, "sku": {"name": "Standard"}, "properties": {"deleteOption": "Delete"}});
         let address = json!({"name": "primary", "properties": {"primary": true, "subnet": self.subnet(), "publicIPAddressConfiguration": public}});
         let interface = json!({"primary": true, "deleteOption": "Delete", "enableIPForwarding": true, "ipConfigurations": [address]});
@@ -104,26 +106,26 @@ impl Azure {
         }))
     }
 
-    pub(super) async fn ensure_machine(&self, name: &str, machine: &Machine) -> Result<Made> {
+    pub(super) async fn ensure_machine(&self, name: &str, machine: &CloudMachineSpec) -> Result<CloudResourceOutputs> {
         let (id, mut properties) = (self.id(MACHINES, name), self.profile(name, "computerName", machine)?);
         properties["hardwareProfile"] = json!({"vmSize": machine.machine_type});
-        let identity = json!({"type": "UserAssigned", "userAssignedIdentities": {self.the("ManagedIdentity/userAssignedIdentities"): {}}});
+        let identity = json!({"type": "UserAssigned", "userAssignedIdentities": {self.singleton_id("ManagedIdentity/userAssignedIdentities"): {}}});
         if has_failed(
             &self
-                .find_or_make(
+                .find_or_create(
                     &id,
                     json!({"zones": zones(&machine.zone), "identity": identity, "properties": properties}),
                 )
                 .await?,
         ) {
-            self.change("POST", &format!("{id}/reapply"), Value::Null).await?;
+            self.send_and_wait("POST", &format!("{id}/reapply"), Value::Null).await?;
         }
-        Ok(Made { id: format!("azure://{id}"), ..Made::default() })
+        Ok(CloudResourceOutputs { id: format!("azure://{id}"), ..CloudResourceOutputs::default() })
     }
 
-    /// The capacity falls by itself with each machine that is deleted.
-    pub(super) async fn ensure_pool(&self, name: &str, pool: &Pool) -> Result<()> {
-        for id in &pool.doomed {
+    /// Ensures a scale set. Azure lowers its capacity automatically for each VM that is deleted.
+    pub(super) async fn ensure_pool(&self, name: &str, pool: &InstancePool) -> Result<()> {
+        for id in &pool.to_terminate {
             self.delete(id).await?;
         }
         let (id, sku) = (
@@ -134,10 +136,10 @@ impl Azure {
         let properties =
             json!({"orchestrationMode": "Flexible", "platformFaultDomainCount": 1, "virtualMachineProfile": profile});
         let set = self
-            .find_or_make(&id, json!({"sku": sku, "zones": zones(&pool.machine.zone), "properties": properties}))
+            .find_or_create(&id, json!({"sku": sku, "zones": zones(&pool.machine.zone), "properties": properties}))
             .await?;
         if count(&set, "sku.capacity") < pool.size.into() {
-            self.change("PATCH", &id, json!({"sku": sku})).await
+            self.send_and_wait("PATCH", &id, json!({"sku": sku})).await
         } else {
             Ok(())
         }

@@ -1,141 +1,155 @@
-//! Microsoft Azure: all in one resource group, named as the cluster. Here the network, routes and managed disks.
+//! Cloud provider for Microsoft Azure. All resources are in one resource group that has the cluster's name. This file
+//! handles the network, routes and managed disks.
 
-mod balancers;
 mod identity;
+mod load_balancers;
 mod machines;
 mod rest;
 
 use std::sync::Arc;
 
-use control::cloud::Settings;
-use control::cloud::model::{Cause, Disk, Instance, Inventory, Made, Network, Resource, Shape};
-use control::json::{count, items, text};
+use control::cloud::CloudSettings;
+use control::cloud::model::{
+    CloudDisk, CloudErrorKind, CloudInstance, CloudInventory, CloudNetwork, CloudResource, CloudResourceOutputs,
+    MachineTypeInfo,
+};
+use control::object::json::{count, items, text};
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, OnceCell};
 
-use crate::{Calls, Provider, Result, found, last, lost_disk, own};
+use crate::{
+    CloudApiClient, CloudProvider, Result, disk_deleted_error, ignore_not_found, ignore_not_owned, last_segment,
+};
 
-/// The built-in role.
+/// ID of Azure's built-in Contributor role.
 const CONTRIBUTOR: &str = "b24988ac-6180-42a0-ab88-20f7382dd24c";
-/// What we make; who uses another comes before it.
+/// The Azure resource types that the provider creates, in deletion order: each type precedes the types that it uses.
 #[rustfmt::skip]
 const KINDS: &[&str] = &[
     "virtualMachines", "virtualMachineScaleSets", "loadBalancers", "networkInterfaces", "publicIPAddresses", "disks",
     "virtualNetworks", "networkSecurityGroups", "routeTables", "userAssignedIdentities",
 ];
-/// Tells the disks of claims from those of machines, which inherit their other tags.
+/// Tag that distinguishes PersistentVolume disks from boot disks, which inherit all other tags from their VM.
 const CLAIM_TAG: &str = "hactl-claim";
 
-pub struct Azure {
-    settings: Settings,
-    calls: Arc<Calls>,
+/// The cloud provider for Microsoft Azure.
+pub struct AzureProvider {
+    settings: CloudSettings,
+    calls: Arc<CloudApiClient>,
     token: Mutex<Option<azure_core::credentials::AccessToken>>,
-    /// While what several effects share is changed: the load balancers, the firewall, the route table.
-    networking: Mutex<()>,
-    /// A machine takes one disk at a time.
-    attaching: Mutex<()>,
+    /// Held while modifying resources that several effects share: load balancers, the network security group and the
+    /// route table.
+    network_lock: Mutex<()>,
+    /// Held while attaching a disk, because a VM can attach only one disk at a time.
+    attach_lock: Mutex<()>,
     /// The root certificates against which attested documents are verified.
     roots: OnceCell<rustls::RootCertStore>,
 }
 
-/// Kubernetes calls zone `1` of a region `westeurope-1`.
+/// Converts a Kubernetes zone name such as `westeurope-1` to Azure's zone list, `["1"]`.
 fn zones(zone: &str) -> Value {
     json!([zone.rsplit('-').next()])
 }
 
-impl Azure {
-    pub fn new(settings: &Settings, calls: Arc<Calls>) -> Self {
+impl AzureProvider {
+    /// Creates the Azure provider from the settings, without making any request.
+    pub fn new(settings: &CloudSettings, calls: Arc<CloudApiClient>) -> Self {
         let (token, networking, attaching, roots) = Default::default();
-        Self { settings: settings.clone(), calls, token, networking, attaching, roots }
+        Self { settings: settings.clone(), calls, token, network_lock: networking, attach_lock: attaching, roots }
     }
 
-    fn group(&self) -> String {
+    fn resource_group_id(&self) -> String {
         format!("/subscriptions/{}/resourceGroups/{}", self.settings.project, self.settings.cluster)
     }
 
-    /// Of `Compute/disks`, for example.
+    /// Returns the ID of a resource in the cluster's resource group. `kind` is a type such as `Compute/disks`.
     fn id(&self, kind: &str, name: &str) -> String {
-        format!("{}/providers/Microsoft.{kind}/{name}", self.group()).trim_end_matches('/').into()
+        format!("{}/providers/Microsoft.{kind}/{name}", self.resource_group_id()).trim_end_matches('/').into()
     }
 
-    /// Of a kind of which the cluster has one.
-    fn the(&self, kind: &str) -> String {
+    /// Returns the ID of the cluster's only resource of this type.
+    fn singleton_id(&self, kind: &str) -> String {
         self.id(kind, &self.settings.cluster)
     }
 
     fn subnet(&self) -> Value {
-        json!({"id": format!("{}/subnets/machines", self.the("Network/virtualNetworks"))})
+        json!({"id": format!("{}/subnets/machines", self.singleton_id("Network/virtualNetworks"))})
     }
 
-    async fn ensure_network(&self, name: &str, network: &Network) -> Result<()> {
-        self.find_or_make(&self.group(), json!({})).await?;
-        let identity = self.find_or_make(&self.the("ManagedIdentity/userAssignedIdentities"), json!({})).await?;
+    async fn ensure_network(&self, name: &str, network: &CloudNetwork) -> Result<()> {
+        self.find_or_create(&self.resource_group_id(), json!({})).await?;
+        let identity =
+            self.find_or_create(&self.singleton_id("ManagedIdentity/userAssignedIdentities"), json!({})).await?;
         let principal = text(&identity, "properties.principalId");
         let role = format!(
             "/subscriptions/{}/providers/Microsoft.Authorization/roleDefinitions/{CONTRIBUTOR}",
             self.settings.project
         );
         let rights = json!({"properties": {"roleDefinitionId": role, "principalId": principal, "principalType": "ServicePrincipal"}});
-        self.keep_part(&self.id("Authorization/roleAssignments", principal), rights).await?;
-        let firewall = self.find_or_make(&self.the("Network/networkSecurityGroups"), json!({})).await?;
-        let routes = self.find_or_make(&self.the("Network/routeTables"), json!({})).await?;
+        self.ensure_child(&self.id("Authorization/roleAssignments", principal), rights).await?;
+        let firewall = self.find_or_create(&self.singleton_id("Network/networkSecurityGroups"), json!({})).await?;
+        let routes = self.find_or_create(&self.singleton_id("Network/routeTables"), json!({})).await?;
         let subnet = json!({"addressPrefix": network.cidr, "networkSecurityGroup": {"id": firewall["id"]}, "routeTable": {"id": routes["id"]}});
         let whole = json!({"addressSpace": {"addressPrefixes": [network.cidr]}, "subnets": [{"name": "machines", "properties": subnet}]});
-        self.find_or_make(&self.the("Network/virtualNetworks"), json!({"properties": whole})).await?;
+        self.find_or_create(&self.singleton_id("Network/virtualNetworks"), json!({"properties": whole})).await?;
         let name = format!("{name}-ssh");
-        let ssh = (!network.ssh_from.is_empty()).then(|| balancers::allow(&name, &network.ssh_from, ("*", "TCP", 22)));
+        let ssh = (!network.ssh_from.is_empty())
+            .then(|| load_balancers::allow_rule(&name, &network.ssh_from, ("*", "TCP", 22)));
         self.set_firewall(&name, Vec::from_iter(ssh)).await
     }
 
-    /// `None` removes it.
+    /// Creates or updates a route, or deletes it if `properties` is `None`.
     async fn set_route(&self, name: &str, properties: Option<Value>) -> Result<()> {
-        let _one = self.networking.lock().await;
-        let id = format!("{}/routes/{name}", self.the("Network/routeTables"));
+        let _one = self.network_lock.lock().await;
+        let id = format!("{}/routes/{name}", self.singleton_id("Network/routeTables"));
         match properties {
-            Some(properties) => self.keep_part(&id, json!({"properties": properties})).await,
-            None => found(self.change("DELETE", &id, Value::Null).await).map(drop),
+            Some(properties) => self.ensure_child(&id, json!({"properties": properties})).await,
+            None => ignore_not_found(self.send_and_wait("DELETE", &id, Value::Null).await).map(drop),
         }
     }
 
-    async fn ensure_disk(&self, name: &str, wanted: &Disk) -> Result<Made> {
+    async fn ensure_disk(&self, name: &str, desired: &CloudDisk) -> Result<CloudResourceOutputs> {
         let id = self.id("Compute/disks", name);
-        let disk = if wanted.id.is_empty() {
-            let sku = if wanted.disk_type.is_empty() { "StandardSSD_LRS" } else { &wanted.disk_type };
-            let properties = json!({"creationData": {"createOption": "Empty"}, "diskSizeGB": wanted.gib});
-            let zones = (!sku.ends_with("ZRS")).then(|| zones(&wanted.zone));
-            self.find_or_make(
+        let disk = if desired.id.is_empty() {
+            let sku = if desired.disk_type.is_empty() { "StandardSSD_LRS" } else { &desired.disk_type };
+            let properties = json!({"creationData": {"createOption": "Empty"}, "diskSizeGB": desired.gib});
+            let zones = (!sku.ends_with("ZRS")).then(|| zones(&desired.zone));
+            self.find_or_create(
                 &id,
                 json!({"sku": {"name": sku}, "zones": zones, "tags": {CLAIM_TAG: "true"}, "properties": properties}),
             )
             .await?
         } else {
-            self.find(&id).await?.ok_or_else(|| lost_disk(&id))?
+            self.find(&id).await?.ok_or_else(|| disk_deleted_error(&id))?
         };
-        self.detach(&disk, last(&wanted.instance), wanted.force).await?;
-        let devices = if wanted.instance.is_empty() { Vec::new() } else { self.attach(&id, &wanted.instance).await? };
-        if count(&disk, "properties.diskSizeGB") < wanted.gib.into() {
-            self.change("PATCH", &id, json!({"properties": {"diskSizeGB": wanted.gib}})).await?;
+        self.detach(&disk, last_segment(&desired.instance), desired.force).await?;
+        let devices =
+            if desired.instance.is_empty() { Vec::new() } else { self.attach(&id, &desired.instance).await? };
+        if count(&disk, "properties.diskSizeGB") < desired.gib.into() {
+            self.send_and_wait("PATCH", &id, json!({"properties": {"diskSizeGB": desired.gib}})).await?;
         }
-        Ok(Made { id, devices, ..Made::default() })
+        Ok(CloudResourceOutputs { id, devices, ..CloudResourceOutputs::default() })
     }
 
-    /// Returns its devices.
+    /// Attaches a disk to a VM and returns its possible device paths.
     async fn attach(&self, disk: &str, instance: &str) -> Result<Vec<String>> {
-        let _one = self.attaching.lock().await;
-        let machine =
-            self.find(instance).await?.ok_or_else(|| Cause::Pending.because(format!("{instance} is gone")))?;
+        let _one = self.attach_lock.lock().await;
+        let machine = self
+            .find(instance)
+            .await?
+            .ok_or_else(|| CloudErrorKind::Pending.with_message(format!("{instance} is gone")))?;
         let taken = items(&machine, "properties.storageProfile.dataDisks");
         let lun = match taken.iter().find(|one| text(one, "managedDisk.id").eq_ignore_ascii_case(disk)) {
-            // It stands there also when attaching it has failed.
+            // Azure lists the disk on the VM even if attaching it failed.
             Some(attached) if rest::has_failed(&machine) => self
-                .change("POST", &format!("{instance}/reapply"), Value::Null)
+                .send_and_wait("POST", &format!("{instance}/reapply"), Value::Null)
                 .await
                 .map(|()| count(attached, "lun"))?,
             Some(attached) => count(attached, "lun"),
             None => {
                 let lun = (0..).find(|lun| taken.iter().all(|one| count(one, "lun") != *lun)).unwrap_or_default();
                 let attached = json!({"diskId": disk, "lun": lun, "deleteOption": "Detach"});
-                self.change(
+                self.send_and_wait(
                     "POST",
                     &format!("{instance}/attachDetachDataDisks"),
                     json!({"dataDisksToAttach": [attached]}),
@@ -147,28 +161,33 @@ impl Azure {
         Ok(vec![format!("/dev/disk/azure/scsi1/lun{lun}"), format!("/dev/disk/azure/data/by-lun/{lun}")])
     }
 
-    /// From any machine but that of this name.
-    async fn detach(&self, disk: &Value, but: &str, force: bool) -> Result<()> {
-        let Some(holder) = disk["managedBy"].as_str().filter(|holder| !last(holder).eq_ignore_ascii_case(but)) else {
+    /// Detaches a disk from its VM, unless that VM is named `except`.
+    async fn detach(&self, disk: &Value, except: &str, force: bool) -> Result<()> {
+        let Some(holder) =
+            disk["managedBy"].as_str().filter(|holder| !last_segment(holder).eq_ignore_ascii_case(except))
+        else {
             return Ok(());
         };
         let detached = json!({"diskId": disk["id"], "detachOption": force.then_some("ForceDetach")});
-        self.change("POST", &format!("{holder}/attachDetachDataDisks"), json!({"dataDisksToDetach": [detached]})).await
+        self.send_and_wait("POST", &format!("{holder}/attachDetachDataDisks"), json!({"dataDisksToDetach": [detached]}))
+            .await
     }
 
-    /// Of the resource group: ours, and whether others have put something there. Then it stays.
-    async fn contents(&self) -> Result<(Vec<Value>, bool)> {
-        let all = self.list(&format!("{}/resources", self.group())).await?;
-        let (ours, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| self.is_ours(one));
+    /// Lists the cluster's resources in the resource group, and tells whether the group contains others. A group that
+    /// does is not deleted.
+    async fn list_resource_group(&self) -> Result<(Vec<Value>, bool)> {
+        let all = self.list(&format!("{}/resources", self.resource_group_id())).await?;
+        let (ours, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| self.is_owned(one));
         Ok((ours, !others.is_empty()))
     }
 
     async fn remove_everything(&self) -> Result<()> {
-        let (ours, _) = self.contents().await?;
+        let (ours, _) = self.list_resource_group().await?;
         for kind in KINDS {
-            let mut ids =
-                Vec::from_iter(ours.iter().filter(|one| last(text(one, "type")) == *kind).map(|one| text(one, "id")));
-            ids.sort_by_key(|id| last(id).contains('_'));
+            let mut ids = Vec::from_iter(
+                ours.iter().filter(|one| last_segment(text(one, "type")) == *kind).map(|one| text(one, "id")),
+            );
+            ids.sort_by_key(|id| last_segment(id).contains('_'));
             for some in ids.chunks(32) {
                 futures::future::join_all(Vec::from_iter(some.iter().map(|id| self.delete(id))))
                     .await
@@ -176,18 +195,18 @@ impl Azure {
                     .collect::<Result<()>>()?;
             }
         }
-        if self.contents().await?.1 { Ok(()) } else { self.delete(&self.group()).await }
+        if self.list_resource_group().await?.1 { Ok(()) } else { self.delete(&self.resource_group_id()).await }
     }
 }
 
 #[async_trait::async_trait]
-impl Provider for Azure {
-    async fn instances(&self, doubted: &[String]) -> Result<Vec<Instance>> {
+impl CloudProvider for AzureProvider {
+    async fn instances(&self, doubted: &[String]) -> Result<Vec<CloudInstance>> {
         self.list_instances(doubted).await
     }
 
-    async fn shape(&self, machine_type: &str) -> Result<Shape> {
-        let Settings { project, region, .. } = &self.settings;
+    async fn shape(&self, machine_type: &str) -> Result<MachineTypeInfo> {
+        let CloudSettings { project, region, .. } = &self.settings;
         let skus = self
             .list(&format!(
                 "/subscriptions/{project}/providers/Microsoft.Compute/skus?$filter=location%20eq%20%27{region}%27"
@@ -203,57 +222,59 @@ impl Provider for Azure {
                 .any(|one| one["type"] == "Location" || items(one, "restrictionInfo.zones").contains(zone))
         };
         let open = items(&sku["locationInfo"][0], "zones").iter().filter(|zone| !is_closed(zone));
-        let said = |name| {
+        let capability = |name| {
             items(&sku, "capabilities")
                 .iter()
                 .find(|one| text(one, "name") == name)
                 .map_or("", |one| text(one, "value"))
         };
-        let shape = Shape {
-            cores: said("vCPUs").parse().unwrap_or(0),
-            memory_mib: (said("MemoryGB").parse().unwrap_or(0.0) * 1024.0) as u32,
-            arm: said("CpuArchitectureType") == "Arm64",
-            disks: said("MaxDataDiskCount").parse().unwrap_or(0),
+        let shape = MachineTypeInfo {
+            cores: capability("vCPUs").parse().unwrap_or(0),
+            memory_mib: (capability("MemoryGB").parse().unwrap_or(0.0) * 1024.0) as u32,
+            arm: capability("CpuArchitectureType") == "Arm64",
+            disks: capability("MaxDataDiskCount").parse().unwrap_or(0),
             zones: open.filter_map(|zone| Some(format!("{region}-{}", zone.as_str()?))).collect(),
         };
-        if shape.zones.is_empty() { Err(crate::unknown_type(machine_type, region)) } else { Ok(shape) }
+        if shape.zones.is_empty() { Err(crate::unknown_machine_type_error(machine_type, region)) } else { Ok(shape) }
     }
 
-    async fn ensure(&self, name: &str, resource: &Resource) -> Result<Made> {
+    async fn ensure(&self, name: &str, resource: &CloudResource) -> Result<CloudResourceOutputs> {
         match resource {
-            Resource::Balancer(balancer) => return self.ensure_balancer(name, balancer).await,
-            Resource::Machine(machine) => return self.ensure_machine(name, machine).await,
-            Resource::Disk(disk) => return self.ensure_disk(name, disk).await,
-            Resource::Route(route) => {
-                let wanted = json!({"addressPrefix": route.cidr, "nextHopType": "VirtualAppliance", "nextHopIpAddress": route.target.address});
-                self.set_route(name, Some(wanted)).await?;
+            CloudResource::Balancer(balancer) => return self.ensure_balancer(name, balancer).await,
+            CloudResource::Machine(machine) => return self.ensure_machine(name, machine).await,
+            CloudResource::Disk(disk) => return self.ensure_disk(name, disk).await,
+            CloudResource::Route(route) => {
+                let desired = json!({"addressPrefix": route.cidr, "nextHopType": "VirtualAppliance", "nextHopIpAddress": route.target.address});
+                self.set_route(name, Some(desired)).await?;
             }
-            Resource::Network(network) => self.ensure_network(name, network).await?,
-            Resource::Pool(pool) => self.ensure_pool(name, pool).await?,
+            CloudResource::Network(network) => self.ensure_network(name, network).await?,
+            CloudResource::Pool(pool) => self.ensure_pool(name, pool).await?,
         }
-        Ok(Made::default())
+        Ok(CloudResourceOutputs::default())
     }
 
-    async fn remove(&self, name: &str, resource: &Resource) -> Result<()> {
+    async fn remove(&self, name: &str, resource: &CloudResource) -> Result<()> {
         match resource {
-            Resource::Network(_) => self.remove_everything().await,
-            Resource::Machine(_) => self.delete(&self.id("Compute/virtualMachines", name)).await,
-            Resource::Pool(_) => self.delete(&self.id("Compute/virtualMachineScaleSets", name)).await,
-            Resource::Balancer(balancer) => self.remove_balancer(name, balancer).await,
-            Resource::Route(_) => self.set_route(name, None).await,
-            Resource::Disk(wanted) => {
-                let Some(disk) = own(self.find(&self.id("Compute/disks", name)).await)? else { return Ok(()) };
-                self.detach(&disk, "", wanted.force).await?;
+            CloudResource::Network(_) => self.remove_everything().await,
+            CloudResource::Machine(_) => self.delete(&self.id("Compute/virtualMachines", name)).await,
+            CloudResource::Pool(_) => self.delete(&self.id("Compute/virtualMachineScaleSets", name)).await,
+            CloudResource::Balancer(balancer) => self.remove_balancer(name, balancer).await,
+            CloudResource::Route(_) => self.set_route(name, None).await,
+            CloudResource::Disk(desired) => {
+                let Some(disk) = ignore_not_owned(self.find(&self.id("Compute/disks", name)).await)? else {
+                    return Ok(());
+                };
+                self.detach(&disk, "", desired.force).await?;
                 self.delete(text(&disk, "id")).await
             }
         }
     }
 
-    async fn inventory(&self) -> Result<Inventory> {
-        let (mut all, (ours, is_shared)) = (Inventory::new(), self.contents().await?);
-        let group = self.get(&self.group()).await?.filter(|group| self.is_ours(group) && !is_shared);
+    async fn inventory(&self) -> Result<CloudInventory> {
+        let (mut all, (ours, is_shared)) = (CloudInventory::new(), self.list_resource_group().await?);
+        let group = self.get(&self.resource_group_id()).await?.filter(|group| self.is_owned(group) && !is_shared);
         for one in ours.iter().chain(&group) {
-            let kind = if one["tags"][CLAIM_TAG].is_null() { last(text(one, "type")) } else { "disk" };
+            let kind = if one["tags"][CLAIM_TAG].is_null() { last_segment(text(one, "type")) } else { "disk" };
             all.entry(kind.into()).or_default().insert(text(one, "name").into());
         }
         Ok(all)

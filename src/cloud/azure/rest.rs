@@ -1,4 +1,5 @@
-//! Azure Resource Manager: every resource is put, read and deleted at its id, and a slow change names where its end is told.
+//! Client for Azure Resource Manager. Every resource is written, read and deleted at its ID, and a long-running
+//! operation returns a URL to poll.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,19 +10,22 @@ use azure_identity::{
     ClientSecretCredential, ClientSecretCredentialOptions, DeveloperToolsCredential, ManagedIdentityCredential,
     ManagedIdentityCredentialOptions, UserAssignedId, WorkloadIdentityCredential,
 };
-use control::cloud::model::{Cause, Problem};
-use control::json::{items, text};
+use control::cloud::model::{CloudError, CloudErrorKind};
+use control::object::json::{items, text};
 use serde_json::Value;
 
-use super::Azure;
-use crate::calls::{self, OPERATION_MAX, cause_of, sentence};
-use crate::{CLUSTER_TAG, Result, covers, found, last, not_ours, own, patiently};
+use super::AzureProvider;
+use crate::api_client::{self, OPERATION_TIMEOUT, classify_status, format_error_chain};
+use crate::{
+    CLUSTER_TAG, Result, ignore_not_found, ignore_not_owned, last_segment, matches_desired, not_owned_error,
+    retry_transient,
+};
 
-const PUBLIC: &str = "https://management.azure.com";
-const TOKEN_MAX: Duration = Duration::from_secs(20);
-const RENEW_BEFORE_S: i64 = 120;
+const PUBLIC_ENDPOINT: &str = "https://management.azure.com";
+const TOKEN_TIMEOUT: Duration = Duration::from_secs(20);
+const RENEW_BEFORE_SECONDS: i64 = 120;
 
-/// By a part of the path; the first that fits.
+/// Azure API versions by substring of the resource path. The first match wins.
 const VERSIONS: &[(&str, &str)] = &[
     ("Microsoft.Authorization", "2022-04-01"),
     ("Microsoft.ManagedIdentity", "2023-01-31"),
@@ -32,7 +36,7 @@ const VERSIONS: &[(&str, &str)] = &[
     ("", "2025-04-01"),
 ];
 
-fn problem(status: u16, error: &Value) -> Problem {
+fn parse_error(status: u16, error: &Value) -> CloudError {
     let (code, message) = (text(error, "code"), text(error, "message"));
     let has = |parts: &[&str]| parts.iter().any(|part| code.contains(part));
     let cause = match code {
@@ -40,11 +44,13 @@ fn problem(status: u16, error: &Value) -> Problem {
         | "ResourceNotFound"
         | "ResourceGroupNotFound"
         | "ParentResourceNotFound"
-        | "RoleAssignmentNotFound" => Cause::NotFound,
-        "SubscriptionNotFound" | "MissingSubscriptionRegistration" | "ScopeLocked" | "DnsRecordInUse" => Cause::Invalid,
-        _ if status == 429 => Cause::Throttled,
+        | "RoleAssignmentNotFound" => CloudErrorKind::NotFound,
+        "SubscriptionNotFound" | "MissingSubscriptionRegistration" | "ScopeLocked" | "DnsRecordInUse" => {
+            CloudErrorKind::Invalid
+        }
+        _ if status == 429 => CloudErrorKind::Throttled,
         _ if has(&["Quota", "LimitReached", "Allocation", "SkuNotAvailable"]) || message.contains("quota") => {
-            Cause::QuotaExceeded
+            CloudErrorKind::QuotaExceeded
         }
         _ if has(&[
             "InUse",
@@ -57,17 +63,18 @@ fn problem(status: u16, error: &Value) -> Problem {
             "Being",
         ]) =>
         {
-            Cause::Pending
+            CloudErrorKind::Pending
         }
-        "OperationNotAllowed" => Cause::Invalid,
-        _ if has(&["Internal"]) => Cause::Unavailable,
-        _ => cause_of(status),
+        "OperationNotAllowed" => CloudErrorKind::Invalid,
+        _ if has(&["Internal"]) => CloudErrorKind::Unavailable,
+        _ => classify_status(status),
     };
-    cause.because(if code.is_empty() { format!("Azure answers {status}") } else { format!("{code}: {message}") })
+    cause.with_message(if code.is_empty() { format!("Azure returned {status}") } else { format!("{code}: {message}") })
 }
 
-/// A client secret or a workload identity where the environment names one; else the login of `az`, then the machine's identity.
-fn sources(client: reqwest::Client) -> azure_core::Result<Vec<Arc<dyn TokenCredential>>> {
+/// Returns the Azure credential sources to try: a client secret or workload identity if the environment configures one,
+/// otherwise the `az` login and then the managed identity.
+fn credential_sources(client: reqwest::Client) -> azure_core::Result<Vec<Arc<dyn TokenCredential>>> {
     let client_options = ClientOptions { transport: Some(Transport::new(Arc::new(client))), ..Default::default() };
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let managed = Some(ManagedIdentityCredentialOptions {
@@ -99,31 +106,39 @@ fn sources(client: reqwest::Client) -> azure_core::Result<Vec<Arc<dyn TokenCrede
 async fn fetch_token() -> Result<AccessToken> {
     let mut failures = Vec::new();
     // The library's own client would send requests for the machine's identity to `HTTP_PROXY`.
-    let client = calls::client(calls::with_proxy_from_env(reqwest::Client::builder()), None).await?;
-    for source in sources(client).map_err(|error| Cause::Unauthenticated.because(sentence(&error)))? {
-        match tokio::time::timeout(TOKEN_MAX, source.get_token(&[&format!("{PUBLIC}/.default")], None)).await {
+    let client = api_client::client(api_client::with_proxy_from_env(reqwest::Client::builder()), None).await?;
+    for source in credential_sources(client)
+        .map_err(|error| CloudErrorKind::Unauthenticated.with_message(format_error_chain(&error)))?
+    {
+        match tokio::time::timeout(TOKEN_TIMEOUT, source.get_token(&[&format!("{PUBLIC_ENDPOINT}/.default")], None))
+            .await
+        {
             Ok(Ok(token)) => return Ok(token),
             Ok(Err(error)) => failures.push(error.to_string().replace('\n', " ")),
-            Err(_) => failures.push("no answer".into()),
+            Err(_) => failures.push("timed out".into()),
         }
     }
-    Err(Cause::Unauthenticated.because(format!("no credentials of Azure: {}", failures.join("; "))))
+    Err(CloudErrorKind::Unauthenticated
+        .with_message(format!("failed to load Azure credentials: {}", failures.join("; "))))
 }
 
-impl Azure {
+impl AzureProvider {
     async fn token(&self) -> Result<String> {
-        let mut kept = self.token.lock().await;
-        let token =
-            match kept.take().filter(|kept| kept.expires_on.unix_timestamp() > rpc::pki::unix_now() + RENEW_BEFORE_S) {
-                Some(token) => token,
-                None => fetch_token().await?,
-            };
-        Ok(kept.insert(token).token.secret().to_owned())
+        let mut cached = self.token.lock().await;
+        let token = match cached
+            .take()
+            .filter(|cached| cached.expires_on.unix_timestamp() > rpc::pki::unix_now() + RENEW_BEFORE_SECONDS)
+        {
+            Some(token) => token,
+            None => fetch_token().await?,
+        };
+        Ok(cached.insert(token).token.secret().to_owned())
     }
 
-    /// `id` may be a link that Azure gave: the token goes to our endpoint all the same. A body that was read is put only if unchanged.
+    /// Sends a request to Azure Resource Manager. `id` may be a URL from a response; the request and its token still go
+    /// to the configured endpoint. An `etag` in the body makes the write conditional.
     async fn call(&self, method: &str, id: &str, body: Value) -> Result<(http::HeaderMap, Value)> {
-        let endpoint = if self.settings.endpoint.is_empty() { PUBLIC } else { &self.settings.endpoint };
+        let endpoint = if self.settings.endpoint.is_empty() { PUBLIC_ENDPOINT } else { &self.settings.endpoint };
         let mut url = format!("{endpoint}/subscriptions/{}", id.split_once("/subscriptions/").unwrap_or_default().1);
         if let Some((_, version)) =
             VERSIONS.iter().find(|(part, _)| id.contains(part)).filter(|_| !id.contains("api-version="))
@@ -132,21 +147,21 @@ impl Azure {
         }
         let request = http::Request::builder().method(method).uri(url);
         let request = body["etag"].as_str().into_iter().fold(request, |request, etag| request.header("if-match", etag));
-        let answer = self
+        let response = self
             .calls
-            .send_json(request, &self.token().await?, body, |status, said| problem(status, &said["error"]))
+            .send_json(request, &self.token().await?, body, |status, payload| parse_error(status, &payload["error"]))
             .await;
-        if answer.as_ref().is_err_and(|problem| problem.cause == Cause::Unauthenticated) {
+        if response.as_ref().is_err_and(|error| error.cause == CloudErrorKind::Unauthenticated) {
             *self.token.lock().await = None;
         }
-        answer
+        response
     }
 
     pub(super) async fn get(&self, id: &str) -> Result<Option<Value>> {
-        Ok(found(self.call("GET", id, Value::Null).await)?.map(|(_, body)| body))
+        Ok(ignore_not_found(self.call("GET", id, Value::Null).await)?.map(|(_, body)| body))
     }
 
-    /// Of all pages; none where the resource group is not there.
+    /// Lists all pages of a collection. The list is empty if the resource group does not exist.
     pub(super) async fn list(&self, collection: &str) -> Result<Vec<Value>> {
         let (mut all, mut next) = (Vec::new(), collection.to_owned());
         while !next.is_empty() {
@@ -157,80 +172,84 @@ impl Azure {
         Ok(all)
     }
 
-    /// Waits for its end.
-    pub(super) async fn change(&self, method: &str, id: &str, body: Value) -> Result<()> {
+    /// Sends a modifying request and waits for the operation to finish.
+    pub(super) async fn send_and_wait(&self, method: &str, id: &str, body: Value) -> Result<()> {
         let (headers, _) = self.call(method, id, body).await?;
         let Some(link) = ["azure-asyncoperation", "location"].iter().find_map(|name| headers.get(*name)?.to_str().ok())
         else {
             return Ok(());
         };
-        let ended = patiently(OPERATION_MAX, || async {
-            let (headers, said) = self.call("GET", link, Value::Null).await?;
-            match text(&said, "status") {
-                "Failed" | "Canceled" => Ok(Err(problem(400, &said["error"]))),
+        let ended = retry_transient(OPERATION_TIMEOUT, || async {
+            let (headers, payload) = self.call("GET", link, Value::Null).await?;
+            match text(&payload, "status") {
+                "Failed" | "Canceled" => Ok(Err(parse_error(400, &payload["error"]))),
                 "Succeeded" => Ok(Ok(())),
                 "" if !headers.contains_key("location") => Ok(Ok(())),
-                _ => Err(Cause::Pending.because(format!("{method} {} is under way", last(id)))),
+                _ => Err(CloudErrorKind::Pending.with_message(format!("{method} {} is in progress", last_segment(id)))),
             }
         });
         ended.await?
     }
 
-    pub(super) fn is_ours(&self, thing: &Value) -> bool {
-        thing["tags"][CLUSTER_TAG] == self.settings.cluster
+    pub(super) fn is_owned(&self, resource_json: &Value) -> bool {
+        resource_json["tags"][CLUSTER_TAG] == self.settings.cluster
     }
 
-    /// Ours, and at rest.
+    /// Reads a resource. Fails if the cluster does not own it or an operation on it is in progress.
     pub(super) async fn find(&self, id: &str) -> Result<Option<Value>> {
-        let Some(thing) = self.get(id).await? else { return Ok(None) };
-        match text(&thing, "properties.provisioningState") {
-            _ if !self.is_ours(&thing) => Err(not_ours(id)),
+        let Some(resource_json) = self.get(id).await? else { return Ok(None) };
+        match text(&resource_json, "properties.provisioningState") {
+            _ if !self.is_owned(&resource_json) => Err(not_owned_error(id)),
             state @ ("Creating" | "Updating" | "Deleting") => {
-                Err(Cause::Pending.because(format!("{} is {state}", last(id))))
+                Err(CloudErrorKind::Pending.with_message(format!("{} is {state}", last_segment(id))))
             }
-            _ => Ok(Some(thing)),
+            _ => Ok(Some(resource_json)),
         }
     }
 
-    /// A part of the network.
-    pub(super) async fn need(&self, id: &str) -> Result<Value> {
+    /// Reads a resource of the cluster's network, and fails if it does not exist.
+    pub(super) async fn require(&self, id: &str) -> Result<Value> {
         self.find(id).await?.ok_or_else(|| {
-            Cause::NotFound.because(format!("there is no {id}; `hactl cloud up` makes the network again"))
+            CloudErrorKind::NotFound.with_message(format!("there is no {id}; `hactl cloud up` recreates the network"))
         })
     }
 
-    /// Tagged, in the region; returns it as Azure has it.
-    pub(super) async fn put(&self, id: &str, mut thing: Value) -> Result<Value> {
-        thing["location"] = self.settings.region.as_str().into();
-        thing["tags"][CLUSTER_TAG] = self.settings.cluster.as_str().into();
-        self.change("PUT", id, thing).await?;
-        self.find(id).await?.ok_or_else(|| Cause::Pending.because(format!("{} does not show yet", last(id))))
+    /// Writes a resource with the cluster's tag and region, and returns it as stored by Azure.
+    pub(super) async fn put(&self, id: &str, mut resource_json: Value) -> Result<Value> {
+        resource_json["location"] = self.settings.region.as_str().into();
+        resource_json["tags"][CLUSTER_TAG] = self.settings.cluster.as_str().into();
+        self.send_and_wait("PUT", id, resource_json).await?;
+        self.find(id)
+            .await?
+            .ok_or_else(|| CloudErrorKind::Pending.with_message(format!("{} is not visible yet", last_segment(id))))
     }
 
-    /// One that is there is left as it is: a PUT would take from it what was added since.
-    pub(super) async fn find_or_make(&self, id: &str, new: Value) -> Result<Value> {
+    /// Creates a resource unless it exists. An existing one is left unchanged, because a PUT would remove whatever was
+    /// added to it since.
+    pub(super) async fn find_or_create(&self, id: &str, new: Value) -> Result<Value> {
         match self.find(id).await? {
-            Some(present) => Ok(present),
+            Some(current) => Ok(current),
             None => self.put(id, new).await,
         }
     }
 
-    /// A part of something of ours, which has no tags.
-    pub(super) async fn keep_part(&self, id: &str, wanted: Value) -> Result<()> {
-        let present = self.get(id).await?.filter(|present| covers(present, &wanted) && !has_failed(present));
-        if present.is_some() { Ok(()) } else { self.change("PUT", id, wanted).await }
+    /// Ensures a child resource, which has no tags, of a resource that the cluster owns.
+    pub(super) async fn ensure_child(&self, id: &str, desired: Value) -> Result<()> {
+        let current = self.get(id).await?.filter(|current| matches_desired(current, &desired) && !has_failed(current));
+        if current.is_some() { Ok(()) } else { self.send_and_wait("PUT", id, desired).await }
     }
 
     pub(super) async fn delete(&self, id: &str) -> Result<()> {
-        if own(self.find(id).await)?.is_some() {
-            found(self.change("DELETE", id, Value::Null).await).map(drop)
+        if ignore_not_owned(self.find(id).await)?.is_some() {
+            ignore_not_found(self.send_and_wait("DELETE", id, Value::Null).await).map(drop)
         } else {
             Ok(())
         }
     }
 }
 
-/// Whether its last change shows in it, and has not happened.
-pub fn has_failed(thing: &Value) -> bool {
-    text(thing, "properties.provisioningState") == "Failed"
+/// Returns whether the last operation on an Azure resource failed. The resource then shows a change that has not taken
+/// effect.
+pub fn has_failed(resource_json: &Value) -> bool {
+    text(resource_json, "properties.provisioningState") == "Failed"
 }

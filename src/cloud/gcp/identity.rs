@@ -4,34 +4,34 @@
 use std::time::Duration;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
-use control::json::{count, items, text};
+use control::object::json::{count, items, text};
 use ring::signature::{RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::Gcp;
+use super::GcpProvider;
 use crate::Result;
-use crate::agent::Metadata;
-use crate::calls::{cause_of, unavailable};
+use crate::agent::MetadataClient;
+use crate::api_client::{classify_status, unavailable};
 use crate::identity::{
-    BAD_SIGNATURE, CLOCK_SKEW_S, EXPIRED, InstanceIdentity, MALFORMED, NOT_A_MEMBER, OTHER_CHALLENGE, VerifiedInstance,
-    VerifyError, is_path_segment,
+    BAD_SIGNATURE, EXPIRED, InstanceIdentity, MALFORMED, MAX_CLOCK_SKEW_SECONDS, NOT_A_MEMBER, OTHER_CHALLENGE,
+    VerifiedInstance, VerifyIdentityError, is_path_segment,
 };
 
 const ISSUER: &str = "https://accounts.google.com";
 const KEYS_HOST: &str = "https://www.googleapis.com";
-/// How long the keys are used before they are fetched again.
-const KEYS_AGE_MAX: Duration = Duration::from_secs(3600);
+/// Maximum age of Google's cached signing keys before they are fetched again.
+const MAX_KEYS_AGE: Duration = Duration::from_secs(3600);
 /// A token with an unknown key id causes a new fetch at most this often.
-const KEYS_AGE_MIN: Duration = Duration::from_secs(60);
+const MIN_KEYS_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Google's JSON Web Key Set.
-pub(super) struct SigningKeys {
+/// Cached JSON Web Key Set with the keys that sign Google's instance identity tokens.
+pub(super) struct GoogleSigningKeys {
     set: Value,
     fetched: Instant,
 }
 
-impl SigningKeys {
+impl GoogleSigningKeys {
     fn find(&self, key_id: &str) -> Option<RsaPublicKeyComponents<Vec<u8>>> {
         let key = items(&self.set, "keys").iter().find(|key| key["kid"] == key_id)?;
         Some(RsaPublicKeyComponents { n: decode(text(key, "n"))?, e: decode(text(key, "e"))? })
@@ -50,32 +50,34 @@ fn audience(challenge: &str) -> String {
     format!("hactl-join-{challenge}")
 }
 
-impl Gcp {
+impl GcpProvider {
     async fn signing_key(&self, key_id: &str) -> Result<Option<RsaPublicKeyComponents<Vec<u8>>>> {
         let mut cached = self.signing_keys.lock().await;
         if let Some(keys) = &*cached {
             let key = keys.find(key_id);
-            if keys.fetched.elapsed() < if key.is_some() { KEYS_AGE_MAX } else { KEYS_AGE_MIN } {
+            if keys.fetched.elapsed() < if key.is_some() { MAX_KEYS_AGE } else { MIN_KEYS_REFRESH_INTERVAL } {
                 return Ok(key);
             }
         }
         let host = if self.settings.endpoint.is_empty() { KEYS_HOST } else { &self.settings.endpoint };
         let request = http::Request::get(format!("{host}/oauth2/v3/certs")).body(String::new()).map_err(unavailable)?;
-        let refusal = |status, _: &str| cause_of(status).because(format!("cannot fetch Google's keys: HTTP {status}"));
-        let (_, body) = self.calls.send(request, refusal).await?;
+        let parse_error = |status, _: &str| {
+            classify_status(status).with_message(format!("cannot fetch Google's keys: HTTP {status}"))
+        };
+        let (_, body) = self.calls.send(request, parse_error).await?;
         let set = serde_json::from_str(&body).map_err(unavailable)?;
-        Ok(cached.insert(SigningKeys { set, fetched: Instant::now() }).find(key_id))
+        Ok(cached.insert(GoogleSigningKeys { set, fetched: Instant::now() }).find(key_id))
     }
 }
 
 #[async_trait::async_trait]
-impl InstanceIdentity for Gcp {
-    async fn prove(&self, metadata: &Metadata, challenge: &str) -> Result<String> {
+impl InstanceIdentity for GcpProvider {
+    async fn prove(&self, metadata: &MetadataClient, challenge: &str) -> Result<String> {
         let path = "computeMetadata/v1/instance/service-accounts/default/identity";
         Ok(metadata.get(&format!("{path}?format=full&audience={}", audience(challenge))).await?.trim().to_owned())
     }
 
-    async fn verify(&self, proof: &str, challenge: &str) -> std::result::Result<VerifiedInstance, VerifyError> {
+    async fn verify(&self, proof: &str, challenge: &str) -> std::result::Result<VerifiedInstance, VerifyIdentityError> {
         let (signed, signature) = proof.rsplit_once('.').ok_or(MALFORMED)?;
         let (header, claims) = signed.split_once('.').ok_or(MALFORMED)?;
         let (header, signature) = decode_json(header).zip(decode(signature)).ok_or(MALFORMED)?;
@@ -86,7 +88,7 @@ impl InstanceIdentity for Gcp {
         if claims["aud"] != audience(challenge) {
             return Err(OTHER_CHALLENGE);
         }
-        if count(&claims, "exp") < rpc::pki::unix_now() - CLOCK_SKEW_S {
+        if count(&claims, "exp") < rpc::pki::unix_now() - MAX_CLOCK_SKEW_SECONDS {
             return Err(EXPIRED);
         }
         // Google signs the tokens of users and service accounts with the same keys; those lack these claims.
@@ -96,8 +98,8 @@ impl InstanceIdentity for Gcp {
             return Err(NOT_A_MEMBER);
         }
         let found = self.get(&self.zonal(zone, &format!("instances/{name}"))).await?;
-        let found = found.filter(|one| one["id"] == id && one["description"] == self.mark());
-        let instance = found.map(|one| self.read_instance(&one)).filter(|one| !one.stopping).ok_or(NOT_A_MEMBER)?;
+        let found = found.filter(|one| one["id"] == id && one["description"] == self.owner_marker());
+        let instance = found.map(|one| self.parse_instance(&one)).filter(|one| !one.stopping).ok_or(NOT_A_MEMBER)?;
         Ok(VerifiedInstance { unique_id: id.to_owned(), name: instance.name, pool: instance.pool })
     }
 }

@@ -1,24 +1,29 @@
-//! Instances, and pools as managed instance groups. Those repair nothing: Google would give a new machine the name of the old.
+//! Compute Engine instances, and pools as managed instance groups. Automatic repair is off, because Google would give
+//! the replacement instance the name of the old one.
 
-use control::cloud::model::{Cause, Instance, Machine, Made, Pool};
-use control::json::{size, text};
+use control::cloud::model::{CloudErrorKind, CloudInstance, CloudMachineSpec, CloudResourceOutputs, InstancePool};
+use control::object::json::{size, text};
 use serde_json::{Value, json};
 
-use super::Gcp;
-use super::accounts::{MASTERS, NODES};
-use super::rest::{Drift, problem};
-use crate::{CLUSTER_TAG, POOL_TAG, Result, last};
+use super::GcpProvider;
+use super::rest::{DriftPolicy, parse_error};
+use super::service_accounts::{MASTERS, NODES};
+use crate::{CLUSTER_TAG, POOL_TAG, Result, last_segment};
 
-impl Gcp {
-    pub(super) fn read_instance(&self, found: &Value) -> Instance {
-        let (name, zone, state, interface) =
-            (text(found, "name"), last(text(found, "zone")), text(found, "status"), &found["networkInterfaces"][0]);
-        Instance {
+impl GcpProvider {
+    pub(super) fn parse_instance(&self, found: &Value) -> CloudInstance {
+        let (name, zone, state, interface) = (
+            text(found, "name"),
+            last_segment(text(found, "zone")),
+            text(found, "status"),
+            &found["networkInterfaces"][0],
+        );
+        CloudInstance {
             id: format!("gce://{}/{zone}/{name}", self.settings.project),
             name: name.into(),
             pool: text(&found["labels"], POOL_TAG).into(),
             zone: zone.into(),
-            machine_type: last(text(found, "machineType")).into(),
+            machine_type: last_segment(text(found, "machineType")).into(),
             address: text(interface, "networkIP").into(),
             public_address: text(&interface["accessConfigs"][0], "natIP").into(),
             stopping: state.contains("STOP") || state.starts_with("SUSPEND") || state == "TERMINATED",
@@ -26,8 +31,9 @@ impl Gcp {
         }
     }
 
-    /// Of an instance, or of the template of a pool, which names types without their zone.
-    fn properties(&self, machine: &Machine, pool: Option<&str>) -> Value {
+    /// Returns the properties of an instance, or of a pool's instance template, which names machine and disk types
+    /// without a zone.
+    fn properties(&self, machine: &CloudMachineSpec, pool: Option<&str>) -> Value {
         let kind = |collection, name: &str| {
             if pool.is_some() { name.to_owned() } else { self.zonal(&machine.zone, &format!("{collection}/{name}")) }
         };
@@ -50,7 +56,7 @@ impl Gcp {
             (false, Some(_)) => None,
         };
         json!({
-            "description": self.mark(),
+            "description": self.owner_marker(),
             "labels": {CLUSTER_TAG: self.settings.cluster, POOL_TAG: pool},
             "machineType": kind("machineTypes", &machine.machine_type),
             "canIpForward": true,
@@ -62,60 +68,69 @@ impl Gcp {
         })
     }
 
-    pub(super) async fn ensure_machine(&self, name: &str, machine: &Machine) -> Result<Made> {
+    pub(super) async fn ensure_machine(&self, name: &str, machine: &CloudMachineSpec) -> Result<CloudResourceOutputs> {
         let made = self
-            .keep(&self.zonal(&machine.zone, "instances"), name, Drift::Leave, self.properties(machine, None))
+            .ensure_resource(
+                &self.zonal(&machine.zone, "instances"),
+                name,
+                DriftPolicy::Leave,
+                self.properties(machine, None),
+            )
             .await?;
-        Ok(Made { id: self.read_instance(&made).id, ..Made::default() })
+        Ok(CloudResourceOutputs { id: self.parse_instance(&made).id, ..CloudResourceOutputs::default() })
     }
 
-    pub(super) async fn ensure_pool(&self, name: &str, pool: &Pool) -> Result<()> {
+    pub(super) async fn ensure_pool(&self, name: &str, pool: &InstancePool) -> Result<()> {
         let template = json!({"properties": self.properties(&pool.machine, Some(name))});
-        let template = self.keep(&self.global("instanceTemplates"), name, Drift::Leave, template).await?;
+        let template =
+            self.ensure_resource(&self.global("instanceTemplates"), name, DriftPolicy::Leave, template).await?;
         let group = json!({
             "baseInstanceName": name,
             "instanceTemplate": template["selfLink"],
             "targetSize": pool.size,
             "instanceLifecyclePolicy": {"defaultActionOnFailure": "DO_NOTHING"},
         });
-        let group =
-            self.keep(&self.zonal(&pool.machine.zone, "instanceGroupManagers"), name, Drift::Leave, group).await?;
+        let group = self
+            .ensure_resource(&self.zonal(&pool.machine.zone, "instanceGroupManagers"), name, DriftPolicy::Leave, group)
+            .await?;
         let link = text(&group, "selfLink");
         let mut members = self.list("POST", &format!("{link}/listManagedInstances"), "").await?;
         members.retain(|one| one["currentAction"] != "DELETING");
-        let (staying, ended) = sort_out(members, pool);
-        if !ended.is_empty() {
-            let links = Vec::from_iter(ended.iter().map(|one| &one["instance"]));
-            self.change(
+        let (staying, to_delete) = partition_members(members, pool);
+        if !to_delete.is_empty() {
+            let links = Vec::from_iter(to_delete.iter().map(|one| &one["instance"]));
+            self.send_and_wait(
                 "POST",
                 &format!("{link}/deleteInstances"),
                 json!({"instances": links, "skipInstancesOnValidationError": true}),
             )
             .await?;
-            return Err(Cause::Pending.because(format!("{name} has ended instances")));
+            return Err(CloudErrorKind::Pending.with_message(format!("{name} is deleting instances")));
         }
         if size(&group, "targetSize") < pool.size as usize {
-            return self.change("POST", &format!("{link}/resize?size={}", pool.size), Value::Null).await;
+            return self.send_and_wait("POST", &format!("{link}/resize?size={}", pool.size), Value::Null).await;
         }
         let failed = staying
             .iter()
             .filter(|one| one["instanceStatus"].is_null())
             .find_map(|one| one["lastAttempt"].get("errors"));
-        failed.map_or(Ok(()), |errors| Err(problem(400, errors)))
+        failed.map_or(Ok(()), |errors| Err(parse_error(400, errors)))
     }
 }
 
-/// Those that stay, and those that go: the doomed, the places of deleted ones, and places not yet filled that are too many.
-fn sort_out(members: Vec<Value>, pool: &Pool) -> (Vec<Value>, Vec<Value>) {
+/// Splits the members of an instance group into those to keep and those to delete. The latter are instances marked for
+/// deletion, slots of deleted instances, and surplus slots that have no instance yet.
+fn partition_members(members: Vec<Value>, pool: &InstancePool) -> (Vec<Value>, Vec<Value>) {
     let is_empty = |one: &Value| one["instanceStatus"].is_null();
-    let is_doomed = |one: &Value| pool.doomed.iter().any(|id| last(id) == last(text(one, "instance")));
-    let (mut ended, mut staying): (Vec<_>, Vec<_>) =
+    let is_doomed =
+        |one: &Value| pool.to_terminate.iter().any(|id| last_segment(id) == last_segment(text(one, "instance")));
+    let (mut to_delete, mut staying): (Vec<_>, Vec<_>) =
         members.into_iter().partition(|one| is_doomed(one) || is_empty(one) && one["currentAction"] == "NONE");
     staying.sort_by_key(is_empty);
     while staying.len() > pool.size as usize
         && let Some(surplus) = staying.pop_if(|one| is_empty(one))
     {
-        ended.push(surplus);
+        to_delete.push(surplus);
     }
-    (staying, ended)
+    (staying, to_delete)
 }

@@ -1,39 +1,44 @@
-//! Google Cloud. Here the network, routes and persistent disks.
+//! Cloud provider for Google Cloud. This file handles the network, routes and persistent disks.
 
-mod accounts;
-mod balancers;
 mod identity;
+mod load_balancers;
 mod machines;
 mod rest;
+mod service_accounts;
 
 use std::sync::Arc;
 
-use control::cloud::Settings;
-use control::cloud::model::{API_PORT, Cause, Disk, HEALTH_PORT, Instance, Inventory, Made, Network, Resource, Shape};
-use control::json::{count, items, text};
+use control::cloud::CloudSettings;
+use control::cloud::model::{
+    API_PORT, CloudDisk, CloudErrorKind, CloudInstance, CloudInventory, CloudNetwork, CloudResource,
+    CloudResourceOutputs, HEALTH_PORT, MachineTypeInfo,
+};
+use control::object::json::{count, items, text};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
-use crate::{CLUSTER_TAG, Calls, Provider, Result, last, lost_disk, own};
-use rest::Drift;
+use crate::{CLUSTER_TAG, CloudApiClient, CloudProvider, Result, disk_deleted_error, ignore_not_owned, last_segment};
+use rest::DriftPolicy;
 
-/// Where Google's health checks come from.
-const PROBERS: [&str; 4] = ["35.191.0.0/16", "130.211.0.0/22", "209.85.152.0/22", "209.85.204.0/22"];
+/// Source CIDRs of Google Cloud's load balancer health checks.
+const HEALTH_CHECK_CIDRS: [&str; 4] = ["35.191.0.0/16", "130.211.0.0/22", "209.85.152.0/22", "209.85.204.0/22"];
 
-pub struct Gcp {
-    settings: Settings,
-    calls: Arc<Calls>,
+/// The cloud provider for Google Cloud.
+pub struct GcpProvider {
+    settings: CloudSettings,
+    calls: Arc<CloudApiClient>,
     credentials: Mutex<Option<google_cloud_auth::credentials::AccessTokenCredentials>>,
-    signing_keys: Mutex<Option<identity::SigningKeys>>,
+    signing_keys: Mutex<Option<identity::GoogleSigningKeys>>,
 }
 
-/// Of `gce://project/zone/name`.
+/// Returns the zone in a provider ID of the form `gce://project/zone/name`.
 fn zone_of(id: &str) -> &str {
     id.rsplit('/').nth(1).unwrap_or_default()
 }
 
-impl Gcp {
-    pub fn new(settings: &Settings, calls: Arc<Calls>) -> Self {
+impl GcpProvider {
+    /// Creates the Google Cloud provider from the settings, without making any request.
+    pub fn new(settings: &CloudSettings, calls: Arc<CloudApiClient>) -> Self {
         Self { settings: settings.clone(), calls, credentials: Mutex::default(), signing_keys: Mutex::default() }
     }
 
@@ -62,10 +67,11 @@ impl Gcp {
     }
 
     fn instance(&self, id: &str) -> String {
-        self.zonal(zone_of(id), &format!("instances/{}", last(id)))
+        self.zonal(zone_of(id), &format!("instances/{}", last_segment(id)))
     }
 
-    /// All in which we make something; who uses another comes before it.
+    /// Returns all collections in which the provider creates resources, in deletion order: each precedes those that it
+    /// uses.
     fn collections(&self) -> Vec<String> {
         let machines = ["instanceGroupManagers", "instances", "disks"].map(|collection| self.aggregated(collection));
         let rest = [
@@ -74,34 +80,40 @@ impl Gcp {
             self.regional("subnetworks"),
             self.global("networks"),
         ];
-        self.parts_of_balancers().into_iter().chain(machines).chain(rest).collect()
+        self.balancer_collections().into_iter().chain(machines).chain(rest).collect()
     }
 
-    async fn ensure_network(&self, name: &str, network: &Network) -> Result<()> {
+    async fn ensure_network(&self, name: &str, network: &CloudNetwork) -> Result<()> {
         self.ensure_accounts().await?;
-        self.keep(&self.global("networks"), name, Drift::Leave, json!({"autoCreateSubnetworks": false})).await?;
-        self.keep(
+        self.ensure_resource(
+            &self.global("networks"),
+            name,
+            DriftPolicy::Leave,
+            json!({"autoCreateSubnetworks": false}),
+        )
+        .await?;
+        self.ensure_resource(
             &self.regional("subnetworks"),
             name,
-            Drift::Leave,
+            DriftPolicy::Leave,
             json!({"network": self.network(), "ipCidrRange": network.cidr}),
         )
         .await?;
         let checked = [API_PORT.to_string(), HEALTH_PORT.to_string(), "30000-32767".into()];
         for (suffix, sources, allowed) in [
             ("inside", json!([network.cidr, network.pod_cidr]), json!({"IPProtocol": "all"})),
-            ("health", json!(PROBERS), json!({"IPProtocol": "tcp", "ports": checked})),
+            ("health", json!(HEALTH_CHECK_CIDRS), json!({"IPProtocol": "tcp", "ports": checked})),
             ("ssh", json!(network.ssh_from), json!({"IPProtocol": "tcp", "ports": ["22"]})),
         ] {
             let (firewalls, name) = (self.global("firewalls"), format!("{name}-{suffix}"));
-            // A rule without sources would be for all.
+            // A firewall rule without sources would allow all sources.
             if sources == json!([]) {
                 self.delete(&firewalls, &name).await?;
             } else {
-                self.keep(
+                self.ensure_resource(
                     &firewalls,
                     &name,
-                    Drift::Update,
+                    DriftPolicy::Update,
                     json!({"network": self.network(), "sourceRanges": sources, "allowed": [allowed]}),
                 )
                 .await?;
@@ -110,47 +122,49 @@ impl Gcp {
         Ok(())
     }
 
-    async fn ensure_disk(&self, name: &str, wanted: &Disk) -> Result<Made> {
-        let disks = self.zonal(&wanted.zone, "disks");
-        let (id, size) = (format!("{disks}/{name}"), wanted.gib.to_string());
-        let disk = if wanted.id.is_empty() {
+    async fn ensure_disk(&self, name: &str, desired: &CloudDisk) -> Result<CloudResourceOutputs> {
+        let disks = self.zonal(&desired.zone, "disks");
+        let (id, size) = (format!("{disks}/{name}"), desired.gib.to_string());
+        let disk = if desired.id.is_empty() {
             let kind =
-                format!("diskTypes/{}", if wanted.disk_type.is_empty() { "pd-balanced" } else { &wanted.disk_type });
-            let new = json!({"sizeGb": size, "type": self.zonal(&wanted.zone, &kind), "labels": {CLUSTER_TAG: self.settings.cluster}});
-            self.keep(&disks, name, Drift::Leave, new).await?
+                format!("diskTypes/{}", if desired.disk_type.is_empty() { "pd-balanced" } else { &desired.disk_type });
+            let new = json!({"sizeGb": size, "type": self.zonal(&desired.zone, &kind), "labels": {CLUSTER_TAG: self.settings.cluster}});
+            self.ensure_resource(&disks, name, DriftPolicy::Leave, new).await?
         } else {
-            self.find(&id).await?.ok_or_else(|| lost_disk(&id))?
+            self.find(&id).await?.ok_or_else(|| disk_deleted_error(&id))?
         };
         if disk["status"] != "READY" {
-            return Err(Cause::Pending.because(format!("disk {name} is {}", text(&disk, "status"))));
+            return Err(CloudErrorKind::Pending.with_message(format!("disk {name} is {}", text(&disk, "status"))));
         }
-        if !self.detach(&disk, last(&wanted.instance)).await? && !wanted.instance.is_empty() {
-            self.change(
+        if !self.detach(&disk, last_segment(&desired.instance)).await? && !desired.instance.is_empty() {
+            self.send_and_wait(
                 "POST",
-                &format!("{}/attachDisk", self.instance(&wanted.instance)),
+                &format!("{}/attachDisk", self.instance(&desired.instance)),
                 json!({"source": id, "deviceName": name}),
             )
             .await?;
         }
-        if text(&disk, "sizeGb").parse().is_ok_and(|has: u32| has < wanted.gib) {
-            self.change("POST", &format!("{id}/resize"), json!({"sizeGb": size})).await?;
+        if text(&disk, "sizeGb").parse().is_ok_and(|has: u32| has < desired.gib) {
+            self.send_and_wait("POST", &format!("{id}/resize"), json!({"sizeGb": size})).await?;
         }
-        let devices = Vec::from_iter((!wanted.instance.is_empty()).then(|| format!("/dev/disk/by-id/google-{name}")));
-        Ok(Made { id, devices, ..Made::default() })
+        let devices = Vec::from_iter((!desired.instance.is_empty()).then(|| format!("/dev/disk/by-id/google-{name}")));
+        Ok(CloudResourceOutputs { id, devices, ..CloudResourceOutputs::default() })
     }
 
-    /// From all instances but that of this name; returns whether that one has it. Google asks no machine, so nothing is forced.
-    async fn detach(&self, disk: &Value, but: &str) -> Result<bool> {
+    /// Detaches a disk from all instances other than `except`, and returns whether it is attached to that one. Google
+    /// detaches without the instance's cooperation, so there is no force option.
+    async fn detach(&self, disk: &Value, except: &str) -> Result<bool> {
         let (own, others): (Vec<_>, Vec<_>) =
-            items(disk, "users").iter().filter_map(Value::as_str).partition(|user| last(user) == but);
+            items(disk, "users").iter().filter_map(Value::as_str).partition(|user| last_segment(user) == except);
         for user in others {
-            self.change("POST", &format!("{user}/detachDisk?deviceName={}", text(disk, "name")), Value::Null).await?;
+            self.send_and_wait("POST", &format!("{user}/detachDisk?deviceName={}", text(disk, "name")), Value::Null)
+                .await?;
         }
         Ok(!own.is_empty())
     }
 
     async fn remove_everything(&self, cluster: &str) -> Result<()> {
-        let mut masters = self.all(&self.aggregated("instances"), cluster).await?;
+        let mut masters = self.list_owned(&self.aggregated("instances"), cluster).await?;
         masters.retain(|one| one["labels"][crate::POOL_TAG].is_null());
         self.delete_each(masters).await?;
         self.clear(&self.collections(), cluster).await?;
@@ -159,78 +173,84 @@ impl Gcp {
 
     async fn clear(&self, collections: &[String], prefix: &str) -> Result<()> {
         for collection in collections {
-            self.delete_each(self.all(collection, prefix).await?).await?;
+            self.delete_each(self.list_owned(collection, prefix).await?).await?;
         }
         Ok(())
     }
 }
 
 #[async_trait::async_trait]
-impl Provider for Gcp {
-    async fn instances(&self, doubted: &[String]) -> Result<Vec<Instance>> {
+impl CloudProvider for GcpProvider {
+    async fn instances(&self, doubted: &[String]) -> Result<Vec<CloudInstance>> {
         let mut all = Vec::from_iter(
-            self.all(&self.aggregated("instances"), &self.settings.cluster)
+            self.list_owned(&self.aggregated("instances"), &self.settings.cluster)
                 .await?
                 .iter()
-                .map(|one| self.read_instance(one)),
+                .map(|one| self.parse_instance(one)),
         );
         for id in doubted {
             if all.iter().all(|one| one.id != *id) {
                 all.extend(match self.get(&self.instance(id)).await {
-                    // Its zone is down: all that can be said is that it may live.
-                    Err(problem) if problem.cause == Cause::Unavailable => Some(Instance {
+                    // The instance's zone is unavailable, so the instance may still exist.
+                    Err(error) if error.cause == CloudErrorKind::Unavailable => Some(CloudInstance {
                         id: id.clone(),
-                        name: last(id).into(),
+                        name: last_segment(id).into(),
                         zone: zone_of(id).into(),
-                        ..Instance::default()
+                        ..CloudInstance::default()
                     }),
-                    answer => answer?.map(|one| self.read_instance(&one)),
+                    response => response?.map(|one| self.parse_instance(&one)),
                 });
             }
         }
         Ok(all)
     }
 
-    async fn shape(&self, machine_type: &str) -> Result<Shape> {
+    async fn shape(&self, machine_type: &str) -> Result<MachineTypeInfo> {
         let offers = self.list("GET", &self.aggregated("machineTypes"), &format!("name eq \"{machine_type}\"")).await?;
-        let first = offers.first().ok_or_else(|| crate::unknown_type(machine_type, &self.settings.region))?;
+        let first =
+            offers.first().ok_or_else(|| crate::unknown_machine_type_error(machine_type, &self.settings.region))?;
         let [cores, memory_mib, disks] = ["guestCpus", "memoryMb", "maximumPersistentDisks"]
             .map(|field| u32::try_from(count(first, field)).unwrap_or(0));
-        Ok(Shape {
+        Ok(MachineTypeInfo {
             cores,
             memory_mib,
             arm: first["architecture"] == "ARM64",
             disks: disks.saturating_sub(1),
-            zones: offers.iter().map(|one| last(text(one, "zone")).into()).collect(),
+            zones: offers.iter().map(|one| last_segment(text(one, "zone")).into()).collect(),
         })
     }
 
-    async fn ensure(&self, name: &str, resource: &Resource) -> Result<Made> {
+    async fn ensure(&self, name: &str, resource: &CloudResource) -> Result<CloudResourceOutputs> {
         match resource {
-            Resource::Network(network) => self.ensure_network(name, network).await.map(|()| Made::default()),
-            Resource::Machine(machine) => self.ensure_machine(name, machine).await,
-            Resource::Pool(pool) => self.ensure_pool(name, pool).await.map(|()| Made::default()),
-            Resource::Balancer(balancer) => self.ensure_balancer(name, balancer).await,
-            Resource::Disk(disk) => self.ensure_disk(name, disk).await,
-            Resource::Route(route) => {
-                let wanted = json!({"network": self.network(), "destRange": route.cidr, "nextHopInstance": self.instance(&route.target.id)});
-                self.keep(&self.global("routes"), name, Drift::Replace, wanted).await.map(|_| Made::default())
+            CloudResource::Network(network) => {
+                self.ensure_network(name, network).await.map(|()| CloudResourceOutputs::default())
+            }
+            CloudResource::Machine(machine) => self.ensure_machine(name, machine).await,
+            CloudResource::Pool(pool) => self.ensure_pool(name, pool).await.map(|()| CloudResourceOutputs::default()),
+            CloudResource::Balancer(balancer) => self.ensure_balancer(name, balancer).await,
+            CloudResource::Disk(disk) => self.ensure_disk(name, disk).await,
+            CloudResource::Route(route) => {
+                let desired = json!({"network": self.network(), "destRange": route.cidr, "nextHopInstance": self.instance(&route.target.id)});
+                self.ensure_resource(&self.global("routes"), name, DriftPolicy::Replace, desired)
+                    .await
+                    .map(|_| CloudResourceOutputs::default())
             }
         }
     }
 
-    async fn remove(&self, name: &str, resource: &Resource) -> Result<()> {
+    async fn remove(&self, name: &str, resource: &CloudResource) -> Result<()> {
         match resource {
-            Resource::Network(_) => self.remove_everything(name).await,
-            Resource::Machine(machine) => self.delete(&self.zonal(&machine.zone, "instances"), name).await,
-            Resource::Balancer(_) => self.clear(&self.parts_of_balancers(), name).await,
-            Resource::Route(_) => self.delete(&self.global("routes"), name).await,
-            Resource::Pool(pool) => {
+            CloudResource::Network(_) => self.remove_everything(name).await,
+            CloudResource::Machine(machine) => self.delete(&self.zonal(&machine.zone, "instances"), name).await,
+            CloudResource::Balancer(_) => self.clear(&self.balancer_collections(), name).await,
+            CloudResource::Route(_) => self.delete(&self.global("routes"), name).await,
+            CloudResource::Pool(pool) => {
                 self.delete(&self.zonal(&pool.machine.zone, "instanceGroupManagers"), name).await?;
                 self.delete(&self.global("instanceTemplates"), name).await
             }
-            Resource::Disk(disk) => {
-                let Some(disk) = own(self.find(&self.zonal(&disk.zone, &format!("disks/{name}"))).await)? else {
+            CloudResource::Disk(disk) => {
+                let Some(disk) = ignore_not_owned(self.find(&self.zonal(&disk.zone, &format!("disks/{name}"))).await)?
+                else {
                     return Ok(());
                 };
                 self.detach(&disk, "").await?;
@@ -239,10 +259,10 @@ impl Provider for Gcp {
         }
     }
 
-    async fn inventory(&self) -> Result<Inventory> {
-        let mut all = Inventory::new();
+    async fn inventory(&self) -> Result<CloudInventory> {
+        let mut all = CloudInventory::new();
         for collection in self.collections() {
-            for one in self.all(&collection, &self.settings.cluster).await? {
+            for one in self.list_owned(&collection, &self.settings.cluster).await? {
                 all.entry(text(&one, "kind").trim_start_matches("compute#").into())
                     .or_default()
                     .insert(text(&one, "name").into());
@@ -250,7 +270,7 @@ impl Provider for Gcp {
         }
         for path in self.iam_resources().await? {
             let kind = if path.contains("/roles/") { "role" } else { "serviceAccount" };
-            all.entry(kind.into()).or_default().insert(last(&path).into());
+            all.entry(kind.into()).or_default().insert(last_segment(&path).into());
         }
         Ok(all)
     }

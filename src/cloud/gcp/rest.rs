@@ -1,33 +1,41 @@
-//! Compute Engine's REST API: all its resources are named by their maker, and are made, changed and deleted alike.
+//! Client for the Compute Engine REST API, in which the caller names every resource and all types are created, updated
+//! and deleted in the same way.
 
-use control::cloud::model::{Cause, Problem};
-use control::json::{items, text};
+use control::cloud::model::{CloudError, CloudErrorKind};
+use control::object::json::{items, text};
 use serde_json::Value;
 
-use super::Gcp;
-use crate::calls::{OPERATION_MAX, cause_of, sentence};
-use crate::environment::{Environment, GCP_ENDPOINT};
-use crate::{CLUSTER_TAG, Result, covers, found, last, not_ours, own, patiently};
+use super::GcpProvider;
+use crate::api_client::{OPERATION_TIMEOUT, classify_status, format_error_chain};
+use crate::environment::{CloudEnvironment, GCP_ENDPOINT};
+use crate::{
+    CLUSTER_TAG, Result, ignore_not_found, ignore_not_owned, last_segment, matches_desired, not_owned_error,
+    retry_transient,
+};
 
-/// By a part of the reason or code, without case and `_`; the first that fits.
-const CAUSES: &[(Cause, &[&str])] = &[
-    (Cause::Throttled, &["ratelimit", "rateexceeded"]),
-    (Cause::QuotaExceeded, &["quota", "exhausted", "limitexceeded"]),
-    (Cause::NotFound, &["notfound"]),
-    (Cause::Pending, &["notready", "inuse", "alreadyexists", "conditionnotmet"]),
-    (Cause::PermissionDenied, &["permission", "accessdenied"]),
+/// Classifies Google Cloud errors by substrings of the reason or code, ignoring case and underscores. The first match
+/// wins.
+const CAUSES: &[(CloudErrorKind, &[&str])] = &[
+    (CloudErrorKind::Throttled, &["ratelimit", "rateexceeded"]),
+    (CloudErrorKind::QuotaExceeded, &["quota", "exhausted", "limitexceeded"]),
+    (CloudErrorKind::NotFound, &["notfound"]),
+    (CloudErrorKind::Pending, &["notready", "inuse", "alreadyexists", "conditionnotmet"]),
+    (CloudErrorKind::PermissionDenied, &["permission", "accessdenied"]),
 ];
 
-/// What is done with one that differs.
+/// How to handle an existing Compute Engine resource that differs from the desired one.
 #[derive(Clone, Copy, PartialEq)]
-pub enum Drift {
+pub enum DriftPolicy {
+    /// Leave the existing resource unchanged.
     Leave,
+    /// Update the existing resource in place.
     Update,
+    /// Delete the existing resource and create it again.
     Replace,
 }
 
-/// Of an answer, an operation or an attempt of an instance group.
-pub fn problem(status: u16, error: &Value) -> Problem {
+/// Parses the error in a response, in an operation, or in an instance group's last attempt to create an instance.
+pub fn parse_error(status: u16, error: &Value) -> CloudError {
     let first = &error["errors"][0];
     // The IAM APIs give a status in place of the list. Theirs for throttling would read as an exceeded quota.
     let status_name = if first.is_null() && status != 429 { text(error, "status") } else { "" };
@@ -35,26 +43,30 @@ pub fn problem(status: u16, error: &Value) -> Problem {
     let cause = CAUSES
         .iter()
         .find(|(_, parts)| parts.iter().any(|part| code.contains(part)))
-        .map_or(cause_of(status), |(cause, _)| *cause);
-    cause.because(
-        first["message"].as_str().or(error["message"].as_str()).map_or(format!("Google answers {status}"), Into::into),
+        .map_or(classify_status(status), |(cause, _)| *cause);
+    cause.with_message(
+        first["message"]
+            .as_str()
+            .or(error["message"].as_str())
+            .map_or(format!("Google Cloud returned {status}"), Into::into),
     )
 }
 
-/// Of a link: `projects/…`.
-pub fn path(link: &str) -> &str {
+/// Returns the part of a resource URL that starts with `projects/`.
+pub fn resource_path(link: &str) -> &str {
     link.find("projects/").map_or(link, |at| &link[at..])
 }
 
-impl Gcp {
-    /// By Application Default Credentials.
+impl GcpProvider {
+    /// Returns an access token from Application Default Credentials.
     async fn token(&self) -> Result<String> {
         let none = |error: &dyn std::error::Error| {
-            Cause::Unauthenticated.because(format!("no credentials of Google Cloud: {}", sentence(error)))
+            CloudErrorKind::Unauthenticated
+                .with_message(format!("failed to load Google Cloud credentials: {}", format_error_chain(error)))
         };
-        let mut kept = self.credentials.lock().await;
-        // Those that fail are looked for anew.
-        let credentials = match kept.take() {
+        let mut cached = self.credentials.lock().await;
+        // Credentials that fail are not put back, so the next call looks them up again.
+        let credentials = match cached.take() {
             Some(credentials) => credentials,
             None => google_cloud_auth::credentials::Builder::default()
                 .build_access_token_credentials()
@@ -64,52 +76,52 @@ impl Gcp {
             .await
             .map_err(|error| none(&error))?;
         let token = token.map_err(|error| none(&error))?.token;
-        *kept = Some(credentials);
+        *cached = Some(credentials);
         Ok(token)
     }
 
     async fn call(&self, method: &str, link: &str, body: Value) -> Result<Value> {
-        let environment = Environment::of(std::env::var(GCP_ENDPOINT).map(|url| (GCP_ENDPOINT, url)));
+        let environment = CloudEnvironment::from_variables(std::env::var(GCP_ENDPOINT).map(|url| (GCP_ENDPOINT, url)));
         let endpoint = match self.settings.endpoint.as_str() {
             "" => environment.endpoint("gcp").unwrap_or("https://compute.googleapis.com"),
             given => given,
         };
-        self.call_url(method, format!("{endpoint}/compute/v1/{}", path(link)), body).await
+        self.call_url(method, format!("{endpoint}/compute/v1/{}", resource_path(link)), body).await
     }
 
     pub(super) async fn call_url(&self, method: &str, url: String, body: Value) -> Result<Value> {
         let request = http::Request::builder().method(method).uri(url);
-        let answer = self
+        let response = self
             .calls
-            .send_json(request, &self.token().await?, body, |status, said| problem(status, &said["error"]))
+            .send_json(request, &self.token().await?, body, |status, payload| parse_error(status, &payload["error"]))
             .await;
-        if answer.as_ref().is_err_and(|problem| problem.cause == Cause::Unauthenticated) {
+        if response.as_ref().is_err_and(|error| error.cause == CloudErrorKind::Unauthenticated) {
             *self.credentials.lock().await = None;
         }
-        Ok(answer?.1)
+        Ok(response?.1)
     }
 
     pub(super) async fn get(&self, link: &str) -> Result<Option<Value>> {
-        found(self.call("GET", link, Value::Null).await)
+        ignore_not_found(self.call("GET", link, Value::Null).await)
     }
 
-    /// Waits for its operation.
-    pub(super) async fn change(&self, method: &str, link: &str, body: Value) -> Result<()> {
+    /// Sends a modifying request and waits for its operation to finish.
+    pub(super) async fn send_and_wait(&self, method: &str, link: &str, body: Value) -> Result<()> {
         let begun = self.call(method, link, body).await?;
-        let ended = patiently(OPERATION_MAX, || async {
+        let ended = retry_transient(OPERATION_TIMEOUT, || async {
             let operation = self.call("GET", text(&begun, "selfLink"), Value::Null).await?;
             if operation["status"] == "DONE" {
                 Ok(operation)
             } else {
-                Err(Cause::Pending.because(format!("{method} {link} is under way")))
+                Err(CloudErrorKind::Pending.with_message(format!("{method} {link} is in progress")))
             }
         });
         let ended = ended.await?;
         let status = ended["httpErrorStatusCode"].as_u64().and_then(|status| status.try_into().ok()).unwrap_or(500);
-        ended.get("error").map_or(Ok(()), |error| Err(problem(status, error)))
+        ended.get("error").map_or(Ok(()), |error| Err(parse_error(status, error)))
     }
 
-    /// Of all pages, and of an aggregated list of all places in the region.
+    /// Lists all pages of a collection. For an aggregated list, returns the items of all zones of the region.
     pub(super) async fn list(&self, method: &str, link: &str, filter: &str) -> Result<Vec<Value>> {
         let (mut all, mut next) = (Vec::new(), String::new());
         loop {
@@ -123,7 +135,7 @@ impl Gcp {
                 .filter(|(place, _)| place.starts_with(&format!("zones/{}-", self.settings.region)));
             all.extend(
                 places
-                    .flat_map(|(_, found)| items(found, last(link)))
+                    .flat_map(|(_, found)| items(found, last_segment(link)))
                     .chain(items(&page, "items"))
                     .chain(items(&page, "managedInstances"))
                     .cloned(),
@@ -135,51 +147,70 @@ impl Gcp {
         }
     }
 
-    /// The description of ours: not every kind has labels.
-    pub(super) fn mark(&self) -> String {
+    /// Returns the description that marks a resource as owned by this cluster. Labels are not used, because some
+    /// resource types have none.
+    pub(super) fn owner_marker(&self) -> String {
         format!("{CLUSTER_TAG}={}", self.settings.cluster)
     }
 
-    /// Ours whose names begin so.
-    pub(super) async fn all(&self, collection: &str, prefix: &str) -> Result<Vec<Value>> {
+    /// Lists the cluster's resources in a collection whose names start with `prefix`.
+    pub(super) async fn list_owned(&self, collection: &str, prefix: &str) -> Result<Vec<Value>> {
         let all = self.list("GET", collection, &format!("name eq \"{prefix}.*\"")).await?;
-        Ok(all.into_iter().filter(|one| one["description"] == self.mark()).collect())
+        Ok(all.into_iter().filter(|one| one["description"] == self.owner_marker()).collect())
     }
 
     pub(super) async fn find(&self, link: &str) -> Result<Option<Value>> {
         self.get(link)
             .await?
-            .map(|one| if one["description"] == self.mark() { Ok(one) } else { Err(not_ours(path(link))) })
+            .map(|one| {
+                if one["description"] == self.owner_marker() {
+                    Ok(one)
+                } else {
+                    Err(not_owned_error(resource_path(link)))
+                }
+            })
             .transpose()
     }
 
-    /// Returns it as Google has it.
-    pub(super) async fn keep(&self, collection: &str, name: &str, drift: Drift, mut wanted: Value) -> Result<Value> {
+    /// Creates a resource, or handles an existing one according to `drift`. Returns the resource as stored by Google.
+    pub(super) async fn ensure_resource(
+        &self,
+        collection: &str,
+        name: &str,
+        drift: DriftPolicy,
+        mut desired: Value,
+    ) -> Result<Value> {
         let link = format!("{collection}/{name}");
-        (wanted["name"], wanted["description"]) = (name.into(), self.mark().into());
+        (desired["name"], desired["description"]) = (name.into(), self.owner_marker().into());
         match self.find(&link).await? {
-            Some(present) if drift == Drift::Leave || covers(&present, &wanted) => return Ok(present),
-            Some(present) if drift == Drift::Update => {
-                wanted["fingerprint"] = present["fingerprint"].clone();
-                self.change("PUT", &link, wanted).await?;
+            Some(current) if drift == DriftPolicy::Leave || matches_desired(&current, &desired) => return Ok(current),
+            Some(current) if drift == DriftPolicy::Update => {
+                desired["fingerprint"] = current["fingerprint"].clone();
+                self.send_and_wait("PUT", &link, desired).await?;
             }
-            present => {
-                self.delete_each(Vec::from_iter(present)).await?;
-                self.change("POST", collection, wanted).await?;
+            current => {
+                self.delete_each(Vec::from_iter(current)).await?;
+                self.send_and_wait("POST", collection, desired).await?;
             }
         }
-        self.find(&link).await?.ok_or_else(|| Cause::Pending.because(format!("{link} does not show yet")))
+        self.find(&link)
+            .await?
+            .ok_or_else(|| CloudErrorKind::Pending.with_message(format!("{link} is not visible yet")))
     }
 
     pub(super) async fn delete_each(&self, all: Vec<Value>) -> Result<()> {
         for some in all.chunks(16) {
-            let ends = Vec::from_iter(some.iter().map(|one| self.change("DELETE", text(one, "selfLink"), Value::Null)));
-            futures::future::join_all(ends).await.into_iter().try_for_each(|ended| found(ended).map(drop))?;
+            let ends =
+                Vec::from_iter(some.iter().map(|one| self.send_and_wait("DELETE", text(one, "selfLink"), Value::Null)));
+            futures::future::join_all(ends)
+                .await
+                .into_iter()
+                .try_for_each(|ended| ignore_not_found(ended).map(drop))?;
         }
         Ok(())
     }
 
     pub(super) async fn delete(&self, collection: &str, name: &str) -> Result<()> {
-        self.delete_each(Vec::from_iter(own(self.find(&format!("{collection}/{name}")).await)?)).await
+        self.delete_each(Vec::from_iter(ignore_not_owned(self.find(&format!("{collection}/{name}")).await)?)).await
     }
 }

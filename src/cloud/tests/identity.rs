@@ -2,28 +2,28 @@
 
 use std::sync::Arc;
 
-use control::cloud::model::{Machine, Pool, Resource};
+use control::cloud::model::{CloudMachineSpec, CloudResource, InstancePool};
 use serde_json::json;
 
-use super::Rig;
-use crate::identity::{self, InstanceIdentity, VerifiedInstance, VerifyError, challenge};
+use super::CloudFixture;
+use crate::identity::{self, InstanceIdentity, VerifiedInstance, VerifyIdentityError, challenge};
 
 /// A cluster with a master and two nodes.
-struct Cluster {
-    rig: Rig,
+struct IdentityTestCluster {
+    rig: CloudFixture,
     identity: Arc<dyn InstanceIdentity>,
     nodes: Vec<String>,
     challenge: String,
 }
 
-impl Cluster {
-    async fn new(rig: Rig) -> Self {
-        let machine = Machine { instance_identity: true, ..rig.furnish(0).await.0 };
-        let pool = Pool { machine: machine.clone(), size: 2, ..Pool::default() };
-        rig.provider.ensure("test-pool", &Resource::Pool(pool)).await.unwrap();
+impl IdentityTestCluster {
+    async fn new(rig: CloudFixture) -> Self {
+        let machine = CloudMachineSpec { instance_identity: true, ..rig.provision(0).await.0 };
+        let pool = InstancePool { machine: machine.clone(), size: 2, ..InstancePool::default() };
+        rig.provider.ensure("test-pool", &CloudResource::Pool(pool)).await.unwrap();
         let nodes = rig.provider.instances(&[]).await.unwrap().into_iter().map(|one| one.name).collect();
-        rig.provider.ensure("test-master", &Resource::Machine(machine)).await.unwrap();
-        let identity = identity::of_provider(&rig.settings).unwrap();
+        rig.provider.ensure("test-master", &CloudResource::Machine(machine)).await.unwrap();
+        let identity = identity::scheme_for_provider(&rig.settings).unwrap();
         Self { rig, identity, nodes, challenge: challenge("pin", "nonce") }
     }
 
@@ -34,15 +34,15 @@ impl Cluster {
 
     async fn verify(&self, proof: &str) -> Result<VerifiedInstance, &'static str> {
         self.identity.verify(proof, &self.challenge).await.map_err(|error| match error {
-            VerifyError::Rejected(why) => why,
-            VerifyError::Provider(problem) => panic!("{problem}"),
+            VerifyIdentityError::Rejected(why) => why,
+            VerifyIdentityError::Provider(error) => panic!("{error}"),
         })
     }
 }
 
-pub async fn only_a_live_instance_of_the_cluster_proves_its_identity(rig: Rig) {
-    let cluster = Cluster::new(rig).await;
-    let Cluster { rig, nodes, .. } = &cluster;
+pub async fn only_a_live_instance_of_the_cluster_proves_its_identity(rig: CloudFixture) {
+    let cluster = IdentityTestCluster::new(rig).await;
+    let IdentityTestCluster { rig, nodes, .. } = &cluster;
     let (first, second) = (cluster.prove(&nodes[0], "none").await, cluster.prove(&nodes[1], "none").await);
     let (one, other) = (cluster.verify(&first).await.unwrap(), cluster.verify(&second).await.unwrap());
     assert_eq!((one.name.as_str(), one.pool.as_str()), (nodes[0].as_str(), "test-pool"));
@@ -51,7 +51,7 @@ pub async fn only_a_live_instance_of_the_cluster_proves_its_identity(rig: Rig) {
     assert_eq!((master.name.as_str(), master.pool.as_str()), ("test-master", ""));
 
     for other_join in [challenge("another cluster", "nonce"), challenge("pin", "another nonce")] {
-        assert!(matches!(cluster.identity.verify(&first, &other_join).await, Err(VerifyError::Rejected(_))));
+        assert!(matches!(cluster.identity.verify(&first, &other_join).await, Err(VerifyIdentityError::Rejected(_))));
     }
     let mut flaws = vec![("forged", "not signed"), ("other-account", "not a running"), ("other-id", "not a running")];
     match rig.settings.provider.as_str() {
@@ -63,7 +63,7 @@ pub async fn only_a_live_instance_of_the_cluster_proves_its_identity(rig: Rig) {
         let why = cluster.verify(&cluster.prove(&nodes[0], flaw).await).await.unwrap_err();
         assert!(why.contains(words), "{flaw}: {why}");
     }
-    for garbage in ["", "{}", "..", &first[..first.len() / 2], &"[".repeat(identity::PROOF_BYTES_MAX)] {
+    for garbage in ["", "{}", "..", &first[..first.len() / 2], &"[".repeat(identity::MAX_PROOF_BYTES)] {
         cluster.verify(garbage).await.unwrap_err();
     }
     if rig.settings.provider == "azure" {
@@ -71,29 +71,29 @@ pub async fn only_a_live_instance_of_the_cluster_proves_its_identity(rig: Rig) {
         unchained["intermediates"] = json!([]);
         assert!(cluster.verify(&unchained.to_string()).await.unwrap_err().contains("not signed"));
     }
-    assert!(rig.show().await["key_fetches"].as_u64().unwrap() <= 2, "the keys are cached");
+    assert!(rig.server_state().await["key_fetches"].as_u64().unwrap() <= 2, "the keys are cached");
 
-    rig.behind(&format!("kill?name={}", nodes[0])).await;
+    rig.control_server(&format!("kill?name={}", nodes[0])).await;
     assert!(cluster.verify(&first).await.unwrap_err().contains("not a running"));
     cluster.verify(&second).await.unwrap();
-    rig.behind("disown").await;
+    rig.control_server("disown").await;
     assert!(cluster.verify(&second).await.unwrap_err().contains("not a running"));
 }
 
 #[tokio::test]
 async fn google_machines_get_the_accounts_of_the_cluster_and_other_bindings_are_kept() {
-    let rig = Rig::new("gcp", "europe-west1", "e2-standard-2").await;
-    let before = rig.show().await["bindings"].take();
-    let Cluster { rig, nodes, .. } = Cluster::new(rig).await;
-    let (shown, masters) = (rig.show().await, "test-masters@p.iam.gserviceaccount.com");
+    let rig = CloudFixture::new("gcp", "europe-west1", "e2-standard-2").await;
+    let before = rig.server_state().await["bindings"].take();
+    let IdentityTestCluster { rig, nodes, .. } = IdentityTestCluster::new(rig).await;
+    let (shown, masters) = (rig.server_state().await, "test-masters@p.iam.gserviceaccount.com");
     assert_eq!(shown["machines"]["test-master"]["account"], masters);
     assert_eq!(shown["machines"][&nodes[0]]["account"], "test-nodes@p.iam.gserviceaccount.com");
     let added = &shown["bindings"].as_array().unwrap()[1..];
     assert_eq!((added.len(), &added[0]["members"]), (1, &json!([format!("serviceAccount:{masters}")])));
-    let network = Resource::Network(Default::default());
+    let network = CloudResource::Network(Default::default());
     rig.provider.remove("test", &network).await.unwrap();
-    assert_eq!(rig.show().await["bindings"], before);
+    assert_eq!(rig.server_state().await["bindings"], before);
     // The id of the deleted role is still taken.
-    rig.furnish(0).await;
-    assert_eq!(rig.show().await["bindings"], shown["bindings"]);
+    rig.provision(0).await;
+    assert_eq!(rig.server_state().await["bindings"], shown["bindings"]);
 }

@@ -1,22 +1,23 @@
-//! `log/`: entries, vote, committed id, and whose log it is. openraft's `RaftLogStorage`.
+//! The Raft log database, `log/`: entries, vote, committed id and owner. Implements openraft's `RaftLogStorage`.
 //!
 //! ```text
-//!   append ──▶ tail (in memory: readable at once) ──▶ queue ──▶ storage thread: one write and one sync for all that waits
+//!   append ──▶ tail (in memory: readable at once) ──▶ queue ──▶ storage thread: one write and one sync for all queued jobs
 //!                                                                └─▶ IOFlushed of each append, watermark
 //! ```
 //!
-//! Writes of entries and votes go through one queue, so they reach the disk in the order openraft made them. Beside the
-//! database lies `log.synced`, the watermark: the last index known to be synced. After a crash a log that ends below it
-//! has lost acknowledged writes, and the member refuses to start.
+//! Entries and votes are written through one queue, so they reach the disk in openraft's order. The file `log.synced`
+//! next to the database is the watermark: the last index known to be synced. A log that ends below it after a crash has
+//! lost acknowledged writes, and the member refuses to start.
 //!
 //! **Invariant:** an entry leaves the tail only after it was synced.
 
 pub mod offline;
+pub(crate) mod retention;
 mod tail;
 #[cfg(test)]
 mod tests;
-mod thread;
 mod watermark;
+mod writer;
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -32,105 +33,116 @@ use openraft::{EntryPayload, OptionalSend, type_config::alias::LogIdOf};
 use tokio::sync::oneshot;
 
 use crate::Error;
-use crate::disk::Disk;
-use crate::storage::{Database, Durability, Place, Purpose, Storage, Write, rocks::corrupt};
-use crate::types::{Entry, LogId, Membership, Types, Vote};
-use crate::wire;
-use tail::{Tail, next};
-use thread::{Job, LogThread};
-use watermark::Watermark;
+use crate::raft::types::{LogId, RaftLogEntry, RaftMembership, RaftTypes, RaftVote};
+use crate::raft::wire;
+use crate::storage::disk_space::DiskMonitor;
+use crate::storage::{
+    BlockingExecutor, DatabaseKind, KeyValueDatabase, StorageBackend, WriteDurability, WriteOp, rocks::corrupt,
+};
+use tail::{LogTailCache, next_index};
+use watermark::SyncWatermark;
+use writer::{LogWriteJob, LogWriterHandle};
 
-/// Entries kept in memory for followers and `apply`; older ones are read from disk.
+/// Size of the newest entries cached in memory for replication and `apply`, in bytes. Older entries are read from disk.
 const TAIL_BYTES: usize = 4 << 20;
-/// What one read for a follower or for `apply` returns at most (but at least one entry); below gRPC's limit.
-const READ_BYTES: usize = 2 << 20;
+/// Maximum size of one read for replication or `apply`, in bytes; below the gRPC message limit. At least one entry is
+/// always returned.
+const MAX_READ_BYTES: usize = 2 << 20;
 
-const ENTRY: u8 = b'e';
-const VOTE: &[u8] = b"m/vote";
-const COMMITTED: &[u8] = b"m/committed";
-const PURGED: &[u8] = b"m/purged";
-const OWNER: &[u8] = b"m/owner";
+const ENTRY_PREFIX: u8 = b'e';
+const VOTE_KEY: &[u8] = b"m/vote";
+const COMMITTED_KEY: &[u8] = b"m/committed";
+const PURGED_KEY: &[u8] = b"m/purged";
+const OWNER_KEY: &[u8] = b"m/owner";
 
-/// Whose log this is. Written once.
+/// The cluster and member that a Raft log belongs to. Written once, when the log is created.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Owner {
+pub struct LogOwner {
+    /// Id of the cluster that the log belongs to.
     pub cluster_id: String,
+    /// Raft id of the member that the log belongs to.
     pub member_id: u64,
 }
 
 fn entry_key(index: u64) -> Vec<u8> {
     let mut key = Vec::with_capacity(9);
-    key.push(ENTRY);
+    key.push(ENTRY_PREFIX);
     key.extend(index.to_be_bytes());
     key
 }
 
-/// A cheaply cloned handle; also openraft's log reader.
+/// Handle to the Raft log storage, and openraft's log reader. Cheap to clone.
 #[derive(Clone)]
-pub struct LogStore {
+pub struct RaftLogStore {
     /// `None` once closed: openraft's tasks keep their readers for a while after it has stopped.
-    db: Arc<RwLock<Option<Arc<dyn Database>>>>,
-    tail: Arc<Tail>,
-    thread: Arc<LogThread>,
-    place: Place,
-    from_the_start: bool,
-    /// Of the newest entry about it when it was opened.
-    membership: Option<Membership>,
-    /// Of the entries when it was opened, until they are asked for.
-    sizes: Arc<Mutex<Sizes>>,
+    db: Arc<RwLock<Option<Arc<dyn KeyValueDatabase>>>>,
+    tail: Arc<LogTailCache>,
+    thread: Arc<LogWriterHandle>,
+    executor: BlockingExecutor,
+    has_first_entry: bool,
+    /// The newest membership in the log when it was opened.
+    membership: Option<RaftMembership>,
+    /// Sizes of the entries in the log when it was opened, until `take_sizes` is called.
+    sizes: Arc<Mutex<LogEntrySizes>>,
 }
 
-/// Index and bytes of entries, in order.
-type Sizes = Vec<(u64, u64)>;
+/// The index and size in bytes of each log entry, in order.
+type LogEntrySizes = Vec<(u64, u64)>;
 
-impl LogStore {
+impl RaftLogStore {
     /// Opens and checks the log. Blocks.
-    pub fn open(storage: &dyn Storage, disk: Arc<Disk>, data_dir: &Path, owner: &Owner) -> Result<Self, Error> {
+    pub fn open(
+        storage: &dyn StorageBackend,
+        disk: Arc<DiskMonitor>,
+        data_dir: &Path,
+        owner: &LogOwner,
+    ) -> Result<Self, Error> {
         let dir = data_dir.join("log");
-        let db = storage.database(&dir, Purpose::Log)?;
-        // What is read below counts as synced: after a failed sync it may be in the kernel's memory only.
+        let db = storage.database(&dir, DatabaseKind::Log)?;
+        // Everything read below counts as synced, but after a failed sync it may be only in the page cache.
         db.flush()?;
         check_owner(db.as_ref(), &dir, owner)?;
-        let damaged = |what: &str, error: wire::Malformed| error.stored(&dir, &format!("the {what}"));
+        let damaged = |what: &str, error: wire::WireDecodeError| error.into_storage_error(&dir, &format!("the {what}"));
         let read_id = |key: &[u8], what: &str| {
             let id = db.get(key)?.map(|bytes| wire::decode_log_id(&bytes.into())).transpose();
             id.map_err(|error| damaged(what, error))
         };
-        let vote = db.get(VOTE)?.map(|bytes| wire::decode_vote_only(&bytes.into())).transpose();
+        let vote = db.get(VOTE_KEY)?.map(|bytes| wire::decode_stored_vote(&bytes.into())).transpose();
         let vote = vote.map_err(|error| damaged("vote", error))?;
-        let purged = read_id(PURGED, "purged id")?;
-        let committed = read_id(COMMITTED, "committed id")?;
-        let Checked { first, last, membership, sizes } = check_entries(db.as_ref(), &dir, purged)?;
-        let mut watermark = Watermark::open(storage, &data_dir.join("log.synced"))?;
-        if next(last) < watermark.next() {
-            let cause = format!("the log holds entries up to {}, but {} had been synced", next(last), watermark.next());
+        let purged = read_id(PURGED_KEY, "purged id")?;
+        let committed = read_id(COMMITTED_KEY, "committed id")?;
+        let VerifiedLog { first, last, membership, sizes } = check_entries(db.as_ref(), &dir, purged)?;
+        let mut watermark = SyncWatermark::open(storage, &data_dir.join("log.synced"))?;
+        if next_index(last) < watermark.next() {
+            let cause =
+                format!("the log holds entries up to {}, but {} had been synced", next_index(last), watermark.next());
             return Err(corrupt(&dir, &cause));
         }
-        watermark.set(next(last), Durability::Buffered)?;
-        let tail = Arc::new(Tail::new(vote, committed, purged, last, TAIL_BYTES));
-        let thread = Arc::new(LogThread::start(storage.place(), db.clone(), tail.clone(), watermark, disk)?);
+        watermark.set(next_index(last), WriteDurability::Buffered)?;
+        let tail = Arc::new(LogTailCache::new(vote, committed, purged, last, TAIL_BYTES));
+        let thread = Arc::new(LogWriterHandle::start(storage.executor(), db.clone(), tail.clone(), watermark, disk)?);
         Ok(Self {
             db: Arc::new(RwLock::new(Some(db))),
             tail,
             thread,
-            place: storage.place(),
-            from_the_start: first.is_none_or(|first| first == 0),
+            executor: storage.executor(),
+            has_first_entry: first.is_none_or(|first| first == 0),
             membership,
             sizes: Arc::new(Mutex::new(sizes)),
         })
     }
 
-    /// Index and bytes of the entries that it held when it was opened; once.
-    pub fn take_sizes(&self) -> Sizes {
+    /// Returns the index and size of the entries that the log held when it was opened. Later calls return nothing.
+    pub fn take_sizes(&self) -> LogEntrySizes {
         std::mem::take(&mut self.sizes.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The newest membership that it held when it was opened, committed or not.
-    pub fn membership(&self) -> Option<&Membership> {
+    /// Returns the newest membership that the log held when it was opened, committed or not.
+    pub fn membership(&self) -> Option<&RaftMembership> {
         self.membership.as_ref()
     }
 
-    /// Drops the entries that cannot be committed any more, since `committed` is another entry than the one in its place.
+    /// Truncates the log if its entry at the index of `committed` is a different one, which can never be committed.
     pub async fn drop_conflicting(&mut self, committed: LogId) -> Result<(), Error> {
         let Some(own) = self.read(committed.index, committed.index + 1, 1).await?.pop() else { return Ok(()) };
         if own.log_id == committed {
@@ -143,28 +155,33 @@ impl LogStore {
         Ok(self.truncate_after(before).await?)
     }
 
-    /// Whether it began with the first entry of all when it was opened.
-    pub fn is_from_the_start(&self) -> bool {
-        self.from_the_start && self.purged().is_none()
+    /// Returns whether the log still contains its very first entry.
+    pub fn is_complete(&self) -> bool {
+        self.has_first_entry && self.purged().is_none()
     }
 
-    /// The last entry that is gone because a snapshot covers it.
+    /// Returns the id of the last entry that was purged because a snapshot covers it.
     pub fn purged(&self) -> Option<LogId> {
         self.tail.purged()
     }
 
+    /// Returns the id of the last entry in the log.
     pub fn last(&self) -> Option<LogId> {
         self.tail.last()
     }
 
-    /// Waits until all that was queued is written, and closes the database.
+    /// Waits for the queued writes and closes the database.
     pub async fn close(&self) {
         self.thread.stop().await;
         self.db.write().unwrap_or_else(PoisonError::into_inner).take();
     }
 
-    /// The entries, and whether they are all that the range holds on disk.
-    async fn read_from_disk(&self, range: Range<u64>, max_bytes: usize) -> Result<(Vec<Entry>, bool), io::Error> {
+    /// Reads entries from disk up to about `max_bytes`. The flag is true if the whole range was read.
+    async fn read_from_disk(
+        &self,
+        range: Range<u64>,
+        max_bytes: usize,
+    ) -> Result<(Vec<RaftLogEntry>, bool), io::Error> {
         let db = self.db.read().unwrap_or_else(PoisonError::into_inner).clone();
         let db = db.ok_or_else(|| io::Error::other("the log is closed"))?;
         let read = move || {
@@ -182,11 +199,12 @@ impl LogStore {
             })?;
             Ok::<_, Error>((entries, sum < max_bytes))
         };
-        self.place.call(read).await.map_err(io::Error::other)?.map_err(io::Error::other)
+        self.executor.call(read).await.map_err(io::Error::other)?.map_err(io::Error::other)
     }
 
-    /// Entries of `[from, to)` that exist, at least one if any does, stopping after about `max_bytes`.
-    async fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<Entry>, io::Error> {
+    /// Reads the existing entries in `[from, to)`, stopping after about `max_bytes`. Returns at least one entry if any
+    /// exists.
+    async fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<RaftLogEntry>, io::Error> {
         let found = self.tail.read(from, to, max_bytes);
         if found.on_disk.is_empty() {
             return Ok(found.entries);
@@ -203,12 +221,12 @@ fn index_of(key: &[u8]) -> u64 {
     key.get(1..9).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes)
 }
 
-fn check_owner(db: &dyn Database, dir: &Path, owner: &Owner) -> Result<(), Error> {
-    let Some(bytes) = db.get(OWNER)? else {
+fn check_owner(db: &dyn KeyValueDatabase, dir: &Path, owner: &LogOwner) -> Result<(), Error> {
+    let Some(bytes) = db.get(OWNER_KEY)? else {
         let json = serde_json::to_vec(owner).map_err(|error| Error::Storage(error.to_string()))?;
-        return db.write(vec![Write::Put(OWNER.to_vec(), json)], Durability::Synced);
+        return db.write(vec![WriteOp::Put(OWNER_KEY.to_vec(), json)], WriteDurability::Synced);
     };
-    let found: Owner =
+    let found: LogOwner =
         serde_json::from_slice(&bytes).map_err(|error| corrupt(dir, &format!("the owner is damaged: {error}")))?;
     if &found != owner {
         return Err(Error::Mismatch(format!(
@@ -224,29 +242,32 @@ fn check_owner(db: &dyn Database, dir: &Path, owner: &Owner) -> Result<(), Error
     Ok(())
 }
 
-/// What a log was found to hold.
-struct Checked {
+/// The result of verifying all entries of a Raft log.
+struct VerifiedLog {
     /// Index of the first entry.
     first: Option<u64>,
     last: Option<LogId>,
-    membership: Option<Membership>,
-    sizes: Sizes,
+    membership: Option<RaftMembership>,
+    sizes: LogEntrySizes,
 }
 
-/// Reads every entry once: all whole, none missing, their terms in order.
-fn check_entries(db: &dyn Database, dir: &Path, purged: Option<LogId>) -> Result<Checked, Error> {
+/// Reads every entry once and verifies that all are intact, none is missing, and their terms never decrease.
+fn check_entries(db: &dyn KeyValueDatabase, dir: &Path, purged: Option<LogId>) -> Result<VerifiedLog, Error> {
     let mut first = None;
     let mut last = purged;
     let mut membership = None;
     let mut sizes = Vec::new();
-    db.scan(&entry_key(next(purged)), &[ENTRY + 1], &mut |key, value| {
+    db.scan(&entry_key(next_index(purged)), &[ENTRY_PREFIX + 1], &mut |key, value| {
         let index = index_of(key);
         let entry = wire::decode_entry(&Bytes::copy_from_slice(value))
-            .map_err(|error| error.stored(dir, &format!("entry {index}")))?;
+            .map_err(|error| error.into_storage_error(dir, &format!("entry {index}")))?;
         if entry.log_id.index != index || last.is_some_and(|last: LogId| last.index + 1 != index) {
-            return Err(corrupt(dir, &format!("entry {} stands where {} should", entry.log_id.index, next(last))));
+            return Err(corrupt(
+                dir,
+                &format!("entry {} stands where {} should", entry.log_id.index, next_index(last)),
+            ));
         }
-        // No leader writes one behind a later leader's: what a later one replaced was not removed.
+        // An entry with an older term after a newer one means that a replaced suffix was not truncated.
         if let Some(last) = last.filter(|last| last.leader_id.term > entry.log_id.leader_id.term) {
             let terms = (entry.log_id.leader_id.term, last.leader_id.term);
             return Err(corrupt(dir, &format!("entry {index} is of term {}, behind one of term {}", terms.0, terms.1)));
@@ -259,11 +280,14 @@ fn check_entries(db: &dyn Database, dir: &Path, purged: Option<LogId>) -> Result
         }
         Ok(true)
     })?;
-    Ok(Checked { first, last, membership, sizes })
+    Ok(VerifiedLog { first, last, membership, sizes })
 }
 
-impl RaftLogReader<Types> for LogStore {
-    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
+impl RaftLogReader<RaftTypes> for RaftLogStore {
+    async fn entries_stream<RB>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = Result<RaftLogEntry, io::Error>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
@@ -272,7 +296,7 @@ impl RaftLogReader<Types> for LogStore {
         let state = (self.clone(), from, to, VecDeque::new());
         Box::pin(futures::stream::try_unfold(state, |(store, mut from, to, mut ready)| async move {
             if ready.is_empty() && from < to {
-                ready = store.read(from, to, READ_BYTES).await?.into();
+                ready = store.read(from, to, MAX_READ_BYTES).await?.into();
                 from += ready.len() as u64;
             }
             Ok(ready.pop_front().map(|entry| (entry, (store, from, to, ready))))
@@ -282,18 +306,18 @@ impl RaftLogReader<Types> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, io::Error> {
+    ) -> Result<Vec<RaftLogEntry>, io::Error> {
         let (from, to) = bounds(&range);
         self.read(from, to, usize::MAX).await
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
+    async fn read_vote(&mut self) -> Result<Option<RaftVote>, io::Error> {
         Ok(self.tail.vote())
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        let entries = self.read(start, end, READ_BYTES).await?;
-        // Purged meanwhile: what is left does not follow what the asker has, who must not see a hole.
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftLogEntry>, io::Error> {
+        let entries = self.read(start, end, MAX_READ_BYTES).await?;
+        // If the start of the range was purged in the meantime, return nothing, so that the caller sees no gap.
         let follows = entries.first().is_none_or(|first| first.log_id.index == start);
         Ok(if follows { entries } else { Vec::new() })
     }
@@ -313,10 +337,10 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (from, to)
 }
 
-impl RaftLogStorage<Types> for LogStore {
+impl RaftLogStorage<RaftTypes> for RaftLogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
+    async fn get_log_state(&mut self) -> Result<LogState<RaftTypes>, io::Error> {
         Ok(LogState { last_purged_log_id: self.tail.purged(), last_log_id: self.tail.last() })
     }
 
@@ -324,20 +348,20 @@ impl RaftLogStorage<Types> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+    async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
         if state::mutants::is_chosen("forgotten-vote") {
             self.tail.set_vote(*vote);
             return Ok(());
         }
-        let bytes = wire::encode_vote_only(vote);
-        self.write_and_wait(|done| Job::Vote { bytes, done }).await?;
+        let bytes = wire::encode_stored_vote(vote);
+        self.write_and_wait(|done| LogWriteJob::Vote { bytes, done }).await?;
         self.tail.set_vote(*vote);
         Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        // Written with the next append: after a crash an older one only means that less is applied before the leader is
-        // heard.
+        // The committed id is written with the next append. An older value after a crash only means that less is
+        // applied until the leader is reached.
         if let Some(committed) = committed {
             self.tail.set_committed(committed);
         }
@@ -348,39 +372,39 @@ impl RaftLogStorage<Types> for LogStore {
         Ok(self.tail.committed())
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> Result<(), io::Error>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<RaftTypes>) -> Result<(), io::Error>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
+        I: IntoIterator<Item = RaftLogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let mut writes = Vec::new();
         let mut last = None;
         for entry in entries {
-            writes.push(Write::Put(entry_key(entry.log_id.index), wire::encode_entry(&entry).into()));
+            writes.push(WriteOp::Put(entry_key(entry.log_id.index), wire::encode_entry(&entry).into()));
             last = Some(entry.log_id);
             self.tail.push(entry);
         }
-        self.thread.send(Job::Append { writes, last, done: callback })
+        self.thread.send(LogWriteJob::Append { writes, last, done: callback })
     }
 
-    async fn truncate_after(&mut self, last_log_id: Option<LogIdOf<Types>>) -> Result<(), io::Error> {
+    async fn truncate_after(&mut self, last_log_id: Option<LogIdOf<RaftTypes>>) -> Result<(), io::Error> {
         self.tail.truncate_after(last_log_id);
-        self.write_and_wait(|done| Job::Truncate { after: last_log_id, done }).await?;
-        // An append queued before may have counted what is gone as synced meanwhile.
+        self.write_and_wait(|done| LogWriteJob::Truncate { after: last_log_id, done }).await?;
+        // An append that was queued earlier may have marked truncated entries as synced in the meantime.
         self.tail.truncate_after(last_log_id);
         Ok(())
     }
 
-    async fn purge(&mut self, log_id: LogIdOf<Types>) -> Result<(), io::Error> {
+    async fn purge(&mut self, log_id: LogIdOf<RaftTypes>) -> Result<(), io::Error> {
         self.tail.purge(log_id);
-        self.write_and_wait(|done| Job::Purge { upto: log_id, done }).await
+        self.write_and_wait(|done| LogWriteJob::Purge { upto: log_id, done }).await
     }
 }
 
-impl LogStore {
+impl RaftLogStore {
     async fn write_and_wait(
         &self,
-        job: impl FnOnce(oneshot::Sender<Result<(), io::Error>>) -> Job,
+        job: impl FnOnce(oneshot::Sender<Result<(), io::Error>>) -> LogWriteJob,
     ) -> Result<(), io::Error> {
         let (done, outcome) = oneshot::channel();
         self.thread.send(job(done))?;

@@ -1,78 +1,83 @@
-//! `log/` of a member that does not run: looked at, and begun anew behind a state that holds all of it.
+//! Offline access to the Raft log of a stopped member: inspects it, and resets it for a new epoch.
 
 use std::path::Path;
 
 use super::{
-    COMMITTED, ENTRY, Owner, PURGED, VOTE, check_entries, check_owner, corrupt, entry_key, next, watermark::Watermark,
+    COMMITTED_KEY, ENTRY_PREFIX, LogOwner, PURGED_KEY, VOTE_KEY, check_entries, check_owner, corrupt, entry_key,
+    next_index, watermark::SyncWatermark,
 };
 use crate::Error;
-use crate::storage::{Durability, Purpose, Storage, Write};
-use crate::types::{Entry, LogId, Vote};
-use crate::wire;
+use crate::raft::types::{LogId, RaftLogEntry, RaftVote};
+use crate::raft::wire;
+use crate::storage::{DatabaseKind, StorageBackend, WriteDurability, WriteOp};
 
-/// What the log of a stopped member holds.
-pub struct Stopped {
-    pub vote: Option<Vote>,
+/// The vote and log positions stored in the Raft log of a stopped member.
+pub struct OfflineLogInfo {
+    /// The member's last vote.
+    pub vote: Option<RaftVote>,
+    /// Id of the last entry that the member knew to be committed.
     pub committed: Option<LogId>,
+    /// Id of the last purged entry.
     pub purged: Option<LogId>,
 }
 
-/// Looks at a log and checks every entry. Blocks.
-pub fn look(storage: &dyn Storage, data_dir: &Path, owner: &Owner) -> Result<Stopped, Error> {
+/// Reads the metadata of a log and verifies every entry. Blocks.
+pub fn inspect(storage: &dyn StorageBackend, data_dir: &Path, owner: &LogOwner) -> Result<OfflineLogInfo, Error> {
     let dir = data_dir.join("log");
-    let db = storage.database(&dir, Purpose::Log)?;
+    let db = storage.database(&dir, DatabaseKind::Log)?;
     check_owner(db.as_ref(), &dir, owner)?;
-    let damaged = |error: wire::Malformed| error.stored(&dir, "a stored id");
+    let damaged = |error: wire::WireDecodeError| error.into_storage_error(&dir, "a stored id");
     let id = |key: &[u8]| match db.get(key)? {
         Some(bytes) => wire::decode_log_id(&bytes.into()).map(Some).map_err(damaged),
         None => Ok(None),
     };
-    let vote = match db.get(VOTE)? {
-        Some(bytes) => Some(wire::decode_vote_only(&bytes.into()).map_err(damaged)?),
+    let vote = match db.get(VOTE_KEY)? {
+        Some(bytes) => Some(wire::decode_stored_vote(&bytes.into()).map_err(damaged)?),
         None => None,
     };
-    let (committed, purged) = (id(COMMITTED)?, id(PURGED)?);
+    let (committed, purged) = (id(COMMITTED_KEY)?, id(PURGED_KEY)?);
     let last = check_entries(db.as_ref(), &dir, purged)?.last;
-    let synced = Watermark::open(storage, &data_dir.join("log.synced"))?.next();
-    if next(last) < synced {
-        let cause = format!("the log holds entries up to {}, but {synced} had been synced", next(last));
+    let synced = SyncWatermark::open(storage, &data_dir.join("log.synced"))?.next();
+    if next_index(last) < synced {
+        let cause = format!("the log holds entries up to {}, but {synced} had been synced", next_index(last));
         return Err(corrupt(&dir, &cause));
     }
-    Ok(Stopped { vote, committed, purged })
+    Ok(OfflineLogInfo { vote, committed, purged })
 }
 
-/// Visits the entries behind `after` in order. Blocks.
+/// Visits the entries that follow `after`, in order. Blocks.
 pub fn entries(
-    storage: &dyn Storage,
+    storage: &dyn StorageBackend,
     data_dir: &Path,
     after: Option<LogId>,
-    visit: &mut dyn FnMut(Entry) -> Result<(), Error>,
+    visit: &mut dyn FnMut(RaftLogEntry) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let dir = data_dir.join("log");
-    let db = storage.database(&dir, Purpose::Log)?;
-    db.scan(&entry_key(next(after)), &[ENTRY + 1], &mut |_, value| {
+    let db = storage.database(&dir, DatabaseKind::Log)?;
+    db.scan(&entry_key(next_index(after)), &[ENTRY_PREFIX + 1], &mut |_, value| {
         let entry = wire::decode_entry(&bytes::Bytes::copy_from_slice(value))
-            .map_err(|error| error.stored(&dir, "an entry"))?;
+            .map_err(|error| error.into_storage_error(&dir, "an entry"))?;
         visit(entry).map(|()| true)
     })
 }
 
-/// Makes the log empty behind `at`, in one synced write: whatever it held is in the state that goes with it. Blocks.
-pub fn begin_behind(
-    storage: &dyn Storage,
+/// Deletes all entries and restarts the log after `at`, in one synced write. The state must already include the deleted
+/// entries. Blocks.
+pub fn reset_after(
+    storage: &dyn StorageBackend,
     data_dir: &Path,
-    owner: &Owner,
+    owner: &LogOwner,
     at: LogId,
-    vote: &Vote,
+    vote: &RaftVote,
 ) -> Result<(), Error> {
     let dir = data_dir.join("log");
-    let db = storage.database(&dir, Purpose::Log)?;
+    let db = storage.database(&dir, DatabaseKind::Log)?;
     check_owner(db.as_ref(), &dir, owner)?;
     let writes = vec![
-        Write::DeleteRange(vec![ENTRY], vec![ENTRY + 1]),
-        Write::Put(PURGED.to_vec(), wire::encode_log_id(&at).into()),
-        Write::Put(COMMITTED.to_vec(), wire::encode_log_id(&at).into()),
-        Write::Put(VOTE.to_vec(), wire::encode_vote_only(vote).into()),
+        WriteOp::DeleteRange(vec![ENTRY_PREFIX], vec![ENTRY_PREFIX + 1]),
+        WriteOp::Put(PURGED_KEY.to_vec(), wire::encode_log_id(&at).into()),
+        WriteOp::Put(COMMITTED_KEY.to_vec(), wire::encode_log_id(&at).into()),
+        WriteOp::Put(VOTE_KEY.to_vec(), wire::encode_stored_vote(vote).into()),
     ];
-    db.write(writes, Durability::Synced)
+    db.write(writes, WriteDurability::Synced)
 }

@@ -1,84 +1,103 @@
-//! The end of the log in memory, bounded in bytes, and the small facts about the log that are asked for often.
+//! An in-memory cache of the newest log entries, limited in bytes, and of frequently read log metadata.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::types::{Entry, LogId, Vote};
-use crate::wire::entry_len;
+use crate::raft::types::{LogId, RaftLogEntry, RaftVote};
+use crate::raft::wire::entry_len;
 
-pub struct Tail {
-    inner: Mutex<Inner>,
+/// In-memory cache of the newest Raft log entries, the vote and the log positions.
+pub struct LogTailCache {
+    inner: Mutex<LogTailState>,
     max_bytes: usize,
 }
 
-struct Inner {
-    vote: Option<Vote>,
+struct LogTailState {
+    vote: Option<RaftVote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
     last: Option<LogId>,
-    /// Consecutive, ending with `last`.
-    entries: VecDeque<Entry>,
+    /// The cached entries: consecutive and ending with `last`.
+    entries: VecDeque<RaftLogEntry>,
     bytes: usize,
-    /// Entries from this index on are not on disk yet and stay.
+    /// Index of the first entry that is not synced yet. Unsynced entries are never evicted.
     unsynced: u64,
 }
 
-/// What a read found in memory, and what must be read from disk before it.
-pub struct Found {
+/// The result of reading a range of log entries from the in-memory cache.
+pub struct CachedLogRange {
+    /// The indexes before `entries` that must be read from disk.
     pub on_disk: Range<u64>,
-    pub entries: Vec<Entry>,
+    /// The entries that were found in memory.
+    pub entries: Vec<RaftLogEntry>,
 }
 
-impl Tail {
+impl LogTailCache {
+    /// Creates a cache without entries from the metadata on disk. It holds up to `max_bytes` of synced entries.
     pub fn new(
-        vote: Option<Vote>,
+        vote: Option<RaftVote>,
         committed: Option<LogId>,
         purged: Option<LogId>,
         last: Option<LogId>,
         max_bytes: usize,
     ) -> Self {
-        let inner = Inner { vote, committed, purged, last, entries: VecDeque::new(), bytes: 0, unsynced: next(last) };
+        let inner = LogTailState {
+            vote,
+            committed,
+            purged,
+            last,
+            entries: VecDeque::new(),
+            bytes: 0,
+            unsynced: next_index(last),
+        };
         Self { inner: Mutex::new(inner), max_bytes }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, LogTailState> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn vote(&self) -> Option<Vote> {
+    /// Returns the last saved vote.
+    pub fn vote(&self) -> Option<RaftVote> {
         self.lock().vote
     }
 
-    pub fn set_vote(&self, vote: Vote) {
+    /// Caches a vote after it has been saved.
+    pub fn set_vote(&self, vote: RaftVote) {
         self.lock().vote = Some(vote);
     }
 
+    /// Returns the id of the last entry known to be committed.
     pub fn committed(&self) -> Option<LogId> {
         self.lock().committed
     }
 
+    /// Sets the committed id, which is written to disk with the next append.
     pub fn set_committed(&self, committed: LogId) {
         self.lock().committed = Some(committed);
     }
 
+    /// Returns the id of the last purged entry.
     pub fn purged(&self) -> Option<LogId> {
         self.lock().purged
     }
 
+    /// Returns the id of the last entry in the log.
     pub fn last(&self) -> Option<LogId> {
         self.lock().last
     }
 
-    pub fn push(&self, entry: Entry) {
+    /// Adds an entry, which is readable at once, before it is synced.
+    pub fn push(&self, entry: RaftLogEntry) {
         let mut inner = self.lock();
         inner.last = Some(entry.log_id);
         inner.bytes += entry_len(&entry);
         inner.entries.push_back(entry);
     }
 
-    /// Entries up to this index are on disk: the oldest of them may go.
-    pub fn synced(&self, index: u64) {
+    /// Marks the entries up to `index` as synced, and evicts the oldest synced entries above the size limit.
+    pub fn mark_synced(&self, index: u64) {
         let mut inner = self.lock();
         inner.unsynced = inner.unsynced.max(index + 1);
         while inner.bytes > self.max_bytes {
@@ -89,9 +108,10 @@ impl Tail {
         }
     }
 
+    /// Removes the entries after `last`.
     pub fn truncate_after(&self, last: Option<LogId>) {
         let mut inner = self.lock();
-        let keep = next(last);
+        let keep = next_index(last);
         while let Some(entry) = inner.entries.pop_back_if(|entry| entry.log_id.index >= keep) {
             inner.bytes -= entry_len(&entry);
         }
@@ -99,6 +119,7 @@ impl Tail {
         inner.unsynced = inner.unsynced.min(keep);
     }
 
+    /// Removes the entries up to and including `upto`.
     pub fn purge(&self, upto: LogId) {
         let mut inner = self.lock();
         while inner.entries.front().is_some_and(|entry| entry.log_id.index <= upto.index) {
@@ -112,13 +133,13 @@ impl Tail {
         }
     }
 
-    /// Entries of `[from, to)` in memory, and the part of the range before them that only the disk has.
-    pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> Found {
+    /// Returns the cached entries in `[from, to)`, and the part of the range before them that is only on disk.
+    pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> CachedLogRange {
         let inner = self.lock();
-        let from = from.max(next(inner.purged));
-        let to = to.min(next(inner.last));
+        let from = from.max(next_index(inner.purged));
+        let to = to.min(next_index(inner.last));
         if from >= to {
-            return Found { on_disk: 0..0, entries: Vec::new() };
+            return CachedLogRange { on_disk: 0..0, entries: Vec::new() };
         }
         let first = inner.entries.front().map_or(u64::MAX, |entry| entry.log_id.index);
         let mut entries = Vec::new();
@@ -133,16 +154,16 @@ impl Tail {
                 }
             }
         }
-        Found { on_disk: from..to.min(first).max(from), entries }
+        CachedLogRange { on_disk: from..to.min(first).max(from), entries }
     }
 }
 
-/// The index after an id; indexes begin at 0.
-pub fn next(id: Option<LogId>) -> u64 {
+/// Returns the index that follows `id`, or 0 for an empty log.
+pub fn next_index(id: Option<LogId>) -> u64 {
     id.map_or(0, |id| id.index + 1)
 }
 
-impl Inner {
+impl LogTailState {
     fn drop_front(&mut self) {
         if let Some(entry) = self.entries.pop_front() {
             self.bytes -= entry_len(&entry);

@@ -1,4 +1,4 @@
-//! What a log says at start about what happened to its disk.
+//! Tests how opening the Raft log detects torn writes and corruption.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,31 +10,31 @@ use openraft::storage::RaftLogStorageExt as _;
 use openraft::type_config::TypeConfigExt as _;
 
 use super::*;
-use crate::storage::rocks::Rocks;
-use crate::storage::sim::Sim;
-use crate::types::{Batch, log_id};
+use crate::raft::types::{CommandBatch, log_id};
+use crate::storage::rocks::RocksStorage;
+use crate::storage::sim::SimStorage;
 
-fn owner() -> Owner {
-    Owner { cluster_id: "c".into(), member_id: 1 }
+fn owner() -> LogOwner {
+    LogOwner { cluster_id: "c".into(), member_id: 1 }
 }
 
-fn entry(index: u64) -> Entry {
+fn entry(index: u64) -> RaftLogEntry {
     let bytes = Bytes::from(vec![index as u8; 300]);
-    Entry { log_id: log_id(1, index), payload: EntryPayload::Normal(Batch(bytes)) }
+    RaftLogEntry { log_id: log_id(1, index), payload: EntryPayload::Normal(CommandBatch(bytes)) }
 }
 
-async fn open(storage: Arc<dyn Storage>, dir: &Path) -> Result<LogStore, Error> {
+async fn open(storage: Arc<dyn StorageBackend>, dir: &Path) -> Result<RaftLogStore, Error> {
     let dir = dir.to_path_buf();
     tokio::task::spawn_blocking(move || {
-        let disk = Disk::new(storage.clone(), &dir, 0);
-        LogStore::open(storage.as_ref(), disk, &dir, &owner())
+        let disk = DiskMonitor::new(storage.clone(), &dir, 0);
+        RaftLogStore::open(storage.as_ref(), disk, &dir, &owner())
     })
     .await
     .expect("no panic")
 }
 
-/// Writes entries 0 to `n - 1`, each synced on its own. The watermark file before the last.
-async fn fill(storage: Arc<dyn Storage>, dir: &Path, n: u64) -> Vec<u8> {
+/// Writes entries 0 to `n - 1`, syncing each. Returns the contents of the watermark file before the last write.
+async fn fill(storage: Arc<dyn StorageBackend>, dir: &Path, n: u64) -> Vec<u8> {
     let mut log = open(storage, dir).await.expect("a fresh log");
     let mut before_last = Vec::new();
     for index in 0..n {
@@ -58,7 +58,7 @@ fn wal(dir: &Path) -> PathBuf {
 /// Damages the write-ahead log of ten entries and opens it again.
 async fn check(damage: fn(&mut Vec<u8>), old_watermark: bool, expect: Result<u64, &str>) {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let before_last = fill(Rocks::new(), dir.path(), 10).await;
+    let before_last = fill(RocksStorage::new(), dir.path(), 10).await;
     if old_watermark {
         fs::write(dir.path().join("log.synced"), before_last).expect("write");
     }
@@ -66,7 +66,7 @@ async fn check(damage: fn(&mut Vec<u8>), old_watermark: bool, expect: Result<u64
     let mut bytes = fs::read(&file).expect("read");
     damage(&mut bytes);
     fs::write(&file, bytes).expect("write");
-    let found = open(Rocks::new(), dir.path()).await.map(|log| log.last().map_or(0, |id| id.index + 1));
+    let found = open(RocksStorage::new(), dir.path()).await.map(|log| log.last().map_or(0, |id| id.index + 1));
     match (found, expect) {
         (Ok(found), Ok(expected)) => assert_eq!(found, expected),
         (Err(Error::Corrupt(message)), Err(expected)) => {
@@ -77,7 +77,7 @@ async fn check(damage: fn(&mut Vec<u8>), old_watermark: bool, expect: Result<u64
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damage_is_told_from_a_torn_tail() {
+async fn corruption_is_distinguished_from_a_torn_tail() {
     let none: fn(&mut Vec<u8>) = |_| {};
     let torn: fn(&mut Vec<u8>) = |bytes| bytes.truncate(bytes.len() - 20);
     let header_torn: fn(&mut Vec<u8>) = |bytes| bytes.truncate(bytes.len() - 340);
@@ -95,7 +95,7 @@ async fn damage_is_told_from_a_torn_tail() {
     check(torn, true, Ok(9)).await;
     check(header_torn, true, Ok(9)).await;
     check(last_flipped, true, Ok(9)).await;
-    // Ten were.
+    // All ten were known to be synced.
     check(torn, false, Err("10 had been synced")).await;
     check(last_flipped, false, Err("10 had been synced")).await;
     check(emptied, true, Err("9 had been synced")).await;
@@ -103,76 +103,81 @@ async fn damage_is_told_from_a_torn_tail() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_entry_that_rotted_in_the_database_is_refused() {
+async fn a_corrupt_entry_is_rejected() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let sim = Sim::new();
+    let sim = SimStorage::new();
     fill(Arc::new(sim.clone()), dir.path(), 10).await;
     sim.flip(&dir.path().join("log"), &entry_key(4));
-    let refused = open(Arc::new(sim), dir.path()).await.err();
-    assert!(matches!(&refused, Some(Error::Corrupt(message)) if message.contains("entry 4")), "{refused:?}");
+    let rejected = open(Arc::new(sim), dir.path()).await.err();
+    assert!(matches!(&rejected, Some(Error::Corrupt(message)) if message.contains("entry 4")), "{rejected:?}");
 }
 
-/// A member that votes with the end of a log that a later leader replaced votes for who lacks what was committed since.
+/// A member that voted based on a stale log suffix could elect a candidate that lacks committed entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_end_of_the_log_that_was_replaced_and_not_removed_is_refused() {
+async fn a_replaced_suffix_that_was_not_truncated_is_rejected() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let sim = Sim::new();
+    let sim = SimStorage::new();
     fill(Arc::new(sim.clone()), dir.path(), 10).await;
-    let db = sim.database(&dir.path().join("log"), Purpose::Log).expect("the log");
-    let later = Entry { log_id: log_id(2, 7), ..entry(7) };
-    let write = Write::Put(entry_key(7), wire::encode_entry(&later).into());
-    db.write(vec![write], Durability::Synced).expect("write");
+    let db = sim.database(&dir.path().join("log"), DatabaseKind::Log).expect("the log");
+    let later = RaftLogEntry { log_id: log_id(2, 7), ..entry(7) };
+    let write = WriteOp::Put(entry_key(7), wire::encode_entry(&later).into());
+    db.write(vec![write], WriteDurability::Synced).expect("write");
     drop(db);
-    let refused = open(Arc::new(sim), dir.path()).await.err();
-    let Some(Error::Corrupt(why)) = &refused else { panic!("{refused:?}") };
-    assert!(why.contains("entry 8 is of term 1, behind one of term 2"), "{why}");
+    let rejected = open(Arc::new(sim), dir.path()).await.err();
+    let Some(Error::Corrupt(reason)) = &rejected else { panic!("{rejected:?}") };
+    assert!(reason.contains("entry 8 is of term 1, behind one of term 2"), "{reason}");
 }
 
-/// A write that went to another entry's place.
+/// A misdirected write overwrites another entry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_misdirected_write_is_found_when_the_log_is_opened() {
     for number in 0..4 {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let sim = Sim::new();
+        let sim = SimStorage::new();
         fill(Arc::new(sim.clone()), dir.path(), 10).await;
-        sim.misdirect(Purpose::Log, number << 33);
+        sim.misdirect(DatabaseKind::Log, number << 33);
         let mut log = open(Arc::new(sim.clone()), dir.path()).await.expect("all is well yet");
         log.blocking_append([entry(10)]).await.expect("append");
         log.close().await;
         sim.crash();
-        let refused = open(Arc::new(sim), dir.path()).await.err();
-        let said = format!("entry 10 stands where {} should", number * 2);
-        assert!(matches!(&refused, Some(Error::Corrupt(why)) if why.contains(&said)), "{said}: {refused:?}");
+        let rejected = open(Arc::new(sim), dir.path()).await.err();
+        let expected = format!("entry 10 stands where {} should", number * 2);
+        assert!(
+            matches!(&rejected, Some(Error::Corrupt(reason)) if reason.contains(&expected)),
+            "{expected}: {rejected:?}"
+        );
     }
 }
 
-/// After a step back to an older hactl: no damage, and no quarantine.
+/// After a downgrade of hactl, a newer entry is a version mismatch, not corruption, so there is no quarantine.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_entry_of_a_newer_version_is_refused_with_the_cure() {
+async fn an_entry_of_a_newer_version_is_rejected_with_a_remedy() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let sim = Sim::new();
+    let sim = SimStorage::new();
     fill(Arc::new(sim.clone()), dir.path(), 10).await;
-    let db = sim.database(&dir.path().join("log"), Purpose::Log).expect("the log");
+    let db = sim.database(&dir.path().join("log"), DatabaseKind::Log).expect("the log");
     let mut entry = db.get(&entry_key(4)).expect("read").expect("an entry");
     entry[0] += 1;
-    db.write(vec![Write::Put(entry_key(4), entry)], Durability::Synced).expect("write");
+    db.write(vec![WriteOp::Put(entry_key(4), entry)], WriteDurability::Synced).expect("write");
     drop(db);
-    let refused = open(Arc::new(sim), dir.path()).await.err();
-    let Some(Error::Mismatch(why)) = &refused else { panic!("{refused:?}") };
-    assert!(why.contains("entry 4") && why.contains("newer hactl"), "{why}");
+    let rejected = open(Arc::new(sim), dir.path()).await.err();
+    let Some(Error::Mismatch(reason)) = &rejected else { panic!("{rejected:?}") };
+    assert!(reason.contains("entry 4") && reason.contains("newer hactl"), "{reason}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn appends_that_wait_share_a_sync_and_old_entries_are_read_from_disk() {
+async fn queued_appends_share_a_sync_and_old_entries_are_read_from_disk() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let sim = Sim::new();
+    let sim = SimStorage::new();
     let mut log = open(Arc::new(sim.clone()), dir.path()).await.expect("a fresh log");
-    let big =
-        |index| Entry { log_id: log_id(1, index), payload: EntryPayload::Normal(Batch(Bytes::from(vec![1; 1 << 20]))) };
+    let big = |index| RaftLogEntry {
+        log_id: log_id(1, index),
+        payload: EntryPayload::Normal(CommandBatch(Bytes::from(vec![1; 1 << 20]))),
+    };
     let syncs = sim.syncs();
     let mut flushed = Vec::new();
     for index in 0..20 {
-        let (done, flush) = Types::oneshot();
+        let (done, flush) = RaftTypes::oneshot();
         log.append([big(index)], IOFlushed::signal(done)).await.expect("append");
         flushed.push(flush);
     }
@@ -180,7 +185,7 @@ async fn appends_that_wait_share_a_sync_and_old_entries_are_read_from_disk() {
         flush.await.expect("answered").expect("synced");
     }
     assert!(sim.syncs() - syncs <= 20);
-    // More than the tail holds: all must come back, in pieces that keep to their limit.
+    // The entries exceed the cache. All must be readable, in pieces within the size limit.
     assert_eq!(log.try_get_log_entries(0..20).await.expect("read").len(), 20);
     let piece = log.limited_get_log_entries(0, 20).await.expect("read");
     assert!(!piece.is_empty() && piece.len() <= 3, "{}", piece.len());

@@ -1,36 +1,39 @@
-//! `log.synced`: how many log entries are known to be synced, in a file of its own.
+//! The file `log.synced`, which records how many log entries are known to be synced.
 //!
-//! It is written after each sync but not synced itself, so it costs one small write; what the kernel has not yet written
-//! at a power cut only makes it older. It is lowered durably before the log is truncated.
+//! It is written after each sync but not synced itself, so it costs one small write, and a power failure only leaves an
+//! older value. It is lowered durably before the log is truncated.
 //!
-//! **Invariant:** what the file says is never more than what the log has synced.
+//! **Invariant:** the recorded value never exceeds what the log has synced.
 
 use std::path::Path;
 
 use crate::Error;
-use crate::storage::{Cell, Durability, Storage};
+use crate::storage::{InPlaceFile, StorageBackend, WriteDurability};
 
 const LEN: usize = 12;
 
-pub struct Watermark {
-    cell: Box<dyn Cell>,
+/// The number of Raft log entries known to be synced, stored outside the log to detect lost writes.
+pub struct SyncWatermark {
+    cell: Box<dyn InPlaceFile>,
     next: u64,
 }
 
-impl Watermark {
-    pub fn open(storage: &dyn Storage, path: &Path) -> Result<Self, Error> {
-        let cell = storage.cell(path)?;
-        // A file torn by a power cut says nothing, which is the same as an old one.
+impl SyncWatermark {
+    /// Opens or creates the watermark file.
+    pub fn open(storage: &dyn StorageBackend, path: &Path) -> Result<Self, Error> {
+        let cell = storage.in_place_file(path)?;
+        // A file torn by a power failure counts as zero, which is as safe as an old value.
         let next = cell.load()?.and_then(|bytes| decode(&bytes)).unwrap_or(0);
         Ok(Self { cell, next })
     }
 
-    /// All entries below this index had been synced.
+    /// Returns the index below which all entries are known to be synced.
     pub fn next(&self) -> u64 {
         self.next
     }
 
-    pub fn set(&mut self, next: u64, durability: Durability) -> Result<(), Error> {
+    /// Records that all entries below index `next` are synced.
+    pub fn set(&mut self, next: u64, durability: WriteDurability) -> Result<(), Error> {
         self.cell.store(&encode(next), durability)?;
         self.next = next;
         Ok(())

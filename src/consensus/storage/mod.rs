@@ -1,12 +1,13 @@
-//! The storage seam: what this crate needs of a disk, and no more. [`rocks`] is the real one; [`sim`] keeps everything
-//! in memory and forgets on demand what was never synced.
+//! The storage abstraction of this crate. [`rocks`] is the real implementation; [`sim`] keeps everything in memory and
+//! can drop unsynced data on demand.
 //!
-//! All calls block; they are made where the disk's [`Place`] says.
+//! All calls block, and must be made on the backend's `BlockingExecutor`.
 //!
-//! **Invariant:** a write with [`Durability::Synced`] that returned survives a power cut, and so does all written before it
+//! **Invariant:** a completed write with `WriteDurability::Synced` survives a power failure, as do all earlier writes
 //! to the same database.
 
-mod place;
+pub(crate) mod disk_space;
+mod executor;
 pub mod rocks;
 pub mod sim;
 mod wal;
@@ -17,89 +18,101 @@ use std::time::Duration;
 
 use crate::Error;
 
-pub use place::{Place, Worker};
+pub use executor::{BlockingExecutor, StorageWorkerHandle};
 
-/// One change of a batch.
+/// One operation of an atomic write batch on a key-value database.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Write {
+pub enum WriteOp {
+    /// Sets a key to a value.
     Put(Vec<u8>, Vec<u8>),
+    /// Deletes a key.
     Delete(Vec<u8>),
-    /// All keys from the first up to but not including the second.
+    /// Deletes all keys from the first (inclusive) to the second (exclusive).
     DeleteRange(Vec<u8>, Vec<u8>),
 }
 
+/// Whether a write is synced to disk before it returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Durability {
-    /// Survives a crash of the process.
+pub enum WriteDurability {
+    /// The write is not synced. In the log database it survives a crash of the process.
     Buffered,
-    /// Survives a power cut.
+    /// The write is synced and survives a power failure.
     Synced,
 }
 
-/// How a database is used.
+/// Which of a member's two databases is meant, which determines its durability settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
-    /// Write-ahead logged; nothing acknowledged is ever lost.
+pub enum DatabaseKind {
+    /// The Raft log. It has a write-ahead log, so acknowledged writes are never lost.
     Log,
-    /// Not logged: a crash loses what was not flushed, in whole batches from the end, never from the middle.
+    /// The state. It has no write-ahead log: a crash loses the unflushed batches at the end, never one in the middle.
     State,
 }
 
-/// An ordered map of bytes.
-pub trait Database: Send + Sync + 'static {
-    /// Applies all writes or none.
-    fn write(&self, writes: Vec<Write>, durability: Durability) -> Result<(), Error>;
+/// An ordered key-value database with atomic write batches.
+pub trait KeyValueDatabase: Send + Sync + 'static {
+    /// Applies all writes atomically.
+    fn write(&self, writes: Vec<WriteOp>, durability: WriteDurability) -> Result<(), Error>;
+    /// Returns the value of `key`, if it exists.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error>;
-    /// Visits all keys from `from` up to but not including `to`, in order, until `visit` says false.
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), Error>;
-    /// Makes all written so far survive a power cut.
+    /// Visits the keys from `from` (inclusive) to `to` (exclusive) in order, until `visit` returns false.
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), Error>;
+    /// Makes all earlier writes survive a power failure.
     fn flush(&self) -> Result<(), Error>;
-    /// What a sync is to take beyond the call itself. Only a simulated disk says more than nothing.
-    fn sync_takes(&self) -> Duration {
+    /// Returns the artificial latency that the caller must add to each sync. Only a simulated disk has any.
+    fn simulated_sync_latency(&self) -> Duration {
         Duration::ZERO
     }
     /// Flushes, then makes a copy at `dir`, which must not exist; cheap, and unaffected by later writes.
     fn checkpoint(&self, dir: &Path) -> Result<(), Error>;
 }
 
-/// See [`Database::scan`].
-pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<bool, Error> + 'a;
+/// The callback of a database scan. It receives a key and a value, and returns whether to continue.
+pub type ScanVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<bool, Error> + 'a;
 
-/// A few bytes in a file of their own, overwritten in place.
-pub trait Cell: Send + 'static {
+/// A file of a few bytes that is overwritten in place.
+pub trait InPlaceFile: Send + 'static {
+    /// Returns the contents of the file, or `None` if it is empty.
     fn load(&self) -> Result<Option<Vec<u8>>, Error>;
-    fn store(&mut self, bytes: &[u8], durability: Durability) -> Result<(), Error>;
+    /// Overwrites the beginning of the file with `bytes`.
+    fn store(&mut self, bytes: &[u8], durability: WriteDurability) -> Result<(), Error>;
 }
 
-/// A disk: databases, cells and directories of plain files.
-pub trait Storage: Send + Sync + 'static {
-    fn place(&self) -> Place {
-        Place::Threads
+/// The disk of a Raft member: key-value databases, small files and directories.
+pub trait StorageBackend: Send + Sync + 'static {
+    /// Returns the executor on which this backend's blocking calls must run.
+    fn executor(&self) -> BlockingExecutor {
+        BlockingExecutor::Threads
     }
-    fn database(&self, dir: &Path, purpose: Purpose) -> Result<Arc<dyn Database>, Error>;
-    fn cell(&self, path: &Path) -> Result<Box<dyn Cell>, Error>;
-    /// A whole small file; `None` if there is none.
+    /// Opens or creates the database in `dir`.
+    fn database(&self, dir: &Path, purpose: DatabaseKind) -> Result<Arc<dyn KeyValueDatabase>, Error>;
+    /// Opens or creates a small file that is overwritten in place.
+    fn in_place_file(&self, path: &Path) -> Result<Box<dyn InPlaceFile>, Error>;
+    /// Reads a whole small file. Returns `None` if it does not exist.
     fn read(&self, path: &Path) -> Result<Option<Vec<u8>>, Error>;
-    /// Replaces a whole small file durably: afterwards it has the old or the new content, never a mixture.
+    /// Replaces a small file atomically and durably.
     fn replace(&self, path: &Path, bytes: &[u8]) -> Result<(), Error>;
-    /// Names and lengths of the files in a directory, sorted; empty if there is none.
+    /// Returns the names and lengths of the files in a directory, sorted. Empty if the directory does not exist.
     fn files(&self, dir: &Path) -> Result<Vec<(String, u64)>, Error>;
-    /// Names of the directories in a directory, sorted.
+    /// Returns the names of the subdirectories of a directory, sorted.
     fn directories(&self, dir: &Path) -> Result<Vec<String>, Error>;
+    /// Reads up to `len` bytes of a file, starting at `offset`.
     fn read_at(&self, path: &Path, offset: u64, len: usize) -> Result<Vec<u8>, Error>;
-    /// Adds to the end of a file, which is created with its directory.
+    /// Appends to a file, creating the file and its directory if necessary.
     fn append(&self, path: &Path, bytes: &[u8]) -> Result<(), Error>;
-    /// Makes a directory's files and the directory itself survive a power cut.
+    /// Syncs a directory and its files, so that they survive a power failure.
     fn sync_directory(&self, dir: &Path) -> Result<(), Error>;
-    /// A copy of a directory's files that shares their bytes where it can; neither is written to afterwards, or the
-    /// writer never changes a file in place.
+    /// Copies a directory's files, using hard links for files that are never modified in place.
     fn link_directory(&self, from: &Path, to: &Path) -> Result<(), Error>;
+    /// Renames a file or directory durably.
     fn rename(&self, from: &Path, to: &Path) -> Result<(), Error>;
+    /// Removes a directory recursively. Succeeds if it does not exist.
     fn remove_directory(&self, dir: &Path) -> Result<(), Error>;
-    /// Bytes on disk of all files below each directory. What several share by links counts for the first of them only.
-    fn bytes(&self, dirs: &[PathBuf]) -> Result<Vec<u64>, Error>;
-    /// Bytes that can still be written to the file system of a directory.
-    fn free(&self, dir: &Path) -> Result<u64, Error>;
-    /// Makes a file of so many bytes, which are really taken from the disk; 0: no file.
+    /// Returns the disk usage of each directory, in bytes. A hard-linked file counts only for the first directory that
+    /// has it.
+    fn disk_usage(&self, dirs: &[PathBuf]) -> Result<Vec<u64>, Error>;
+    /// Returns the free space on the file system of `dir`, in bytes.
+    fn free_space(&self, dir: &Path) -> Result<u64, Error>;
+    /// Creates a file with `bytes` of allocated disk space, or deletes the file if `bytes` is 0.
     fn reserve(&self, path: &Path, bytes: u64) -> Result<(), Error>;
 }

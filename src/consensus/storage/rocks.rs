@@ -1,16 +1,16 @@
-//! The real disk: RocksDB for the databases, plain files for the rest.
+//! The production storage backend: RocksDB for the databases, and plain files for the rest.
 //!
-//! Sized for a master that shall stay below 60 MiB when idle: a small block cache, write buffers that only load fills, two
-//! background threads for both databases together.
+//! It is tuned so that an idle master stays below 60 MiB: a small block cache, write buffers that fill only under load,
+//! and two background threads for both databases together.
 //!
-//! `state/` is only ever written, and read once, from end to end, at start: rows are sorted when they are flushed, not when
-//! they are written, and files are merged late (universal compaction), since their number slows nobody down. Most rows of
-//! `log/` are purged before a merge would come to them, so that one waits for many files too.
+//! `state/` is read only once, sequentially, at startup. So rows are sorted at flush time rather than on insert, and
+//! compaction is late (universal compaction), since the number of files slows nothing down. Most rows of `log/` are
+//! purged before a compaction would reach them, so it compacts late too.
 //!
-//! `log/` opens in the mode that tolerates a torn last record and refuses anything else. RocksDB cannot tell a last record
-//! whose bytes never all reached the disk from one that rotted; [`wal`](super::wal) looks whether anything valid follows
-//! it, and only if nothing does is the log opened up to that point. Whether what was dropped had been
-//! acknowledged, the log's watermark decides.
+//! `log/` is opened in the recovery mode that tolerates a torn last record and rejects any other damage. RocksDB cannot
+//! tell a partially written last record from a corrupted one. The `wal` module checks whether valid records follow it,
+//! and only if none does is the log recovered up to that point. The log's watermark then decides whether the dropped
+//! record had been acknowledged.
 
 use std::collections::HashSet;
 use std::fs;
@@ -24,61 +24,64 @@ use rocksdb::{
     Options, ReadOptions, UniversalCompactOptions, WriteBatch, WriteOptions, checkpoint::Checkpoint,
 };
 
-use super::{Cell, Database, Durability, Purpose, Storage, Visit, Write, wal};
+use super::{DatabaseKind, InPlaceFile, KeyValueDatabase, ScanVisitor, StorageBackend, WriteDurability, WriteOp, wal};
 use crate::Error;
 
 const BLOCK_CACHE_BYTES: usize = 8 << 20;
 const LOG_WRITE_BUFFER_BYTES: usize = 8 << 20;
-/// So many rows in a row with so many deletions among them, or such a share of a file, make it due for a merge with all that
-/// is older: much went at once. Under load every second row is a deletion, since an old version goes for each new one; merging
-/// for these too would write the whole state anew with every file. What they free comes back when the newer tables together are
-/// as large as the oldest ([`AMPLIFICATION_PERCENT`]).
-const DELETIONS: (usize, usize, f64) = (4096, 2867, 0.7);
+/// Parameters of RocksDB's deletion-triggered compaction: window size, deletions per window, and deletion ratio of a
+/// file. They trigger only on bulk deletions. Under normal load every second row is a deletion, because each new
+/// version replaces an old one, and compacting for those would rewrite the whole state with every file. That space is
+/// reclaimed when the newer files together are as large as the oldest ([`AMPLIFICATION_PERCENT`]).
+const DELETION_COMPACTION_TRIGGER: (usize, usize, f64) = (4096, 2867, 0.7);
 const AMPLIFICATION_PERCENT: i32 = 100;
 const STATE_WRITE_BUFFER_BYTES: usize = 16 << 20;
-/// Files of the newest level that a merge begins with.
-const FILES_TO_MERGE: i32 = 8;
-/// Likewise for `state/`, of which nothing is read while it is written, and with how many more writes wait.
-const STATE_FILES_TO_MERGE: i32 = 12;
-const STATE_FILES_SLOW: (i32, i32) = (36, 48);
-/// Rows of `state/` are read one after the other or not at all: a large block packs well and needs a small index.
+/// Number of level-0 files that triggers a compaction of the log database.
+const L0_COMPACTION_TRIGGER: i32 = 8;
+/// Number of level-0 files that triggers a compaction of the state database, which is not read while it is written.
+const STATE_L0_COMPACTION_TRIGGER: i32 = 12;
+/// Numbers of level-0 files at which writes to the state database are slowed down and stopped.
+const STATE_L0_STALL_TRIGGERS: (i32, i32) = (36, 48);
+/// Block size of the state database, in bytes. It is only read sequentially, and large blocks compress well and need a
+/// small index.
 const STATE_BLOCK_BYTES: usize = 32 << 10;
 const BACKGROUND_THREADS: i32 = 2;
-/// A table is handed to the disk in pieces of this while it is written: at its end in one go, it would be waited for by every
-/// sync of the log.
+/// SST files are synced in pieces of this many bytes while they are written. One large sync at the end would delay
+/// every sync of the log.
 const SYNC_BYTES: u64 = 512 << 10;
-/// RocksDB would keep every table file open.
-const OPEN_FILES: i32 = 64;
+/// Maximum number of open files per database. By default RocksDB keeps every SST file open.
+const MAX_OPEN_FILES: i32 = 64;
 
-/// One per process: databases share its cache.
-pub struct Rocks {
+/// The RocksDB storage backend. There is one per process, and its databases share a block cache.
+pub struct RocksStorage {
     cache: Cache,
 }
 
-impl Default for Rocks {
+impl Default for RocksStorage {
     fn default() -> Self {
         Self { cache: Cache::new_lru_cache(BLOCK_CACHE_BYTES) }
     }
 }
 
-impl Rocks {
+impl RocksStorage {
+    /// Creates a backend with an empty block cache.
     pub fn new() -> Arc<Self> {
         Arc::new(Self::default())
     }
 
-    fn options(&self, purpose: Purpose, recovery: DBRecoveryMode) -> Options {
+    fn options(&self, purpose: DatabaseKind, recovery: DBRecoveryMode) -> Options {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);
         table.set_cache_index_and_filter_blocks(true);
         table.set_format_version(5);
-        if purpose == Purpose::State {
+        if purpose == DatabaseKind::State {
             table.set_block_size(STATE_BLOCK_BYTES);
         }
         let mut options = Options::default();
         options.create_if_missing(true);
         options.set_block_based_table_factory(&table);
         options.set_max_background_jobs(BACKGROUND_THREADS);
-        options.set_max_open_files(OPEN_FILES);
+        options.set_max_open_files(MAX_OPEN_FILES);
         options.set_max_write_buffer_number(2);
         options.set_compression_type(DBCompressionType::Lz4);
         options.set_keep_log_file_num(2);
@@ -88,42 +91,43 @@ impl Rocks {
         options.set_wal_recovery_mode(recovery);
         options.set_paranoid_checks(true);
         options.set_bytes_per_sync(SYNC_BYTES);
-        options.set_level_zero_file_num_compaction_trigger(FILES_TO_MERGE);
+        options.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_TRIGGER);
         match purpose {
-            Purpose::Log => options.set_write_buffer_size(LOG_WRITE_BUFFER_BYTES),
-            Purpose::State => {
+            DatabaseKind::Log => options.set_write_buffer_size(LOG_WRITE_BUFFER_BYTES),
+            DatabaseKind::State => {
                 options.set_atomic_flush(true);
                 options.set_write_buffer_size(STATE_WRITE_BUFFER_BYTES);
                 options.set_compaction_style(DBCompactionStyle::Universal);
                 let mut universal = UniversalCompactOptions::default();
                 universal.set_max_size_amplification_percent(AMPLIFICATION_PERCENT);
                 options.set_universal_compaction_options(&universal);
-                options.set_level_zero_file_num_compaction_trigger(STATE_FILES_TO_MERGE);
-                options.set_level_zero_slowdown_writes_trigger(STATE_FILES_SLOW.0);
-                options.set_level_zero_stop_writes_trigger(STATE_FILES_SLOW.1);
+                options.set_level_zero_file_num_compaction_trigger(STATE_L0_COMPACTION_TRIGGER);
+                options.set_level_zero_slowdown_writes_trigger(STATE_L0_STALL_TRIGGERS.0);
+                options.set_level_zero_stop_writes_trigger(STATE_L0_STALL_TRIGGERS.1);
                 options.set_memtable_factory(MemtableFactory::Vector);
-                // One thread writes; this kind of buffer knows no other way.
+                // There is only one writer, and the vector memtable does not support concurrent writes.
                 options.set_allow_concurrent_memtable_write(false);
-                // History goes by deletions: what they free comes back soon, in the background.
-                let (window, deletions, share) = DELETIONS;
+                // Compacting history deletes many rows. Reclaim their space soon, in the background.
+                let (window, deletions, share) = DELETION_COMPACTION_TRIGGER;
                 options.add_compact_on_deletion_collector_factory(window, deletions, share);
             }
         }
         options
     }
 
-    fn open(&self, dir: &Path, purpose: Purpose, recovery: DBRecoveryMode) -> Result<DB, rocksdb::Error> {
+    fn open(&self, dir: &Path, purpose: DatabaseKind, recovery: DBRecoveryMode) -> Result<DB, rocksdb::Error> {
         DB::open(&self.options(purpose, recovery), dir)
     }
 
-    /// Opens a log whose last record is damaged, if it is the last.
+    /// Opens a log with a damaged record, provided that no valid record follows it.
     fn open_torn(&self, dir: &Path, error: rocksdb::Error) -> Result<DB, Error> {
         let cause = format!("{}: {error}", dir.display());
         match wal::first_damage(dir)? {
             Some(damage) if !damage.followed_by_valid => {
                 tracing::warn!(file = %damage.file.display(), offset = damage.offset,
                     "the last record of the log was cut off before it was acknowledged; it is dropped");
-                self.open(dir, Purpose::Log, DBRecoveryMode::PointInTime).map_err(|error| corrupt(dir, error.as_ref()))
+                self.open(dir, DatabaseKind::Log, DBRecoveryMode::PointInTime)
+                    .map_err(|error| corrupt(dir, error.as_ref()))
             }
             Some(damage) => Err(corrupt(
                 dir,
@@ -134,7 +138,7 @@ impl Rocks {
     }
 }
 
-/// What cannot be trusted. The cure is another for each that may be damaged: whoever opens it names that.
+/// Creates a corruption error for `dir`. The remedy depends on the database, so the caller adds it.
 pub fn corrupt(dir: &Path, cause: &str) -> Error {
     Error::Corrupt(format!("{}: {cause}", dir.display()))
 }
@@ -142,11 +146,11 @@ pub fn corrupt(dir: &Path, cause: &str) -> Error {
 struct RocksDatabase {
     db: DB,
     dir: PathBuf,
-    purpose: Purpose,
+    purpose: DatabaseKind,
 }
 
 impl RocksDatabase {
-    fn failed(&self, error: rocksdb::Error) -> Error {
+    fn convert_error(&self, error: rocksdb::Error) -> Error {
         match error.kind() {
             rocksdb::ErrorKind::Corruption => corrupt(&self.dir, error.as_ref()),
             _ => Error::Storage(format!("{}: {error}", self.dir.display())),
@@ -154,31 +158,31 @@ impl RocksDatabase {
     }
 }
 
-impl Storage for Rocks {
-    fn database(&self, dir: &Path, purpose: Purpose) -> Result<Arc<dyn Database>, Error> {
+impl StorageBackend for RocksStorage {
+    fn database(&self, dir: &Path, purpose: DatabaseKind) -> Result<Arc<dyn KeyValueDatabase>, Error> {
         fs::create_dir_all(dir)?;
-        // RocksDB would begin anew.
+        // Without `CURRENT`, RocksDB would silently create an empty database.
         if !dir.join("CURRENT").exists() && self.files(dir)?.iter().any(|(name, _)| name.ends_with(".sst")) {
             return Err(corrupt(dir, "the file CURRENT is missing"));
         }
         let db = match self.open(dir, purpose, DBRecoveryMode::TolerateCorruptedTailRecords) {
             Ok(db) => db,
             Err(error) if error.kind() == rocksdb::ErrorKind::Corruption => match purpose {
-                Purpose::Log => self.open_torn(dir, error)?,
-                Purpose::State => return Err(corrupt(dir, error.as_ref())),
+                DatabaseKind::Log => self.open_torn(dir, error)?,
+                DatabaseKind::State => return Err(corrupt(dir, error.as_ref())),
             },
             Err(error) => return Err(Error::Storage(format!("cannot open {}: {error}", dir.display()))),
         };
         Ok(Arc::new(RocksDatabase { db, dir: dir.to_path_buf(), purpose }))
     }
 
-    fn cell(&self, path: &Path) -> Result<Box<dyn Cell>, Error> {
+    fn in_place_file(&self, path: &Path) -> Result<Box<dyn InPlaceFile>, Error> {
         let new = !path.exists();
         let file = fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         if new && let Some(dir) = path.parent() {
             fs::File::open(dir)?.sync_all()?;
         }
-        Ok(Box::new(FileCell { file }))
+        Ok(Box::new(OsInPlaceFile { file }))
     }
 
     fn read(&self, path: &Path) -> Result<Option<Vec<u8>>, Error> {
@@ -279,12 +283,12 @@ impl Storage for Rocks {
         }
     }
 
-    fn bytes(&self, dirs: &[PathBuf]) -> Result<Vec<u64>, Error> {
+    fn disk_usage(&self, dirs: &[PathBuf]) -> Result<Vec<u64>, Error> {
         let mut seen = HashSet::new();
-        dirs.iter().map(|dir| bytes(dir, &mut seen)).collect()
+        dirs.iter().map(|dir| allocated_bytes(dir, &mut seen)).collect()
     }
 
-    fn free(&self, dir: &Path) -> Result<u64, Error> {
+    fn free_space(&self, dir: &Path) -> Result<u64, Error> {
         let stat = nix::sys::statvfs::statvfs(dir).map_err(std::io::Error::from)?;
         Ok(stat.blocks_available() as u64 * stat.fragment_size() as u64)
     }
@@ -303,14 +307,15 @@ impl Storage for Rocks {
     }
 }
 
-/// Not the lengths of files: RocksDB preallocates, and what is a hole takes nothing.
-fn bytes(dir: &Path, seen: &mut HashSet<(u64, u64)>) -> Result<u64, Error> {
+/// Returns the allocated size of a directory tree, in bytes. File lengths would be wrong for preallocated and sparse
+/// files.
+fn allocated_bytes(dir: &Path, seen: &mut HashSet<(u64, u64)>) -> Result<u64, Error> {
     let mut sum = 0;
     for entry in entries(dir)? {
         // Files come and go while RocksDB compacts.
         let Ok(metadata) = entry.metadata() else { continue };
         if metadata.is_dir() {
-            sum += bytes(&entry.path(), seen)?;
+            sum += allocated_bytes(&entry.path(), seen)?;
         } else if seen.insert((metadata.dev(), metadata.ino())) {
             sum += metadata.blocks() * 512;
         }
@@ -326,39 +331,39 @@ fn entries(dir: &Path) -> Result<Vec<fs::DirEntry>, Error> {
     }
 }
 
-impl Database for RocksDatabase {
-    fn write(&self, writes: Vec<Write>, durability: Durability) -> Result<(), Error> {
+impl KeyValueDatabase for RocksDatabase {
+    fn write(&self, writes: Vec<WriteOp>, durability: WriteDurability) -> Result<(), Error> {
         let mut batch = WriteBatch::default();
         for write in &writes {
             match write {
-                Write::Put(key, value) => batch.put(key, value),
-                Write::Delete(key) => batch.delete(key),
-                Write::DeleteRange(from, to) => batch.delete_range(from.as_slice(), to.as_slice()),
+                WriteOp::Put(key, value) => batch.put(key, value),
+                WriteOp::Delete(key) => batch.delete(key),
+                WriteOp::DeleteRange(from, to) => batch.delete_range(from.as_slice(), to.as_slice()),
             }
         }
         let mut options = WriteOptions::default();
         match self.purpose {
-            Purpose::Log => options.set_sync(durability == Durability::Synced),
-            Purpose::State => options.disable_wal(true),
+            DatabaseKind::Log => options.set_sync(durability == WriteDurability::Synced),
+            DatabaseKind::State => options.disable_wal(true),
         }
-        self.db.write_opt(batch, &options).map_err(|error| self.failed(error))?;
-        if self.purpose == Purpose::State && durability == Durability::Synced {
+        self.db.write_opt(batch, &options).map_err(|error| self.convert_error(error))?;
+        if self.purpose == DatabaseKind::State && durability == WriteDurability::Synced {
             self.flush()?;
         }
         Ok(())
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        self.db.get(key).map_err(|error| self.failed(error))
+        self.db.get(key).map_err(|error| self.convert_error(error))
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), Error> {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), Error> {
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(to.to_vec());
         options.fill_cache(false);
         let start = IteratorMode::From(from, rocksdb::Direction::Forward);
         for row in self.db.iterator_opt(start, options) {
-            let (key, value) = row.map_err(|error| self.failed(error))?;
+            let (key, value) = row.map_err(|error| self.convert_error(error))?;
             if !visit(&key, &value)? {
                 break;
             }
@@ -368,10 +373,10 @@ impl Database for RocksDatabase {
 
     fn flush(&self) -> Result<(), Error> {
         match self.purpose {
-            Purpose::Log => self.db.flush_wal(true),
-            Purpose::State => self.db.flush(),
+            DatabaseKind::Log => self.db.flush_wal(true),
+            DatabaseKind::State => self.db.flush(),
         }
-        .map_err(|error| self.failed(error))
+        .map_err(|error| self.convert_error(error))
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<(), Error> {
@@ -380,15 +385,15 @@ impl Database for RocksDatabase {
         }
         Checkpoint::new(&self.db)
             .and_then(|checkpoint| checkpoint.create_checkpoint(dir))
-            .map_err(|error| self.failed(error))
+            .map_err(|error| self.convert_error(error))
     }
 }
 
-struct FileCell {
+struct OsInPlaceFile {
     file: fs::File,
 }
 
-impl Cell for FileCell {
+impl InPlaceFile for OsInPlaceFile {
     fn load(&self) -> Result<Option<Vec<u8>>, Error> {
         let len = self.file.metadata()?.len() as usize;
         let mut bytes = vec![0; len];
@@ -396,9 +401,9 @@ impl Cell for FileCell {
         Ok((len > 0).then_some(bytes))
     }
 
-    fn store(&mut self, bytes: &[u8], durability: Durability) -> Result<(), Error> {
+    fn store(&mut self, bytes: &[u8], durability: WriteDurability) -> Result<(), Error> {
         self.file.write_all_at(bytes, 0)?;
-        if durability == Durability::Synced {
+        if durability == WriteDurability::Synced {
             self.file.sync_data()?;
         }
         Ok(())

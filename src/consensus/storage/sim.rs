@@ -1,15 +1,15 @@
-//! A disk in memory that can lose power: what was never synced is then gone.
+//! An in-memory storage backend that can simulate power failures, which lose unsynced data.
 //!
-//! Stands in for [`rocks`](super::rocks) where a test or a simulation wants crashes at will. Clones share one disk, so it
-//! outlives the member that used it, as a real one does.
+//! It replaces [`rocks`](super::rocks) in tests and simulations. Clones share one disk, which outlives the member that
+//! used it, like a real one.
 //!
 //! ```text
-//!   kill    the process ends: what a state database held in its own memory is gone, what the kernel has is not
-//!   crash   the power fails: of what was not synced a part from the front may be left, in whole batches
+//!   kill    the process ends: unflushed state writes are lost, but the page cache survives
+//!   crash   the power fails: only a prefix of the unsynced batches may survive
 //! ```
 //!
-//! A cut may also be aimed at the n-th [`Action`] of a kind, and a write may go astray: what a member then finds on its disk
-//! is two rows that are not what they should be.
+//! A power failure can also be scheduled for the n-th disk operation of a kind, and a write can be misdirected, which
+//! leaves two wrong rows on the disk.
 //!
 //! **Invariant:** handles opened before a crash or kill write nothing afterwards.
 
@@ -22,124 +22,128 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::watch;
 
-use super::{Cell, Database, Durability, Place, Purpose, Storage, Visit, Write};
+use super::{
+    BlockingExecutor, DatabaseKind, InPlaceFile, KeyValueDatabase, ScanVisitor, StorageBackend, WriteDurability,
+    WriteOp,
+};
 use crate::Error;
 
-/// Bytes are shared between what is durable and what readers see.
-type Rows = BTreeMap<Bytes, Bytes>;
+/// The rows of a simulated database. The durable and the visible copy share their bytes.
+type SimulatedRows = BTreeMap<Bytes, Bytes>;
 
-/// Small facts have keys that begin so. Nothing goes astray there: only a second copy could tell.
-const FACTS: &[u8] = b"m/";
+/// Key prefix of metadata rows. Writes to them are never misdirected, because only a second copy could detect that.
+const METADATA_PREFIX: &[u8] = b"m/";
 
 /// The file that holds a checkpoint's rows.
 const ROWS_FILE: &str = "rows";
-/// A disk writes files in such pieces, in any order.
-const PAGE: usize = 4096;
-/// Rows that a scan takes at a time.
+/// Page size of the simulated disk, in bytes. Pages of a file reach the disk in any order.
+const PAGE_BYTES: usize = 4096;
+/// Number of rows that a scan reads while holding the lock.
 const SCAN_ROWS: usize = 64;
 
+/// A simulated in-memory disk with fault injection: power failures, failing syncs, corruption and latency.
 #[derive(Clone, Default)]
-pub struct Sim {
-    disk: Arc<Mutex<Disk>>,
-    place: Place,
-    /// The only incarnation of the disk that this handle works with; none: the present one, whichever it is.
+pub struct SimStorage {
+    disk: Arc<Mutex<SimDiskState>>,
+    executor: BlockingExecutor,
+    /// The only incarnation of the disk for which this handle works. `None` means that it works for all of them.
     mounted: Option<u64>,
 }
 
-/// What a power cut can be aimed at.
+/// A kind of disk operation at which a simulated power failure can be scheduled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum DiskOperation {
     /// A batch is written to a database.
-    Write(Purpose),
-    /// A few bytes are overwritten and synced, as before the log is truncated.
-    Cell,
-    /// A small file is replaced, as when a snapshot is complete or another state is in use.
+    Write(DatabaseKind),
+    /// A small file is overwritten in place and synced, such as the watermark before the log is truncated.
+    OverwriteInPlace,
+    /// A small file is replaced, such as when a snapshot is completed or the state database is switched.
     Replace,
-    /// A database is copied.
+    /// A checkpoint of a database is created.
     Checkpoint,
     /// A piece of a received snapshot is written.
     Append,
 }
 
-/// A power cut to come.
-struct Aimed {
-    at: Action,
-    /// So many actions of that kind are let pass before,
-    pass: u64,
-    /// and from the next of them on so many of any kind.
-    then: u64,
+/// A simulated power failure that is scheduled for a future disk operation.
+struct ScheduledPowerCut {
+    at: DiskOperation,
+    /// Number of operations of kind `at` that succeed before the countdown starts.
+    skip: u64,
+    /// Number of operations of any kind that succeed during the countdown.
+    countdown: u64,
     counting: bool,
 }
 
 #[derive(Default)]
-struct Disk {
+struct SimDiskState {
     /// Counts crashes and kills.
     incarnation: u64,
-    aimed: Option<Aimed>,
-    /// How many aimed cuts have hit.
-    hits: watch::Sender<u64>,
-    /// Every sync of such a database fails from now on.
-    failing: Option<Purpose>,
-    /// Every sync of such a database finds damage.
-    damaged: Option<Purpose>,
-    /// Every write fails from now on.
-    stuffed: bool,
-    /// Bytes that are said to be free; none: more than enough.
+    scheduled_cut: Option<ScheduledPowerCut>,
+    /// Number of scheduled power failures that have happened.
+    power_cuts: watch::Sender<u64>,
+    /// The kind of database whose syncs fail.
+    failing: Option<DatabaseKind>,
+    /// The kind of database whose syncs report corruption.
+    damaged: Option<DatabaseKind>,
+    /// Whether every database write fails for lack of space.
+    out_of_space: bool,
+    /// Free space that the disk reports, in bytes. `None` means unlimited.
     free: Option<u64>,
-    /// What a sync of a log takes.
-    slow: Duration,
+    /// Latency of a sync of the log.
+    sync_latency: Duration,
     syncs: u64,
-    databases: BTreeMap<PathBuf, Table>,
+    databases: BTreeMap<PathBuf, SimDatabaseContents>,
     files: BTreeMap<PathBuf, Vec<u8>>,
-    /// Files whose bytes a power cut may still take.
+    /// Files whose contents a power failure can still lose.
     unsynced: BTreeSet<PathBuf>,
-    /// Those whose bytes the last power cut took.
+    /// Files that were not synced at the last power failure.
     torn: Vec<PathBuf>,
-    cells: BTreeMap<PathBuf, CellContent>,
+    cells: BTreeMap<PathBuf, InPlaceFileContents>,
 }
 
-struct Table {
-    purpose: Purpose,
-    durable: Rows,
-    /// What was written since.
-    unsynced: Vec<Vec<Change>>,
-    /// Both, which is what readers see.
-    current: Rows,
+struct SimDatabaseContents {
+    purpose: DatabaseKind,
+    durable: SimulatedRows,
+    /// The batches written since the last sync.
+    unsynced: Vec<Vec<SharedWriteOp>>,
+    /// The durable rows with the unsynced batches applied, which readers see.
+    current: SimulatedRows,
     /// Rows that cannot be read any more.
     damaged: BTreeSet<Bytes>,
-    /// The next batch that becomes durable has a write that goes to the place of another row, which this number chooses.
-    astray: Option<u64>,
+    /// If set, one write of the next synced batch is misdirected to another row, which this random number selects.
+    misdirect_seed: Option<u64>,
 }
 
 fn is_content(key: &Bytes) -> bool {
-    !key.starts_with(FACTS)
+    !key.starts_with(METADATA_PREFIX)
 }
 
-/// A [`Write`] whose bytes are shared.
+/// A database write whose key and value are reference-counted.
 #[derive(Clone)]
-enum Change {
+enum SharedWriteOp {
     Put(Bytes, Bytes),
     Delete(Bytes),
     DeleteRange(Bytes, Bytes),
 }
 
-impl From<Write> for Change {
-    fn from(write: Write) -> Self {
+impl From<WriteOp> for SharedWriteOp {
+    fn from(write: WriteOp) -> Self {
         match write {
-            Write::Put(key, value) => Self::Put(key.into(), value.into()),
-            Write::Delete(key) => Self::Delete(key.into()),
-            Write::DeleteRange(from, to) => Self::DeleteRange(from.into(), to.into()),
+            WriteOp::Put(key, value) => Self::Put(key.into(), value.into()),
+            WriteOp::Delete(key) => Self::Delete(key.into()),
+            WriteOp::DeleteRange(from, to) => Self::DeleteRange(from.into(), to.into()),
         }
     }
 }
 
 #[derive(Clone, Default)]
-struct CellContent {
+struct InPlaceFileContents {
     durable: Option<Vec<u8>>,
     current: Option<Vec<u8>>,
 }
 
-impl Table {
+impl SimDatabaseContents {
     fn sync(&mut self) {
         for mut batch in std::mem::take(&mut self.unsynced) {
             self.misdirect(&mut batch);
@@ -147,11 +151,12 @@ impl Table {
         }
     }
 
-    /// Lets one write of the batch go astray, if one shall and can: readers see what they wrote until the next crash.
-    fn misdirect(&mut self, batch: &mut [Change]) {
-        let Some(number) = self.astray else { return };
+    /// Misdirects one write of the batch, if that was requested and is possible. Readers see the correct data until the
+    /// next crash.
+    fn misdirect(&mut self, batch: &mut [SharedWriteOp]) {
+        let Some(number) = self.misdirect_seed else { return };
         let puts = batch.iter_mut().filter_map(|change| match change {
-            Change::Put(key, _) if is_content(key) => Some(key),
+            SharedWriteOp::Put(key, _) if is_content(key) => Some(key),
             _ => None,
         });
         let mut puts: Vec<&mut Bytes> = puts.collect();
@@ -163,56 +168,57 @@ impl Table {
         let other = others[(number >> 32) as usize % others.len()];
         if *puts[at] != *other {
             *puts[at] = other.clone();
-            self.astray = None;
+            self.misdirect_seed = None;
         }
     }
 
-    /// Loses all that was not synced but so many batches.
-    fn lose(&mut self, keep: usize) {
+    /// Discards all unsynced batches except the first `keep`.
+    fn discard_unsynced(&mut self, keep: usize) {
         self.unsynced.truncate(keep);
         self.sync();
         self.current = self.durable.clone();
     }
 }
 
-impl Sim {
+impl SimStorage {
+    /// Creates an empty disk whose calls run on blocking threads.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A disk that never lets a thread wait: it is used among the tasks of one thread, in that thread's time.
-    pub fn in_tasks() -> Self {
-        Self { place: Place::Tasks, ..Self::default() }
+    /// Creates an empty disk that never blocks, for use by tasks on one thread in virtual time.
+    pub fn non_blocking() -> Self {
+        Self { executor: BlockingExecutor::Tasks, ..Self::default() }
     }
 
-    /// The disk as one process has it: nothing of it works after the next crash or kill.
+    /// Returns a handle for one process. It stops working at the next crash or kill.
     pub fn mount(&self) -> Self {
         let mounted = Some(self.lock().incarnation);
         Self { mounted, ..self.clone() }
     }
 
-    /// Whether this handle still works: nothing has crashed or been killed since it was mounted.
+    /// Returns whether this handle still works, that is, no crash or kill has happened since it was mounted.
     pub fn is_mounted(&self) -> bool {
-        self.present().is_ok()
+        self.lock_mounted().is_ok()
     }
 
-    /// Cuts the power: unsynced writes are lost, and present handles are dead.
+    /// Simulates a power failure: unsynced writes are lost, and existing handles stop working.
     pub fn crash(&self) {
         self.crash_keeping(|_| 0);
     }
 
-    /// As [`Self::crash`]; `keep` says how much is left of so many unsynced batches or bytes.
+    /// Simulates a power failure. Given a number of unsynced batches or bytes, `keep` returns how many of them survive.
     pub fn crash_keeping(&self, mut keep: impl FnMut(usize) -> usize) {
         let mut disk = self.lock();
-        disk.end();
+        disk.invalidate_handles();
         for table in disk.databases.values_mut() {
             let left = keep(table.unsynced.len());
-            table.lose(left);
+            table.discard_unsynced(left);
         }
         for cell in disk.cells.values_mut().filter(|cell| cell.current != cell.durable) {
             let new = cell.current.clone().unwrap_or_default();
             let mut torn = cell.durable.clone().unwrap_or_default();
-            // The new bytes reached it in order, but perhaps not all of them.
+            // The new bytes reach the disk in order, but perhaps not all of them.
             let written = keep(new.len()).min(new.len());
             torn.resize(torn.len().max(written), 0);
             torn[..written].copy_from_slice(&new[..written]);
@@ -224,10 +230,10 @@ impl Sim {
             if let Some(bytes) = disk.files.get_mut(&path) {
                 let length = keep(bytes.len());
                 bytes.truncate(length);
-                // Of what is left a page in the middle may be one that was never written.
-                let last = length.div_ceil(PAGE).saturating_sub(1);
-                let page = keep(last).min(last) * PAGE;
-                let end = (page + PAGE).min(length);
+                // A page in the middle of the surviving part may never have been written.
+                let last = length.div_ceil(PAGE_BYTES).saturating_sub(1);
+                let page = keep(last).min(last) * PAGE_BYTES;
+                let end = (page + PAGE_BYTES).min(length);
                 if keep(1) == 0 {
                     bytes[page..end].fill(0);
                 }
@@ -235,88 +241,90 @@ impl Sim {
         }
     }
 
-    /// The files that had not been synced when the power failed last.
+    /// Returns the files that were not synced at the last power failure.
     pub fn torn(&self) -> Vec<PathBuf> {
         self.lock().torn.clone()
     }
 
-    /// Cuts the power at the action of this kind after so many of them and, from there on, so many of any kind: that one
-    /// does not happen and present handles are dead. What was not synced is still to be taken, by [`Self::crash_keeping`].
-    pub fn aim(&self, at: Action, pass: u64, then: u64) {
-        self.lock().aimed = Some(Aimed { at, pass, then, counting: false });
+    /// Schedules a power failure: after `pass` operations of kind `at`, the next one starts a countdown of `then`
+    /// operations of any kind. The operation after that fails, and existing handles stop working. Call
+    /// [`Self::crash_keeping`] afterwards to discard the unsynced data.
+    pub fn schedule_power_cut(&self, at: DiskOperation, pass: u64, then: u64) {
+        self.lock().scheduled_cut = Some(ScheduledPowerCut { at, skip: pass, countdown: then, counting: false });
     }
 
-    /// Takes an aimed cut back; false if it has hit.
-    pub fn aim_no_more(&self) -> bool {
-        self.lock().aimed.take().is_some()
+    /// Cancels a scheduled power failure. Returns false if it has already happened.
+    pub fn cancel_power_cut(&self) -> bool {
+        self.lock().scheduled_cut.take().is_some()
     }
 
-    /// How many aimed cuts have hit.
-    pub fn hits(&self) -> watch::Receiver<u64> {
-        self.lock().hits.subscribe()
+    /// Returns a receiver for the number of scheduled power failures that have happened.
+    pub fn power_cuts(&self) -> watch::Receiver<u64> {
+        self.lock().power_cuts.subscribe()
     }
 
-    /// Lets one row's write go to the place of another row, as soon as there is one. After the next crash the row is as it
-    /// was before, and the other one has its bytes.
-    pub fn misdirect(&self, purpose: Purpose, number: u64) {
+    /// Misdirects the next possible row write to another row. After the next crash the intended row has its old value,
+    /// and the other row has the written bytes.
+    pub fn misdirect(&self, purpose: DatabaseKind, number: u64) {
         let mut disk = self.lock();
         let tables = disk.databases.values_mut().filter(|table| table.purpose == purpose);
         if let Some(table) = tables.max_by_key(|table| table.durable.len()) {
-            table.astray = Some(number);
+            table.misdirect_seed = Some(number);
         }
     }
 
-    /// Ends the process; `keep` says how many of so many unflushed batches a state database had flushed by itself.
+    /// Simulates killing the process. Given the number of unflushed batches of a state database, `keep` returns how
+    /// many survive.
     pub fn kill(&self, mut keep: impl FnMut(usize) -> usize) {
         let mut disk = self.lock();
-        disk.end();
-        for table in disk.databases.values_mut().filter(|table| table.purpose == Purpose::State) {
+        disk.invalidate_handles();
+        for table in disk.databases.values_mut().filter(|table| table.purpose == DatabaseKind::State) {
             let left = keep(table.unsynced.len());
-            table.lose(left);
+            table.discard_unsynced(left);
         }
     }
 
-    /// Ends the process and throws the disk away with all that is on it.
+    /// Simulates killing the process and erases the disk.
     pub fn discard(&self) {
         let mut disk = self.lock();
-        disk.end();
+        disk.invalidate_handles();
         disk.databases.clear();
         disk.files.clear();
         disk.unsynced.clear();
         disk.cells.clear();
     }
 
-    /// Makes every sync of such databases fail until it is called with none, or the next crash.
-    pub fn fail_syncs(&self, of: impl Into<Option<Purpose>>) {
+    /// Makes every sync of the given kind of database fail, until this is called with `None` or until the next crash.
+    pub fn fail_syncs(&self, of: impl Into<Option<DatabaseKind>>) {
         self.lock().failing = of.into();
     }
 
-    /// Makes every sync of such databases find what was written before damaged, as a merge of tables does.
-    pub fn find_damage(&self, of: Purpose) {
+    /// Makes every sync of the given kind of database report corruption, as a RocksDB compaction would.
+    pub fn report_corruption(&self, of: DatabaseKind) {
         self.lock().damaged = Some(of);
     }
 
-    /// Makes every write to a database fail for want of space, or no longer.
-    pub fn stuff(&self, stuffed: bool) {
-        self.lock().stuffed = stuffed;
+    /// Sets whether every database write fails for lack of space.
+    pub fn set_out_of_space(&self, out_of_space: bool) {
+        self.lock().out_of_space = out_of_space;
     }
 
-    /// What is said to be free, in bytes.
+    /// Sets the free space that the disk reports, in bytes.
     pub fn set_free(&self, bytes: u64) {
         self.lock().free = Some(bytes);
     }
 
-    /// Makes every sync of a log take so long from now on.
-    pub fn slow_syncs(&self, duration: Duration) {
-        self.lock().slow = duration;
+    /// Sets the latency of every sync of the log.
+    pub fn set_sync_latency(&self, duration: Duration) {
+        self.lock().sync_latency = duration;
     }
 
-    /// How many times a database was synced.
+    /// Returns the number of database syncs so far.
     pub fn syncs(&self) -> u64 {
         self.lock().syncs
     }
 
-    /// Changes one stored byte of a database behind its owner's back; for tests of damage.
+    /// Flips a bit in the stored value of `key`, to test corruption detection.
     pub fn flip(&self, dir: &Path, key: &[u8]) {
         let mut disk = self.lock();
         if let Some(table) = disk.databases.get_mut(dir) {
@@ -330,8 +338,9 @@ impl Sim {
         }
     }
 
-    /// Makes one stored row unreadable, as a bad sector does; `pick` chooses among so many. False if there is none.
-    pub fn damage(&self, purpose: Purpose, pick: impl FnOnce(usize) -> usize) -> bool {
+    /// Makes one stored row unreadable, like a bad sector. `pick` selects it, given the number of rows. Returns false
+    /// if there is no row.
+    pub fn damage(&self, purpose: DatabaseKind, pick: impl FnOnce(usize) -> usize) -> bool {
         let mut disk = self.lock();
         let tables = disk.databases.values_mut();
         let Some(table) = tables.filter(|table| table.purpose == purpose).max_by_key(|table| table.durable.len())
@@ -344,12 +353,12 @@ impl Sim {
         true
     }
 
-    fn lock(&self) -> MutexGuard<'_, Disk> {
+    fn lock(&self) -> MutexGuard<'_, SimDiskState> {
         self.disk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The disk, for as long as this handle works.
-    fn present(&self) -> Result<MutexGuard<'_, Disk>, Error> {
+    /// Locks the disk, or fails if this handle has stopped working.
+    fn lock_mounted(&self) -> Result<MutexGuard<'_, SimDiskState>, Error> {
         let disk = self.lock();
         match self.mounted {
             Some(mounted) if mounted != disk.incarnation => Err(power_cut()),
@@ -358,33 +367,33 @@ impl Sim {
     }
 }
 
-impl Disk {
-    /// All present handles are dead.
-    fn end(&mut self) {
+impl SimDiskState {
+    /// Starts a new incarnation, so that all existing handles stop working.
+    fn invalidate_handles(&mut self) {
         self.incarnation += 1;
         self.failing = None;
-        self.aimed = None;
+        self.scheduled_cut = None;
     }
 
-    /// Whether power lasts for this action.
-    fn act(&mut self, action: Action) -> Result<(), Error> {
-        let Some(aimed) = &mut self.aimed else { return Ok(()) };
-        if !aimed.counting {
-            if aimed.at != action {
+    /// Counts an operation towards the scheduled power failure, and returns an error if the power fails now.
+    fn check_power(&mut self, action: DiskOperation) -> Result<(), Error> {
+        let Some(scheduled) = &mut self.scheduled_cut else { return Ok(()) };
+        if !scheduled.counting {
+            if scheduled.at != action {
                 return Ok(());
             }
-            if aimed.pass > 0 {
-                aimed.pass -= 1;
+            if scheduled.skip > 0 {
+                scheduled.skip -= 1;
                 return Ok(());
             }
-            aimed.counting = true;
+            scheduled.counting = true;
         }
-        if aimed.then > 0 {
-            aimed.then -= 1;
+        if scheduled.countdown > 0 {
+            scheduled.countdown -= 1;
             return Ok(());
         }
-        self.end();
-        self.hits.send_modify(|hits| *hits += 1);
+        self.invalidate_handles();
+        self.power_cuts.send_modify(|hits| *hits += 1);
         Err(power_cut())
     }
 }
@@ -394,14 +403,14 @@ fn power_cut() -> Error {
 }
 
 struct SimDatabase {
-    sim: Sim,
+    sim: SimStorage,
     dir: PathBuf,
     incarnation: u64,
-    purpose: Purpose,
+    purpose: DatabaseKind,
 }
 
 impl SimDatabase {
-    fn with<T>(&self, action: impl FnOnce(&mut Disk) -> Result<T, Error>) -> Result<T, Error> {
+    fn with<T>(&self, action: impl FnOnce(&mut SimDiskState) -> Result<T, Error>) -> Result<T, Error> {
         let mut disk = self.sim.lock();
         if disk.incarnation != self.incarnation {
             return Err(power_cut());
@@ -409,12 +418,12 @@ impl SimDatabase {
         action(&mut disk)
     }
 
-    fn table<'a>(&self, disk: &'a mut Disk) -> Result<&'a mut Table, Error> {
+    fn table<'a>(&self, disk: &'a mut SimDiskState) -> Result<&'a mut SimDatabaseContents, Error> {
         let gone = || Error::Storage(format!("{} was removed", self.dir.display()));
         disk.databases.get_mut(&self.dir).ok_or_else(gone)
     }
 
-    fn sync(&self, disk: &mut Disk) -> Result<(), Error> {
+    fn sync(&self, disk: &mut SimDiskState) -> Result<(), Error> {
         if disk.failing == Some(self.purpose) {
             return Err(Error::Storage("the disk fails".into()));
         }
@@ -427,22 +436,22 @@ impl SimDatabase {
     }
 }
 
-fn apply(rows: &mut Rows, changes: Vec<Change>) {
+fn apply(rows: &mut SimulatedRows, changes: Vec<SharedWriteOp>) {
     for change in changes {
         match change {
-            Change::Put(key, value) => {
+            SharedWriteOp::Put(key, value) => {
                 rows.insert(key, value);
             }
-            Change::Delete(key) => {
+            SharedWriteOp::Delete(key) => {
                 rows.remove(&key);
             }
-            Change::DeleteRange(from, to) if from < to => {
+            SharedWriteOp::DeleteRange(from, to) if from < to => {
                 let gone: Vec<Bytes> = rows.range(from..to).map(|(key, _)| key.clone()).collect();
                 for key in gone {
                     rows.remove(&key);
                 }
             }
-            Change::DeleteRange(..) => {}
+            SharedWriteOp::DeleteRange(..) => {}
         }
     }
 }
@@ -451,18 +460,18 @@ fn unreadable(dir: &Path) -> Error {
     super::rocks::corrupt(dir, "a block does not have its checksum")
 }
 
-impl Database for SimDatabase {
-    fn write(&self, writes: Vec<Write>, durability: Durability) -> Result<(), Error> {
+impl KeyValueDatabase for SimDatabase {
+    fn write(&self, writes: Vec<WriteOp>, durability: WriteDurability) -> Result<(), Error> {
         let slow = self.with(|disk| {
-            if disk.stuffed {
+            if disk.out_of_space {
                 return Err(Error::Storage("no space left on device".into()));
             }
-            disk.act(Action::Write(self.purpose))?;
-            let slow = disk.slow;
+            disk.check_power(DiskOperation::Write(self.purpose))?;
+            let slow = disk.sync_latency;
             let table = self.table(disk)?;
-            let changes: Vec<Change> = writes.into_iter().map(Change::from).collect();
+            let changes: Vec<SharedWriteOp> = writes.into_iter().map(SharedWriteOp::from).collect();
             for change in &changes {
-                if let Change::Put(key, _) | Change::Delete(key) = change {
+                if let SharedWriteOp::Put(key, _) | SharedWriteOp::Delete(key) = change {
                     table.damaged.remove(key);
                 }
             }
@@ -470,10 +479,10 @@ impl Database for SimDatabase {
             table.unsynced.push(changes);
             Ok(slow)
         })?;
-        if durability == Durability::Buffered {
+        if durability == WriteDurability::Buffered {
             return Ok(());
         }
-        if self.purpose == Purpose::Log && self.sim.place == Place::Threads && !slow.is_zero() {
+        if self.purpose == DatabaseKind::Log && self.sim.executor == BlockingExecutor::Threads && !slow.is_zero() {
             std::thread::sleep(slow);
         }
         self.with(|disk| self.sync(disk))
@@ -489,7 +498,7 @@ impl Database for SimDatabase {
         })
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), Error> {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), Error> {
         let mut from = from.to_vec();
         while from.as_slice() < to {
             let rows: Vec<(Bytes, Bytes)> = self.with(|disk| {
@@ -517,16 +526,16 @@ impl Database for SimDatabase {
         self.with(|disk| self.sync(disk))
     }
 
-    fn sync_takes(&self) -> Duration {
-        match self.sim.place {
-            Place::Threads => Duration::ZERO,
-            Place::Tasks => self.sim.lock().slow,
+    fn simulated_sync_latency(&self) -> Duration {
+        match self.sim.executor {
+            BlockingExecutor::Threads => Duration::ZERO,
+            BlockingExecutor::Tasks => self.sim.lock().sync_latency,
         }
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<(), Error> {
         self.with(|disk| {
-            disk.act(Action::Checkpoint)?;
+            disk.check_power(DiskOperation::Checkpoint)?;
             self.sync(disk)?;
             let rows = encode(&self.table(disk)?.current);
             let path = dir.join(ROWS_FILE);
@@ -537,7 +546,7 @@ impl Database for SimDatabase {
     }
 }
 
-fn encode(rows: &Rows) -> Vec<u8> {
+fn encode(rows: &SimulatedRows) -> Vec<u8> {
     let mut out = Vec::new();
     for (key, value) in rows {
         out.extend((key.len() as u32).to_le_bytes());
@@ -548,60 +557,66 @@ fn encode(rows: &Rows) -> Vec<u8> {
     out
 }
 
-fn decode(mut bytes: &[u8]) -> Rows {
+fn decode(mut bytes: &[u8]) -> SimulatedRows {
     fn take(bytes: &mut &[u8]) -> Option<Bytes> {
         let (len, rest) = bytes.split_first_chunk::<4>()?;
         let (value, rest) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
         *bytes = rest;
         Some(Bytes::copy_from_slice(value))
     }
-    let mut rows = Rows::new();
+    let mut rows = SimulatedRows::new();
     while let (Some(key), Some(value)) = (take(&mut bytes), take(&mut bytes)) {
         rows.insert(key, value);
     }
     rows
 }
 
-struct SimCell {
-    sim: Sim,
+struct SimInPlaceFile {
+    sim: SimStorage,
     path: PathBuf,
     incarnation: u64,
 }
 
-impl Cell for SimCell {
+impl InPlaceFile for SimInPlaceFile {
     fn load(&self) -> Result<Option<Vec<u8>>, Error> {
-        Ok(self.sim.present()?.cells.get(&self.path).and_then(|cell| cell.current.clone()))
+        Ok(self.sim.lock_mounted()?.cells.get(&self.path).and_then(|cell| cell.current.clone()))
     }
 
-    fn store(&mut self, bytes: &[u8], durability: Durability) -> Result<(), Error> {
+    fn store(&mut self, bytes: &[u8], durability: WriteDurability) -> Result<(), Error> {
         let mut disk = self.sim.lock();
         if disk.incarnation != self.incarnation {
             return Err(power_cut());
         }
-        if durability == Durability::Synced {
-            disk.act(Action::Cell)?;
+        if durability == WriteDurability::Synced {
+            disk.check_power(DiskOperation::OverwriteInPlace)?;
         }
         let cell = disk.cells.entry(self.path.clone()).or_default();
         cell.current = Some(bytes.to_vec());
-        if durability == Durability::Synced {
+        if durability == WriteDurability::Synced {
             cell.durable.clone_from(&cell.current);
         }
         Ok(())
     }
 }
 
-impl Storage for Sim {
-    fn place(&self) -> Place {
-        self.place
+impl StorageBackend for SimStorage {
+    fn executor(&self) -> BlockingExecutor {
+        self.executor
     }
 
-    fn database(&self, dir: &Path, purpose: Purpose) -> Result<Arc<dyn Database>, Error> {
-        let mut disk = self.present()?;
+    fn database(&self, dir: &Path, purpose: DatabaseKind) -> Result<Arc<dyn KeyValueDatabase>, Error> {
+        let mut disk = self.lock_mounted()?;
         if !disk.databases.contains_key(dir) {
             let durable = disk.files.get(&dir.join(ROWS_FILE)).map(|bytes| decode(bytes)).unwrap_or_default();
             let current = durable.clone();
-            let table =
-                Table { purpose, durable, unsynced: Vec::new(), current, damaged: BTreeSet::new(), astray: None };
+            let table = SimDatabaseContents {
+                purpose,
+                durable,
+                unsynced: Vec::new(),
+                current,
+                damaged: BTreeSet::new(),
+                misdirect_seed: None,
+            };
             disk.databases.insert(dir.to_path_buf(), table);
         }
         let incarnation = disk.incarnation;
@@ -609,24 +624,24 @@ impl Storage for Sim {
         Ok(Arc::new(SimDatabase { sim: self.clone(), dir: dir.to_path_buf(), incarnation, purpose }))
     }
 
-    fn cell(&self, path: &Path) -> Result<Box<dyn Cell>, Error> {
-        let incarnation = self.present()?.incarnation;
-        Ok(Box::new(SimCell { sim: self.clone(), path: path.to_path_buf(), incarnation }))
+    fn in_place_file(&self, path: &Path) -> Result<Box<dyn InPlaceFile>, Error> {
+        let incarnation = self.lock_mounted()?.incarnation;
+        Ok(Box::new(SimInPlaceFile { sim: self.clone(), path: path.to_path_buf(), incarnation }))
     }
 
     fn read(&self, path: &Path) -> Result<Option<Vec<u8>>, Error> {
-        Ok(self.present()?.files.get(path).cloned())
+        Ok(self.lock_mounted()?.files.get(path).cloned())
     }
 
     fn replace(&self, path: &Path, bytes: &[u8]) -> Result<(), Error> {
-        let mut disk = self.present()?;
-        disk.act(Action::Replace)?;
+        let mut disk = self.lock_mounted()?;
+        disk.check_power(DiskOperation::Replace)?;
         disk.files.insert(path.to_path_buf(), bytes.to_vec());
         Ok(())
     }
 
     fn files(&self, dir: &Path) -> Result<Vec<(String, u64)>, Error> {
-        let disk = self.present()?;
+        let disk = self.lock_mounted()?;
         let inside = disk.files.iter().filter(|(path, _)| path.parent() == Some(dir));
         Ok(inside
             .filter_map(|(path, bytes)| Some((path.file_name()?.to_string_lossy().into_owned(), bytes.len() as u64)))
@@ -634,7 +649,7 @@ impl Storage for Sim {
     }
 
     fn directories(&self, dir: &Path) -> Result<Vec<String>, Error> {
-        let disk = self.present()?;
+        let disk = self.lock_mounted()?;
         let mut names: Vec<String> = disk
             .files
             .keys()
@@ -649,27 +664,27 @@ impl Storage for Sim {
     }
 
     fn read_at(&self, path: &Path, offset: u64, len: usize) -> Result<Vec<u8>, Error> {
-        let disk = self.present()?;
+        let disk = self.lock_mounted()?;
         let bytes = disk.files.get(path).ok_or_else(|| Error::Storage(format!("no file {}", path.display())))?;
         let from = (offset as usize).min(bytes.len());
         Ok(bytes[from..(from + len).min(bytes.len())].to_vec())
     }
 
     fn append(&self, path: &Path, bytes: &[u8]) -> Result<(), Error> {
-        let mut disk = self.present()?;
-        disk.act(Action::Append)?;
+        let mut disk = self.lock_mounted()?;
+        disk.check_power(DiskOperation::Append)?;
         disk.files.entry(path.to_path_buf()).or_default().extend(bytes);
         disk.unsynced.insert(path.to_path_buf());
         Ok(())
     }
 
     fn sync_directory(&self, dir: &Path) -> Result<(), Error> {
-        self.present()?.unsynced.retain(|path| path.parent() != Some(dir));
+        self.lock_mounted()?.unsynced.retain(|path| path.parent() != Some(dir));
         Ok(())
     }
 
     fn link_directory(&self, from: &Path, to: &Path) -> Result<(), Error> {
-        let mut disk = self.present()?;
+        let mut disk = self.lock_mounted()?;
         let copies: Vec<(PathBuf, Vec<u8>)> = disk
             .files
             .iter()
@@ -681,7 +696,7 @@ impl Storage for Sim {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<(), Error> {
-        let mut disk = self.present()?;
+        let mut disk = self.lock_mounted()?;
         let moved: Vec<PathBuf> = disk.files.keys().filter(|path| path.starts_with(from)).cloned().collect();
         for path in moved {
             if let (Some(bytes), Ok(rest)) = (disk.files.remove(&path), path.strip_prefix(from)) {
@@ -692,15 +707,15 @@ impl Storage for Sim {
     }
 
     fn remove_directory(&self, dir: &Path) -> Result<(), Error> {
-        let mut disk = self.present()?;
+        let mut disk = self.lock_mounted()?;
         disk.files.retain(|path, _| !path.starts_with(dir));
         disk.databases.retain(|path, _| !path.starts_with(dir));
         disk.unsynced.retain(|path| !path.starts_with(dir));
         Ok(())
     }
 
-    fn bytes(&self, dirs: &[PathBuf]) -> Result<Vec<u64>, Error> {
-        let disk = self.present()?;
+    fn disk_usage(&self, dirs: &[PathBuf]) -> Result<Vec<u64>, Error> {
+        let disk = self.lock_mounted()?;
         let below = |dir: &PathBuf| {
             let files = disk.files.iter().filter(|(path, _)| path.starts_with(dir)).map(|(_, bytes)| bytes.len());
             let rows = disk.databases.iter().filter(|(path, _)| path.starts_with(dir));
@@ -710,8 +725,8 @@ impl Storage for Sim {
         Ok(dirs.iter().map(below).collect())
     }
 
-    fn free(&self, _dir: &Path) -> Result<u64, Error> {
-        Ok(self.present()?.free.unwrap_or(u64::MAX))
+    fn free_space(&self, _dir: &Path) -> Result<u64, Error> {
+        Ok(self.lock_mounted()?.free.unwrap_or(u64::MAX))
     }
 
     fn reserve(&self, _path: &Path, _bytes: u64) -> Result<(), Error> {
@@ -723,11 +738,11 @@ impl Storage for Sim {
 mod tests {
     use super::*;
 
-    fn row(number: u8) -> Vec<Write> {
-        vec![Write::Put(vec![number], vec![number])]
+    fn row(number: u8) -> Vec<WriteOp> {
+        vec![WriteOp::Put(vec![number], vec![number])]
     }
 
-    fn keys(db: &dyn Database) -> Vec<u8> {
+    fn keys(db: &dyn KeyValueDatabase) -> Vec<u8> {
         let mut keys = Vec::new();
         db.scan(&[], &[255], &mut |key, _| {
             keys.extend(key);
@@ -738,51 +753,51 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_comes_at_the_action_it_is_aimed_at() {
-        let sim = Sim::in_tasks();
+    fn power_fails_at_the_scheduled_operation() {
+        let sim = SimStorage::non_blocking();
         let dir = Path::new("/d");
-        let open = |sim: &Sim| sim.mount().database(dir, Purpose::Log).expect("a database");
+        let open = |sim: &SimStorage| sim.mount().database(dir, DatabaseKind::Log).expect("a database");
         let (db, mounted) = (open(&sim), sim.mount());
-        sim.aim(Action::Write(Purpose::Log), 1, 1);
-        let hits = sim.hits();
+        sim.schedule_power_cut(DiskOperation::Write(DatabaseKind::Log), 1, 1);
+        let hits = sim.power_cuts();
         sim.replace(Path::new("/f"), b"not aimed at").expect("replaced");
         for number in [1, 2] {
-            db.write(row(number), Durability::Synced).expect("written");
+            db.write(row(number), WriteDurability::Synced).expect("written");
         }
-        assert!(db.write(row(3), Durability::Synced).is_err() && *hits.borrow() == 1);
+        assert!(db.write(row(3), WriteDurability::Synced).is_err() && *hits.borrow() == 1);
         assert!(db.get(&[1]).is_err() && !mounted.is_mounted() && sim.mount().is_mounted(), "the power is off");
-        assert!(!sim.aim_no_more(), "it has hit");
+        assert!(!sim.cancel_power_cut(), "it has hit");
         sim.crash();
         assert_eq!(keys(open(&sim).as_ref()), [1, 2]);
-        sim.aim(Action::Cell, 0, 0);
-        assert!(sim.aim_no_more());
-        open(&sim).write(row(4), Durability::Synced).expect("written");
+        sim.schedule_power_cut(DiskOperation::OverwriteInPlace, 0, 0);
+        assert!(sim.cancel_power_cut());
+        open(&sim).write(row(4), WriteDurability::Synced).expect("written");
     }
 
     #[test]
-    fn what_was_not_synced_is_torn() {
-        let sim = Sim::in_tasks();
-        let mut cell = sim.cell(Path::new("/c")).expect("a cell");
-        cell.store(b"old bytes", Durability::Synced).expect("stored");
-        cell.store(b"NEW", Durability::Buffered).expect("stored");
-        sim.append(Path::new("/s/f"), &[7; 3 * PAGE]).expect("written");
-        sim.crash_keeping(|most| most.min(2 * PAGE + 1).saturating_sub(1));
-        let torn = sim.cell(Path::new("/c")).expect("a cell").load().expect("loaded");
+    fn a_crash_tears_unsynced_files() {
+        let sim = SimStorage::non_blocking();
+        let mut cell = sim.in_place_file(Path::new("/c")).expect("a cell");
+        cell.store(b"old bytes", WriteDurability::Synced).expect("stored");
+        cell.store(b"NEW", WriteDurability::Buffered).expect("stored");
+        sim.append(Path::new("/s/f"), &[7; 3 * PAGE_BYTES]).expect("written");
+        sim.crash_keeping(|most| most.min(2 * PAGE_BYTES + 1).saturating_sub(1));
+        let torn = sim.in_place_file(Path::new("/c")).expect("a cell").load().expect("loaded");
         assert_eq!(torn.as_deref(), Some(b"NEd bytes".as_slice()));
         let file = sim.read(Path::new("/s/f")).expect("read").expect("a file");
-        assert!(file.len() == 2 * PAGE && file.contains(&0) && file.contains(&7), "{} bytes", file.len());
+        assert!(file.len() == 2 * PAGE_BYTES && file.contains(&0) && file.contains(&7), "{} bytes", file.len());
     }
 
     #[test]
-    fn a_row_goes_astray_and_is_read_right_until_the_next_crash() {
-        let sim = Sim::in_tasks();
-        let db = sim.database(Path::new("/d"), Purpose::State).expect("a database");
-        db.write([row(1), row(2)].concat(), Durability::Synced).expect("written");
-        sim.misdirect(Purpose::State, 1 << 32);
-        db.write(row(3), Durability::Synced).expect("written");
+    fn a_misdirected_write_shows_only_after_a_crash() {
+        let sim = SimStorage::non_blocking();
+        let db = sim.database(Path::new("/d"), DatabaseKind::State).expect("a database");
+        db.write([row(1), row(2)].concat(), WriteDurability::Synced).expect("written");
+        sim.misdirect(DatabaseKind::State, 1 << 32);
+        db.write(row(3), WriteDurability::Synced).expect("written");
         assert_eq!(db.get(&[3]).expect("read"), Some(vec![3]));
         sim.crash();
-        let db = sim.database(Path::new("/d"), Purpose::State).expect("a database");
+        let db = sim.database(Path::new("/d"), DatabaseKind::State).expect("a database");
         assert_eq!((db.get(&[2]).expect("read"), db.get(&[3]).expect("read")), (Some(vec![3]), None));
     }
 }

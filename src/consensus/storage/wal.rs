@@ -1,40 +1,45 @@
-//! Looks through RocksDB's write-ahead log for damage: is a bad record the last, or do valid ones follow it?
+//! Scans RocksDB's write-ahead log for a damaged record, and finds out whether valid records follow it.
 //!
-//! The format is stable and small: blocks of 32 KiB, each a row of records `crc32c(4) length(2) type(1) payload`; the
-//! last bytes of a block too few for a header are zeros. Recyclable records (types 5 to 8) carry four more header bytes.
-//! After a damaged record the rest of its block cannot be followed, so the search goes on at the next block.
+//! The format is small and stable: blocks of 32 KiB, each a sequence of records `crc32c(4) length(2) type(1) payload`.
+//! Trailing bytes of a block that are too few for a header are zeros. Recyclable records (types 5 to 8) have four more
+//! header bytes. After a damaged record the rest of its block cannot be parsed, so the search continues at the next
+//! block.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::Error;
 
-const BLOCK: usize = 32 << 10;
-const HEADER: usize = 7;
+const BLOCK_BYTES: usize = 32 << 10;
+const HEADER_BYTES: usize = 7;
 
-pub struct Damage {
+/// The location of a damaged record in RocksDB's write-ahead log.
+pub struct WalCorruption {
+    /// The log file that contains the record.
     pub file: PathBuf,
+    /// Offset of the record in the file, in bytes.
     pub offset: u64,
+    /// Whether valid records follow, which means corruption rather than a torn last write.
     pub followed_by_valid: bool,
 }
 
-/// The first damaged place of the write-ahead logs in `dir`, oldest file first; `None` if all is well.
-pub fn first_damage(dir: &Path) -> Result<Option<Damage>, Error> {
+/// Returns the first damaged record of the write-ahead logs in `dir`, oldest file first, or `None` if all are intact.
+pub fn first_damage(dir: &Path) -> Result<Option<WalCorruption>, Error> {
     let mut files: Vec<PathBuf> = fs::read_dir(dir)?
         .filter_map(|entry| entry.ok().map(|entry| entry.path()))
         .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
         .collect();
     files.sort();
-    let mut found: Option<Damage> = None;
+    let mut found: Option<WalCorruption> = None;
     for file in files {
         let bytes = fs::read(&file)?;
         match &mut found {
             Some(damage) => damage.followed_by_valid |= first_valid_block(&bytes, 0),
             None => {
-                found = damage_in(&bytes).map(|offset| Damage {
+                found = damage_in(&bytes).map(|offset| WalCorruption {
                     file: file.clone(),
                     offset: offset as u64,
-                    followed_by_valid: first_valid_block(&bytes, offset / BLOCK * BLOCK + BLOCK)
+                    followed_by_valid: first_valid_block(&bytes, offset / BLOCK_BYTES * BLOCK_BYTES + BLOCK_BYTES)
                         || valid_after_in_block(&bytes, offset),
                 });
             }
@@ -43,55 +48,60 @@ pub fn first_damage(dir: &Path) -> Result<Option<Damage>, Error> {
     Ok(found)
 }
 
-enum Step {
+enum WalScanStep {
     Record(usize),
     /// Zeros: preallocated, or the end of a block.
     Blank,
     Bad,
 }
 
-fn step(bytes: &[u8], at: usize) -> Step {
-    let block_end = (at / BLOCK * BLOCK + BLOCK).min(bytes.len());
+fn step(bytes: &[u8], at: usize) -> WalScanStep {
+    let block_end = (at / BLOCK_BYTES * BLOCK_BYTES + BLOCK_BYTES).min(bytes.len());
     let left = &bytes[at..block_end];
-    if left.len() < HEADER {
-        return if left.iter().all(|byte| *byte == 0) { Step::Blank } else { Step::Bad };
+    if left.len() < HEADER_BYTES {
+        return if left.iter().all(|byte| *byte == 0) { WalScanStep::Blank } else { WalScanStep::Bad };
     }
-    if left[..HEADER].iter().all(|byte| *byte == 0) {
-        return Step::Blank;
+    if left[..HEADER_BYTES].iter().all(|byte| *byte == 0) {
+        return WalScanStep::Blank;
     }
     let length = usize::from(u16::from_le_bytes([left[4], left[5]]));
-    let header = if (5..=8).contains(&left[6]) { HEADER + 4 } else { HEADER };
+    let header = if (5..=8).contains(&left[6]) { HEADER_BYTES + 4 } else { HEADER_BYTES };
     if left.len() < header + length {
-        return Step::Bad;
+        return WalScanStep::Bad;
     }
     let stored = u32::from_le_bytes([left[0], left[1], left[2], left[3]]);
-    if unmask(stored) == crc32c(&left[6..header + length]) { Step::Record(at + header + length) } else { Step::Bad }
+    if unmask(stored) == crc32c(&left[6..header + length]) {
+        WalScanStep::Record(at + header + length)
+    } else {
+        WalScanStep::Bad
+    }
 }
 
 fn damage_in(bytes: &[u8]) -> Option<usize> {
     let mut at = 0;
     while at < bytes.len() {
         match step(bytes, at) {
-            Step::Record(next) => at = next,
-            Step::Blank => at = at / BLOCK * BLOCK + BLOCK,
-            Step::Bad => return Some(at),
+            WalScanStep::Record(next) => at = next,
+            WalScanStep::Blank => at = at / BLOCK_BYTES * BLOCK_BYTES + BLOCK_BYTES,
+            WalScanStep::Bad => return Some(at),
         }
     }
     None
 }
 
 fn first_valid_block(bytes: &[u8], from: usize) -> bool {
-    (from..bytes.len()).step_by(BLOCK).any(|at| matches!(step(bytes, at), Step::Record(_)))
+    (from..bytes.len()).step_by(BLOCK_BYTES).any(|at| matches!(step(bytes, at), WalScanStep::Record(_)))
 }
 
-/// A record whose header survived still tells where the next one begins; one whose header did not is searched past.
+/// Searches the rest of a block for a valid record at every offset, because the damaged record's header may be
+/// unusable.
 fn valid_after_in_block(bytes: &[u8], bad: usize) -> bool {
-    let block_end = (bad / BLOCK * BLOCK + BLOCK).min(bytes.len());
-    (bad + 1..block_end.saturating_sub(HEADER)).any(|at| {
+    let block_end = (bad / BLOCK_BYTES * BLOCK_BYTES + BLOCK_BYTES).min(bytes.len());
+    (bad + 1..block_end.saturating_sub(HEADER_BYTES)).any(|at| {
         // A zero-length record of zeros would be found in any blank space.
         bytes[at + 4..at + 6] != [0, 0]
             && (1..=8).contains(&bytes[at + 6])
-            && matches!(step(bytes, at), Step::Record(_))
+            && matches!(step(bytes, at), WalScanStep::Record(_))
     })
 }
 
@@ -100,7 +110,7 @@ fn unmask(masked: u32) -> u32 {
     masked.wrapping_sub(0xa282_ead8).rotate_right(17)
 }
 
-/// CRC-32C, bitwise: runs only over a damaged log.
+/// Computes CRC-32C bit by bit. Speed does not matter, because it runs only on a damaged log.
 fn crc32c(bytes: &[u8]) -> u32 {
     let mut crc = !0u32;
     for byte in bytes {

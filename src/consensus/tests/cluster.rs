@@ -1,4 +1,4 @@
-//! A cluster over an in-memory network with cuts.
+//! A test cluster of Raft members on an in-memory network with partitions and latency.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -8,30 +8,30 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
-use replica::{Leadership, Replica};
-use state::{Command, Expect, Header, Key, Op, Outcome, Put, State};
+use replica::{LeadershipStatus, Replica};
+use state::{Command, CommandOp, CommandOutcome, Key, Precondition, PutOp, RecordHeader, State};
 use tokio::runtime::Handle;
 use tonic::Status;
 
-use crate::storage::{Storage, rocks::Rocks, sim::Sim};
-use crate::transport::{Change, Chunk, PeerTransport, Proposed};
-use crate::{Config, Consensus, Error, Member, Peers, start_here, start_on};
+use crate::raft::transport::{ForwardedOutcomes, MembershipChange, PeerTransport, RaftSnapshotChunk};
+use crate::storage::{StorageBackend, rocks::RocksStorage, sim::SimStorage};
+use crate::{Config, ConsensusNode, Error, RaftMember, RaftPeerService, start_on_current_runtime, start_with_storage};
 
-/// Nothing here may take longer.
-pub const LIMIT: Duration = Duration::from_secs(60);
+/// Timeout for every wait in these tests.
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Who can reach whom.
+/// The in-memory network between test members, with partitions and latency.
 #[derive(Default)]
-pub struct Net {
-    peers: Mutex<BTreeMap<u64, (Peers, Handle)>>,
+pub struct InMemoryNetwork {
+    peers: Mutex<BTreeMap<u64, (RaftPeerService, Handle)>>,
     cut: Mutex<BTreeSet<u64>>,
     /// The round trip between two members, by their ids in ascending order.
     round_trips: Mutex<BTreeMap<(u64, u64), Duration>>,
     changed: tokio::sync::Notify,
 }
 
-impl Net {
-    fn reach(&self, from: u64, to: u64) -> Result<(Peers, Handle), Status> {
+impl InMemoryNetwork {
+    fn reach(&self, from: u64, to: u64) -> Result<(RaftPeerService, Handle), Status> {
         let cut = self.cut.lock().unwrap_or_else(PoisonError::into_inner);
         let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         match peers.get(&to) {
@@ -55,7 +55,7 @@ impl Net {
         self.round_trips.lock().unwrap_or_else(PoisonError::into_inner).insert((a.min(b), a.max(b)), round_trip);
     }
 
-    /// Takes as long as a message takes between two members.
+    /// Sleeps for the one-way latency between two members.
     fn travel(&self, a: u64, b: u64) -> impl Future<Output = ()> + Send + use<> {
         let round_trips = self.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
         let round_trip = round_trips.get(&(a.min(b), a.max(b))).filter(|round_trip| !round_trip.is_zero());
@@ -67,12 +67,12 @@ impl Net {
         }
     }
 
-    /// A member that stops.
+    /// Removes a stopped member from the network.
     pub fn forget(&self, id: u64) {
         self.set_peers(id, None);
     }
 
-    fn set_peers(&self, id: u64, peers: Option<(Peers, Handle)>) {
+    fn set_peers(&self, id: u64, peers: Option<(RaftPeerService, Handle)>) {
         let mut members = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         match peers {
             Some(peers) => members.insert(id, peers),
@@ -83,28 +83,32 @@ impl Net {
     }
 }
 
-struct Link {
-    net: Arc<Net>,
+struct InMemoryTransport {
+    net: Arc<InMemoryNetwork>,
     from: u64,
 }
 
-impl Link {
-    async fn call<T: Send + 'static, F>(&self, to: &Member, call: impl FnOnce(Peers) -> F) -> Result<T, Status>
+impl InMemoryTransport {
+    async fn call<T: Send + 'static, F>(
+        &self,
+        to: &RaftMember,
+        call: impl FnOnce(RaftPeerService) -> F,
+    ) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>> + Send + 'static,
     {
         self.net.travel(self.from, to.id).await;
-        // What was never sent certainly changed nothing.
+        // A request that was never sent certainly had no effect.
         let (peers, handle) =
             self.net.reach(self.from, to.id).map_err(|status| Status::failed_precondition(status.message()))?;
-        let answer = handle.spawn(call(peers)).await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let response = handle.spawn(call(peers)).await.map_err(|error| Status::unavailable(error.to_string()))?;
         self.net.travel(self.from, to.id).await;
-        // An answer does not get through a cut either.
+        // A partition also drops the response.
         self.net.reach(self.from, to.id)?;
-        answer
+        response
     }
 
-    /// Ends a stream with an error when the two are cut from each other.
+    /// Ends a stream with an error when the two members are partitioned.
     fn guard<T: Send + 'static>(
         &self,
         to: u64,
@@ -140,83 +144,83 @@ impl Link {
 }
 
 #[async_trait::async_trait]
-impl PeerTransport for Link {
-    async fn vote(&self, to: &Member, body: Bytes) -> Result<Bytes, Status> {
+impl PeerTransport for InMemoryTransport {
+    async fn vote(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status> {
         self.call(to, |peers| async move { peers.vote(body).await }).await
     }
 
-    async fn heartbeat(&self, to: &Member, body: Bytes) -> Result<Bytes, Status> {
+    async fn heartbeat(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status> {
         self.call(to, |peers| async move { peers.heartbeat(body).await }).await
     }
 
     async fn append(
         &self,
-        to: &Member,
+        to: &RaftMember,
         requests: BoxStream<'static, Bytes>,
     ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
         let (peers, handle) = self.net.reach(self.from, to.id)?;
         let _guard = handle.enter();
-        let answers = peers.append(self.guard(to.id, requests));
-        Ok(self.guard(to.id, answers).map(|answer| answer?).boxed())
+        let responses = peers.append(self.guard(to.id, requests));
+        Ok(self.guard(to.id, responses).map(|response| response?).boxed())
     }
 
-    async fn snapshot(&self, to: &Member, chunks: BoxStream<'static, Chunk>) -> Result<Bytes, Status> {
+    async fn snapshot(&self, to: &RaftMember, chunks: BoxStream<'static, RaftSnapshotChunk>) -> Result<Bytes, Status> {
         let chunks = self.guard(to.id, chunks);
         self.call(to, |peers| async move { peers.snapshot(chunks).await }).await
     }
 
     async fn fetch_snapshot(
         &self,
-        to: &Member,
+        to: &RaftMember,
         body: Bytes,
-    ) -> Result<BoxStream<'static, Result<Chunk, Status>>, Status> {
+    ) -> Result<BoxStream<'static, Result<RaftSnapshotChunk, Status>>, Status> {
         let chunks = self.call(to, |peers| async move { peers.fetch_snapshot(body).await }).await?;
         Ok(self.guard(to.id, chunks).map(|chunk| chunk?).boxed())
     }
 
-    async fn transfer_leader(&self, to: &Member, body: Bytes) -> Result<Bytes, Status> {
+    async fn transfer_leader(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status> {
         self.call(to, |peers| async move { peers.transfer_leader(body).await }).await
     }
 
-    async fn propose(&self, to: &Member, commands: Vec<Bytes>) -> Result<Proposed, Status> {
+    async fn propose(&self, to: &RaftMember, commands: Vec<Bytes>) -> Result<ForwardedOutcomes, Status> {
         self.call(to, |peers| async move { peers.propose(commands).await }).await
     }
 
-    async fn read_index(&self, to: &Member) -> Result<u64, Status> {
+    async fn read_index(&self, to: &RaftMember) -> Result<u64, Status> {
         self.call(to, |peers| async move { peers.read_index().await }).await
     }
 
-    async fn change_membership(&self, to: &Member, change: Change) -> Result<(), Status> {
+    async fn change_membership(&self, to: &RaftMember, change: MembershipChange) -> Result<(), Status> {
         self.call(to, |peers| async move { peers.change_membership(change).await }).await
     }
 }
 
 #[derive(Clone, Copy)]
-pub enum Disk {
+pub enum TestStorageKind {
     Real,
     Sim,
-    /// As [`Disk::Sim`], and the members are tasks of the test's own runtime, whose clock may be paused.
+    /// A simulated disk, with the members running as tasks on the test's runtime, whose clock may be paused.
     Tasks,
 }
 
-/// Members 1 to n, each with a data directory and (but with [`Disk::Real`]) a disk of its own.
-pub struct Cluster {
-    pub net: Arc<Net>,
-    pub members: BTreeMap<u64, Consensus>,
-    pub sims: BTreeMap<u64, Sim>,
-    disk: Disk,
+/// A Raft cluster for tests: members 1 to n, each with its own data directory and, if simulated, its own disk.
+pub struct RaftTestCluster {
+    pub net: Arc<InMemoryNetwork>,
+    pub members: BTreeMap<u64, ConsensusNode>,
+    pub sims: BTreeMap<u64, SimStorage>,
+    disk: TestStorageKind,
     dir: tempfile::TempDir,
     starts: u64,
     pub tune: fn(&mut Config),
 }
 
-pub fn member(id: u64) -> Member {
-    Member { id, name: format!("m{id}"), peer_address: format!("m{id}:6444"), api_address: format!("m{id}:6443") }
+pub fn member(id: u64) -> RaftMember {
+    RaftMember { id, name: format!("m{id}"), peer_address: format!("m{id}:6444"), api_address: format!("m{id}:6443") }
 }
 
-impl Cluster {
-    /// Not started yet.
-    pub fn new(disk: Disk) -> Self {
+impl RaftTestCluster {
+    /// Creates a cluster without starting any member.
+    pub fn new(disk: TestStorageKind) -> Self {
         Self {
             net: Arc::default(),
             members: BTreeMap::new(),
@@ -228,8 +232,8 @@ impl Cluster {
         }
     }
 
-    /// `n` voters.
-    pub async fn of(n: u64, disk: Disk) -> Self {
+    /// Starts a cluster of `n` voters.
+    pub async fn with_voters(n: u64, disk: TestStorageKind) -> Self {
         let mut cluster = Self::new(disk);
         cluster.start(1).await.expect("starts");
         cluster.members[&1].initialize().await.expect("the first member");
@@ -262,22 +266,22 @@ impl Cluster {
 
     pub async fn start(&mut self, id: u64) -> Result<(), Error> {
         let config = self.config(id);
-        let storage: Arc<dyn Storage> = match self.disk {
-            Disk::Real => Rocks::new(),
-            Disk::Sim => Arc::new(self.sims.entry(id).or_default().clone()),
-            Disk::Tasks => Arc::new(self.sims.entry(id).or_insert_with(Sim::in_tasks).clone()),
+        let storage: Arc<dyn StorageBackend> = match self.disk {
+            TestStorageKind::Real => RocksStorage::new(),
+            TestStorageKind::Sim => Arc::new(self.sims.entry(id).or_default().clone()),
+            TestStorageKind::Tasks => Arc::new(self.sims.entry(id).or_insert_with(SimStorage::non_blocking).clone()),
         };
-        let link = Arc::new(Link { net: self.net.clone(), from: id });
+        let link = Arc::new(InMemoryTransport { net: self.net.clone(), from: id });
         let consensus = match self.disk {
-            Disk::Real | Disk::Sim => start_on(config, link, storage).await?,
-            Disk::Tasks => start_here(config, link, storage).await?,
+            TestStorageKind::Real | TestStorageKind::Sim => start_with_storage(config, link, storage).await?,
+            TestStorageKind::Tasks => start_on_current_runtime(config, link, storage).await?,
         };
         self.net.set_peers(id, Some((consensus.peers(), consensus.runtime().clone())));
         self.members.insert(id, consensus);
         Ok(())
     }
 
-    /// As a crash of the process.
+    /// Stops a member as if its process had crashed.
     pub async fn kill(&mut self, id: u64) {
         self.net.set_peers(id, None);
         if let Some(consensus) = self.members.remove(&id) {
@@ -289,18 +293,23 @@ impl Cluster {
         self.members[&id].replica()
     }
 
-    pub fn root(&self, id: u64) -> Arc<State> {
-        self.replica(id).root()
+    pub fn state(&self, id: u64) -> Arc<State> {
+        self.replica(id).local_state()
     }
 
     /// Waits until a member satisfies a condition on its leadership.
-    pub async fn until(&self, id: u64, what: &str, holds: impl FnMut(&Leadership) -> bool) -> Leadership {
+    pub async fn wait_for_leadership(
+        &self,
+        id: u64,
+        what: &str,
+        holds: impl FnMut(&LeadershipStatus) -> bool,
+    ) -> LeadershipStatus {
         let mut leadership = self.replica(id).leadership();
-        let found = tokio::time::timeout(LIMIT, leadership.wait_for(holds)).await;
+        let found = tokio::time::timeout(TEST_TIMEOUT, leadership.wait_for(holds)).await;
         found.unwrap_or_else(|_| panic!("member {id}: {what}")).expect("running").clone()
     }
 
-    /// The member that leads, once one of those that can be reached does.
+    /// Waits until a reachable member is the leader, and returns its id.
     pub async fn leader(&self) -> u64 {
         let waits = self.members.iter().filter(|(id, _)| self.net.reach(**id, **id).is_ok()).map(|(id, member)| {
             let mut leadership = member.replica().leadership();
@@ -309,20 +318,20 @@ impl Cluster {
                 *id
             })
         });
-        let found = tokio::time::timeout(LIMIT, futures::future::select_all(waits)).await;
+        let found = tokio::time::timeout(TEST_TIMEOUT, futures::future::select_all(waits)).await;
         found.expect("a leader").0
     }
 
-    /// Waits until a member has applied what another one has.
+    /// Waits until member `id` has applied everything that member `with` has.
     pub async fn catch_up(&self, id: u64, with: u64) {
-        let revision = self.root(with).revision();
+        let revision = self.state(with).revision();
         let mut applied = self.replica(id).applied();
         let wait = applied.wait_for(|applied| *applied >= revision);
-        tokio::time::timeout(LIMIT, wait).await.expect("catches up").expect("running");
+        tokio::time::timeout(TEST_TIMEOUT, wait).await.expect("catches up").expect("running");
     }
 
     pub fn assert_equal(&self, ids: &[u64]) {
-        let states: Vec<_> = ids.iter().map(|id| (self.root(*id).revision(), self.root(*id).hash())).collect();
+        let states: Vec<_> = ids.iter().map(|id| (self.state(*id).revision(), self.state(*id).hash())).collect();
         assert!(states.windows(2).all(|pair| pair[0] == pair[1]), "{states:?}");
     }
 }
@@ -331,22 +340,22 @@ pub fn key(name: &str) -> Key {
     Key::new("", "things", "", name)
 }
 
-/// A command that creates or replaces the thing `name`.
+/// Returns a command that creates or replaces the test object `name`.
 pub fn put(name: &str, value: &str) -> Command {
     let body = format!("{{\"metadata\":{{\"resourceVersion\":}},\"value\":\"{value}\"}}");
     let split = body.find('}').expect("just written") as u32;
-    let header = Header { uid: format!("uid-{name}"), ..Header::default() };
-    let put = Put { key: key(name), header, body: body.into(), split, managed_fields: Bytes::new() };
-    Command { ops: vec![Op::put(put)], ..Command::default() }
+    let header = RecordHeader { uid: format!("uid-{name}"), ..RecordHeader::default() };
+    let put = PutOp { key: key(name), header, body: body.into(), split, managed_fields: Bytes::new() };
+    Command { ops: vec![CommandOp::put(put)], ..Command::default() }
 }
 
-/// Creates the thing `name`, or is refused.
+/// Returns a command that creates the test object `name` and is rejected if it exists.
 pub fn create(name: &str) -> Command {
-    Command { expects: vec![Expect::absent(key(name))], ..put(name, "new") }
+    Command { preconditions: vec![Precondition::absent(key(name))], ..put(name, "new") }
 }
 
-pub fn accepted(outcome: Result<Outcome, replica::Error>) -> Outcome {
+pub fn accepted(outcome: Result<CommandOutcome, replica::Error>) -> CommandOutcome {
     let outcome = outcome.expect("an outcome");
-    assert_eq!(outcome.refusal, None);
+    assert_eq!(outcome.rejection, None);
     outcome
 }

@@ -1,13 +1,13 @@
-//! Whole members in one process, on the real disk unless a test wants a power cut.
+//! Tests of whole Raft members in one process, on RocksDB unless a test needs disk faults.
 //!
-//! Elections are slower here than in production, so that a busy machine does not make them happen by itself.
+//! Election timeouts are longer than in production, so that a busy machine does not cause elections.
 
-mod changes;
 mod cluster;
 mod disks;
 mod faults;
-mod laws;
+mod healthy_cluster;
+mod invariants;
+mod openraft_suite;
 mod slow_links;
-mod store;
 
-use cluster::{Cluster, Disk};
+use cluster::{RaftTestCluster, TestStorageKind};

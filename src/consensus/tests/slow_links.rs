@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{accepted, put};
-use super::{Cluster, Disk};
+use super::{RaftTestCluster, TestStorageKind};
 
 const LAN_FAILOVER: Duration = Duration::from_millis(500);
 
@@ -14,16 +14,16 @@ const fn millis(millis: u64) -> Duration {
 }
 
 /// Sets the round trips, in milliseconds, between members 1 and 2, and between each of them and member 3.
-fn set_links(cluster: &Cluster, near: u64, far: u64) {
+fn set_links(cluster: &RaftTestCluster, near: u64, far: u64) {
     for (a, b, round_trip) in [(1, 2, near), (1, 3, far), (2, 3, far)] {
         cluster.net.set_round_trip(a, b, millis(round_trip));
     }
 }
 
-/// Three members that joined over these links. Member 1 leads.
-async fn cluster(seed: u64, near: u64, far: u64) -> Cluster {
+/// Starts three members that join over links with the given round-trip times. Member 1 is the leader.
+async fn cluster(seed: u64, near: u64, far: u64) -> RaftTestCluster {
     crate::seed_thread(seed);
-    let mut cluster = Cluster::new(Disk::Tasks);
+    let mut cluster = RaftTestCluster::new(TestStorageKind::Tasks);
     cluster.tune = |config| {
         let defaults = crate::Config::new("/", "", config.member.clone(), 0);
         config.heartbeat_ms = defaults.heartbeat_ms;
@@ -38,7 +38,7 @@ async fn cluster(seed: u64, near: u64, far: u64) -> Cluster {
 }
 
 /// Writes and reads through every member, and returns the term.
-async fn use_every_member(cluster: &Cluster) -> u64 {
+async fn use_every_member(cluster: &RaftTestCluster) -> u64 {
     for id in cluster.members.keys() {
         let replica = cluster.replica(*id);
         accepted(replica.propose(put("thing", &format!("{id} {:?}", Instant::now()))).await);
@@ -48,14 +48,14 @@ async fn use_every_member(cluster: &Cluster) -> u64 {
 }
 
 /// Checks that the leader holds its lease without a lapse.
-async fn assert_stable(cluster: &Cluster) {
+async fn assert_stable(cluster: &RaftTestCluster) {
     let mut leadership = cluster.replica(cluster.leader().await).leadership();
     leadership.mark_unchanged();
     assert!(tokio::time::timeout(millis(10_000), leadership.changed()).await.is_err(), "{:?}", *leadership.borrow());
 }
 
-/// Cuts the leader off, and returns the time until another member leads. The two must never lead at once.
-async fn fail_over(cluster: &mut Cluster) -> Duration {
+/// Partitions the leader and returns the time until another member leads. The two must never lead simultaneously.
+async fn fail_over(cluster: &mut RaftTestCluster) -> Duration {
     let (old, start) = (cluster.leader().await, Instant::now());
     cluster.net.set_cut(old, true);
     cluster.leader().await;

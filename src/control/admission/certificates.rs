@@ -1,30 +1,30 @@
-//! CertificateSigningRequests: whom one may name, and since when its conditions hold.
+//! Admission for CertificateSigningRequests: restricts the subject, and sets the timestamps of conditions.
 
 use objects::meta;
 use serde_json::Value;
 use state::State;
 
-use super::{Denied, Request};
-use crate::certificates;
+use super::{AdmissionError, AdmissionRequest};
+use crate::auth::csr;
 
-/// A request for this cluster's own signer is refused at once if nobody may ever approve it.
-pub(super) fn restrict_subject(request: &Request<'_>, _root: &State) -> Result<(), Denied> {
-    match (&request.settings.issuer, certificates::request(request.object)) {
-        (Some(issuer), Some(pem)) => certificates::check_subject(&pem, &**issuer).map_err(Denied::Forbidden),
+/// Rejects a request for the built-in signer whose subject could never be signed (`CertificateSubjectRestriction`).
+pub(super) fn restrict_subject(request: &AdmissionRequest<'_>, _root: &State) -> Result<(), AdmissionError> {
+    match (&request.settings.certificate_signer, csr::builtin_signer_request(request.object)) {
+        (Some(signer), Some(pem)) => csr::check_subject(&pem, &**signer).map_err(AdmissionError::Forbidden),
         _ => Ok(()),
     }
 }
 
-/// Whoever sets a condition need not say when.
-pub(super) fn date_conditions(request: &mut Request<'_>, _root: &State) -> Result<(), Denied> {
+/// Fills in `lastTransitionTime` and `lastUpdateTime` of conditions that lack them.
+pub(super) fn default_condition_times(request: &mut AdmissionRequest<'_>, _root: &State) -> Result<(), AdmissionError> {
     let now = meta::format_time(request.now);
     let before = request.old.map(|old| meta::list(old, &["status", "conditions"])).unwrap_or_default();
     for condition in meta::list_mut(request.object, &["status", "conditions"]) {
         let same = |other: &&Value| ["type", "status"].iter().all(|field| other[*field] == condition[*field]);
         let since = before.iter().find(same).map(|before| meta::text(before, &["lastTransitionTime"]).to_owned());
         let since = since.filter(|since| !since.is_empty()).unwrap_or_else(|| now.clone());
-        meta::set_empty(condition, &["lastTransitionTime"], since.into());
-        meta::set_empty(condition, &["lastUpdateTime"], now.as_str().into());
+        meta::set_if_empty(condition, &["lastTransitionTime"], since.into());
+        meta::set_if_empty(condition, &["lastUpdateTime"], now.as_str().into());
     }
     Ok(())
 }

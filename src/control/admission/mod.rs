@@ -1,21 +1,22 @@
-//! What is added to an object, or refused, before it is written: one ordered table of pure functions.
+//! Admission control: an ordered table of pure plugins that mutate or reject an object before it is written.
 //!
-//! A row sees one object and the root; it neither writes nor waits. Rules that must hold at the very moment of writing
-//! (unique claims, living namespaces) are checked again by `apply`; a row here chooses or explains.
+//! A plugin sees one object and the cluster state; it neither writes nor waits. Rules that must hold at the moment of
+//! the write (unique allocations, an active namespace) are checked again by the state machine's `apply`; here a plugin
+//! only picks a value or gives a clear error.
 //!
-//! **Invariant:** admitting an admitted object again changes nothing.
+//! **Invariant:** admitting an already admitted object changes nothing.
 
 mod certificates;
-mod classes;
+mod default_classes;
 mod ingresses;
-mod limits;
-mod namespaces;
-pub mod nodes;
+mod limit_ranger;
+mod namespace_lifecycle;
+pub mod node_restriction;
+mod pod_security;
 mod pods;
-mod podsecurity;
-mod priorities;
-mod quotas;
-mod runtimes;
+mod priority_class;
+mod resource_quota;
+mod runtime_class;
 mod services;
 mod storage;
 #[cfg(test)]
@@ -26,241 +27,294 @@ use objects::{FieldError, Kind};
 use serde_json::Value;
 use state::State;
 
-use crate::Settings;
-use crate::authz::User;
+use crate::ControlSettings;
+use crate::auth::authorizer::UserIdentity;
 
-pub(crate) use classes::default_storage_class;
-pub use quotas::wording as exceeded;
+pub(crate) use default_classes::default_storage_class;
+pub use resource_quota::quota_exceeded_message;
 
+/// The kind of write that an admission request is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Operation {
+pub enum AdmissionOperation {
+    /// An object is created.
     Create,
+    /// An existing object or one of its subresources is changed.
     Update,
+    /// An object is deleted.
     Delete,
 }
 
-/// One write. For a Delete, `object` is what is to be deleted.
-pub struct Request<'a> {
+/// One write as the admission plugins see it, like Kubernetes' `admission.Attributes`.
+pub struct AdmissionRequest<'a> {
+    /// The kind of the written object.
     pub kind: &'a Kind,
-    /// `status`, `scale`; empty for the object itself.
+    /// The written subresource, such as `status` or `scale`. Empty for the main resource.
     pub subresource: &'a str,
-    pub operation: Operation,
+    /// Whether the object is created, updated or deleted.
+    pub operation: AdmissionOperation,
+    /// The object to be written, which mutating plugins may change. For a delete, it is the object to be deleted.
     pub object: &'a mut Value,
+    /// The stored object, or `None` for a create.
     pub old: Option<&'a Value>,
-    pub user: &'a User,
+    /// The user who makes the request.
+    pub user: &'a UserIdentity,
+    /// The time of the request.
     pub now: Timestamp,
+    /// The seed for random choices, such as a Service's cluster IP.
     pub seed: u64,
-    pub settings: &'a Settings,
+    /// The cluster settings that plugins depend on.
+    pub settings: &'a ControlSettings,
 }
 
-/// Why a write is refused.
+/// The reason why an admission plugin rejects a write.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
-pub enum Denied {
-    /// 403: the message behind `<resource> "<name>" is forbidden: `.
+pub enum AdmissionError {
+    /// The write is forbidden (403). The text follows `<resource> "<name>" is forbidden: ` in the response.
     #[error("{0}")]
     Forbidden(String),
-    /// 422.
+    /// Fields of the object are invalid (422).
     #[error("{}", objects::aggregate(.0))]
     Invalid(Vec<FieldError>),
-    /// 404: there is no namespace of this name.
+    /// The object's namespace does not exist (404).
     #[error("namespaces {0:?} not found")]
-    NoNamespace(String),
-    /// 403, with a cause of its own: the namespace of this name is being deleted.
+    NamespaceNotFound(String),
+    /// The object's namespace is being deleted (403 with the cause `NamespaceTerminating`).
     #[error("unable to create new content in namespace {0} because it is being terminated")]
-    Terminating(String),
+    NamespaceTerminating(String),
 }
 
-/// What is said of a write, whether it is refused or not.
+/// The warnings and audit annotations that admission produces for a write, whether or not it is rejected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Remarks {
-    /// For whoever writes, if it is not refused.
+pub struct AdmissionDiagnostics {
+    /// Warnings for the client, sent only if the write is admitted.
     pub warnings: Vec<String>,
-    /// For the audit log: annotations of its Event.
-    pub notes: Vec<(&'static str, String)>,
+    /// Annotations for the request's audit event.
+    pub audit_annotations: Vec<(&'static str, String)>,
 }
 
-type Mutate = fn(&mut Request<'_>, &State) -> Result<(), Denied>;
-type Validate = fn(&Request<'_>, &State) -> Result<(), Denied>;
+type MutatingAdmissionFn = fn(&mut AdmissionRequest<'_>, &State) -> Result<(), AdmissionError>;
+type ValidatingAdmissionFn = fn(&AdmissionRequest<'_>, &State) -> Result<(), AdmissionError>;
 
-/// One rule.
-struct Row {
+/// A built-in admission plugin: the writes that it applies to, and its function.
+struct AdmissionPlugin {
     name: &'static str,
-    /// The (group, resource) it is for; none means all.
+    /// The API groups and resources that the plugin applies to. Empty means all resources.
     resources: &'static [(&'static str, &'static str)],
-    operations: &'static [Operation],
-    rule: Rule,
+    operations: &'static [AdmissionOperation],
+    handler: AdmissionHandler,
 }
 
-enum Rule {
-    Mutate(Mutate),
-    Validate(Validate),
+enum AdmissionHandler {
+    Mutate(MutatingAdmissionFn),
+    Validate(ValidatingAdmissionFn),
 }
 
-use Operation::{Create, Delete, Update};
+use AdmissionOperation::{Create, Delete, Update};
 
-/// In the order they run, which is that of Kubernetes' plugins; all that mutate run before any that validates.
-static ROWS: &[Row] = &[
-    Row { name: "namespace lifecycle", resources: &[], operations: &[Create], rule: Rule::Mutate(namespaces::lives) },
-    Row {
+/// The admission plugins, in the order of their Kubernetes counterparts. All mutating plugins run before any validating
+/// plugin.
+static PLUGINS: &[AdmissionPlugin] = &[
+    AdmissionPlugin {
+        name: "namespace lifecycle",
+        resources: &[],
+        operations: &[Create],
+        handler: AdmissionHandler::Mutate(namespace_lifecycle::require_active),
+    },
+    AdmissionPlugin {
         name: "namespace identity",
         resources: &[("", "namespaces")],
         operations: &[Create, Update],
-        rule: Rule::Mutate(namespaces::identity),
+        handler: AdmissionHandler::Mutate(namespace_lifecycle::set_label_and_finalizer),
     },
-    Row { name: "limit defaults", resources: &[PODS], operations: &[Create], rule: Rule::Mutate(limits::default) },
-    Row {
+    AdmissionPlugin {
+        name: "limit defaults",
+        resources: &[PODS],
+        operations: &[Create],
+        handler: AdmissionHandler::Mutate(limit_ranger::apply_defaults),
+    },
+    AdmissionPlugin {
         name: "service account",
         resources: &[PODS],
         operations: &[Create],
-        rule: Rule::Mutate(pods::service_account),
+        handler: AdmissionHandler::Mutate(pods::service_account),
     },
-    Row { name: "priority", resources: &[PODS], operations: &[Create, Update], rule: Rule::Mutate(priorities::of_pod) },
-    Row {
+    AdmissionPlugin {
+        name: "priority",
+        resources: &[PODS],
+        operations: &[Create, Update],
+        handler: AdmissionHandler::Mutate(priority_class::resolve_pod_priority),
+    },
+    AdmissionPlugin {
         name: "default tolerations",
         resources: &[PODS],
         operations: &[Create],
-        rule: Rule::Mutate(pods::default_tolerations),
+        handler: AdmissionHandler::Mutate(pods::default_tolerations),
     },
-    Row {
+    AdmissionPlugin {
         name: "default storage class",
-        resources: &[CLAIMS],
+        resources: &[PVCS],
         operations: &[Create],
-        rule: Rule::Mutate(classes::of_storage),
+        handler: AdmissionHandler::Mutate(default_classes::set_default_storage_class),
     },
-    Row {
+    AdmissionPlugin {
         name: "storage protection",
-        resources: &[CLAIMS, ("", "persistentvolumes")],
+        resources: &[PVCS, ("", "persistentvolumes")],
         operations: &[Create],
-        rule: Rule::Mutate(storage::protect),
+        handler: AdmissionHandler::Mutate(storage::add_protection_finalizer),
     },
-    Row {
+    AdmissionPlugin {
         name: "at most once",
         resources: &[PODS],
         operations: &[Create, Update],
-        rule: Rule::Mutate(pods::at_most_once),
+        handler: AdmissionHandler::Mutate(pods::at_most_once),
     },
-    Row { name: "runtime class", resources: &[PODS], operations: &[Create], rule: Rule::Mutate(runtimes::of_pod) },
-    Row {
+    AdmissionPlugin {
+        name: "runtime class",
+        resources: &[PODS],
+        operations: &[Create],
+        handler: AdmissionHandler::Mutate(runtime_class::apply_runtime_class),
+    },
+    AdmissionPlugin {
         name: "default ingress class",
         resources: &[("networking.k8s.io", "ingresses")],
         operations: &[Create],
-        rule: Rule::Mutate(classes::of_ingress),
+        handler: AdmissionHandler::Mutate(default_classes::set_default_ingress_class),
     },
-    Row {
+    AdmissionPlugin {
         name: "ingress claims",
         resources: &[("networking.k8s.io", "ingresses")],
         operations: &[Create, Update],
-        rule: Rule::Mutate(ingresses::record_claims),
+        handler: AdmissionHandler::Mutate(ingresses::record_claims),
     },
-    Row {
+    AdmissionPlugin {
         name: "service addresses",
         resources: &[("", "services")],
         operations: &[Create, Update],
-        rule: Rule::Mutate(services::allocate),
+        handler: AdmissionHandler::Mutate(services::allocate),
     },
-    Row {
+    AdmissionPlugin {
         name: "certificate conditions",
         resources: &[CERTIFICATE_REQUESTS],
         operations: &[Update],
-        rule: Rule::Mutate(certificates::date_conditions),
+        handler: AdmissionHandler::Mutate(certificates::default_condition_times),
     },
-    Row {
+    AdmissionPlugin {
         name: "namespace protection",
         resources: &[("", "namespaces")],
         operations: &[Delete],
-        rule: Rule::Validate(namespaces::protect),
+        handler: AdmissionHandler::Validate(namespace_lifecycle::reject_system_deletion),
     },
-    Row {
+    AdmissionPlugin {
         name: "limits",
-        resources: &[PODS, CLAIMS],
+        resources: &[PODS, PVCS],
         operations: &[Create, Update],
-        rule: Rule::Validate(limits::judge),
+        handler: AdmissionHandler::Validate(limit_ranger::validate),
     },
-    Row {
+    AdmissionPlugin {
         name: "node restriction",
         resources: &[],
         operations: &[Create, Update, Delete],
-        rule: Rule::Validate(nodes::restrict),
+        handler: AdmissionHandler::Validate(node_restriction::restrict),
     },
-    Row {
+    AdmissionPlugin {
         name: "pod security labels",
         resources: &[("", "namespaces")],
         operations: &[Create, Update],
-        rule: Rule::Validate(podsecurity::labels),
+        handler: AdmissionHandler::Validate(pod_security::validate_labels),
     },
-    Row {
+    AdmissionPlugin {
         name: "pod security",
         resources: &[PODS],
         operations: &[Create, Update],
-        rule: Rule::Validate(podsecurity::enforce),
+        handler: AdmissionHandler::Validate(pod_security::enforce),
     },
-    Row {
+    AdmissionPlugin {
         name: "default priority",
         resources: &[("scheduling.k8s.io", "priorityclasses")],
         operations: &[Create, Update],
-        rule: Rule::Validate(priorities::one_default),
+        handler: AdmissionHandler::Validate(priority_class::reject_second_default),
     },
-    Row {
+    AdmissionPlugin {
         name: "external addresses",
         resources: &[("", "services")],
         operations: &[Create, Update],
-        rule: Rule::Validate(services::external_ips),
+        handler: AdmissionHandler::Validate(services::validate_external_ips),
     },
-    Row { name: "claim resize", resources: &[CLAIMS], operations: &[Update], rule: Rule::Validate(storage::resize) },
-    Row { name: "claims in use", resources: &[PODS], operations: &[Create], rule: Rule::Validate(storage::judge) },
-    Row { name: "overhead", resources: &[PODS], operations: &[Create], rule: Rule::Validate(runtimes::judge) },
-    Row {
+    AdmissionPlugin {
+        name: "claim resize",
+        resources: &[PVCS],
+        operations: &[Update],
+        handler: AdmissionHandler::Validate(storage::validate_resize),
+    },
+    AdmissionPlugin {
+        name: "claims in use",
+        resources: &[PODS],
+        operations: &[Create],
+        handler: AdmissionHandler::Validate(storage::validate_claim_access),
+    },
+    AdmissionPlugin {
+        name: "overhead",
+        resources: &[PODS],
+        operations: &[Create],
+        handler: AdmissionHandler::Validate(runtime_class::validate_overhead),
+    },
+    AdmissionPlugin {
         name: "certificate subject",
         resources: &[CERTIFICATE_REQUESTS],
         operations: &[Create],
-        rule: Rule::Validate(certificates::restrict_subject),
+        handler: AdmissionHandler::Validate(certificates::restrict_subject),
     },
-    Row { name: "quota", resources: &[PODS], operations: &[Create], rule: Rule::Validate(quotas::constrain) },
+    AdmissionPlugin {
+        name: "quota",
+        resources: &[PODS],
+        operations: &[Create],
+        handler: AdmissionHandler::Validate(resource_quota::require_limited_resources),
+    },
 ];
 
 const PODS: (&str, &str) = ("", "pods");
-const CLAIMS: (&str, &str) = ("", "persistentvolumeclaims");
-const CERTIFICATE_REQUESTS: (&str, &str) = (crate::certificates::GROUP, crate::certificates::REQUESTS);
+const PVCS: (&str, &str) = ("", "persistentvolumeclaims");
+const CERTIFICATE_REQUESTS: (&str, &str) = (crate::auth::csr::GROUP, crate::auth::csr::CSR_RESOURCE);
 
-impl Row {
-    fn is_for(&self, request: &Request<'_>) -> bool {
+impl AdmissionPlugin {
+    fn handles(&self, request: &AdmissionRequest<'_>) -> bool {
         self.operations.contains(&request.operation)
             && (self.resources.is_empty() || self.resources.contains(&(request.kind.group, request.kind.plural)))
     }
 }
 
-/// Completes the object. Default it before and after.
+/// Runs the mutating admission plugins. The caller applies defaults before and after.
 ///
 /// # Errors
-/// What forbids the write, or cannot be completed.
-pub fn mutate(request: &mut Request<'_>, root: &State) -> Result<(), Denied> {
-    for row in ROWS {
-        if let (true, Rule::Mutate(rule)) = (row.is_for(request), &row.rule) {
-            rule(request, root)?;
+/// Returns the first plugin's rejection, for example if no cluster IP is free.
+pub fn mutate(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
+    for plugin in PLUGINS {
+        if let (true, AdmissionHandler::Mutate(handler)) = (plugin.handles(request), &plugin.handler) {
+            handler(request, state)?;
         }
     }
     Ok(())
 }
 
-/// Judges the completed object.
+/// Runs the validating admission plugins on the mutated object.
 ///
 /// # Errors
-/// What forbids the write.
-pub fn validate(request: &Request<'_>, root: &State) -> Result<(), Denied> {
-    for row in ROWS {
-        if let (true, Rule::Validate(rule)) = (row.is_for(request), &row.rule) {
-            rule(request, root)?;
+/// Returns the first plugin's rejection.
+pub fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
+    for plugin in PLUGINS {
+        if let (true, AdmissionHandler::Validate(handler)) = (plugin.handles(request), &plugin.handler) {
+            handler(request, state)?;
         }
     }
     Ok(())
 }
 
-/// What is to be said of the completed object.
-pub fn remarks(request: &Request<'_>, root: &State) -> Remarks {
-    podsecurity::remarks(request, root)
+/// Returns the warnings and audit annotations for the mutated object.
+pub fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> AdmissionDiagnostics {
+    pod_security::diagnostics(request, state)
 }
 
-/// The names of the rules, in order, for documentation and metrics.
-pub fn rules() -> impl Iterator<Item = &'static str> {
-    ROWS.iter().map(|row| row.name)
+/// Returns the names of the admission plugins in order, for documentation and metrics.
+pub fn plugin_names() -> impl Iterator<Item = &'static str> {
+    PLUGINS.iter().map(|plugin| plugin.name)
 }

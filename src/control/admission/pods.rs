@@ -1,32 +1,36 @@
-//! Pods: the account they run as, with its token, whether they run at most once, and how long they tolerate a lost node.
+//! Pod admission: the ServiceAccount and its token volume, at-most-once fencing, and the default tolerations for failed
+//! nodes.
 
-use objects::kinds::annotations::{AT_MOST_ONCE, FENCING_OPT_IN, GRANT_SECONDS, GRANT_SECONDS_RANGE, MIRROR};
+use objects::kinds::annotations::{
+    AT_MOST_ONCE, FENCING_LEASE_SECONDS, FENCING_LEASE_SECONDS_RANGE, FENCING_OPT_IN, MIRROR,
+};
 use objects::{meta, names};
 use serde_json::{Value, json};
 use state::{Key, State};
 
-use super::{Denied, Request};
-use crate::record;
+use super::{AdmissionError, AdmissionRequest};
+use crate::object::record;
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 
-/// The account that a controller makes in every namespace.
+/// The ServiceAccount that a controller creates in every namespace.
 const DEFAULT_ACCOUNT: &str = "default";
 
-/// Where programs look for the token of their pod, and for whom to trust with it.
+/// The directory in which containers find the pod's ServiceAccount token and the cluster's CA certificate.
 const TOKEN_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-const TOKEN_VOLUME: &str = "kube-api-access-";
-/// An hour, and as Kubernetes has it a few seconds by which such a token is known.
+const TOKEN_VOLUME_PREFIX: &str = "kube-api-access-";
+/// The lifetime of an automounted token, in seconds. Kubernetes uses one hour plus 7 seconds to recognize such tokens.
 const TOKEN_SECONDS: i64 = 3607;
 
-/// The first version of the state in which every master knows the volume of a token. Before, it would refuse pods that have it,
-/// and so would the kubelets beside it.
+/// The first state version in which all masters and kubelets support the projected token volume. Older ones reject pods
+/// that have it.
 const VERSION_TOKENS: u32 = 5;
 
-/// Every pod runs as some ServiceAccount, and pulls with its secrets unless it names its own. The account `default` is on its
-/// way wherever it is not there yet, so that a namespace and its pods may come in one file.
-pub(super) fn service_account(request: &mut Request<'_>, root: &State) -> Result<(), Denied> {
+/// The `ServiceAccount` plugin: sets the pod's ServiceAccount, copies its image pull secrets if the pod has none, and
+/// mounts its token. The account `default` need not exist yet, so that a namespace and its pods can be applied
+/// together.
+pub(super) fn service_account(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     let pod = &mut *request.object;
     if !meta::annotation(pod, MIRROR).is_empty() {
         return Ok(());
@@ -38,11 +42,11 @@ pub(super) fn service_account(request: &mut Request<'_>, root: &State) -> Result
     let name = meta::text(pod, &["spec", "serviceAccountName"]).to_owned();
     meta::set(pod, &["spec", "serviceAccount"], name.as_str().into());
     let namespace = meta::namespace(pod);
-    let account = match root.get(&Key::new("", "serviceaccounts", namespace, &name)) {
+    let account = match state.get(&Key::new("", "serviceaccounts", namespace, &name)) {
         Some(account) => record::parse(account),
         None if name == DEFAULT_ACCOUNT => Value::Null,
         None => {
-            return Err(Denied::Forbidden(format!(
+            return Err(AdmissionError::Forbidden(format!(
                 "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"
             )));
         }
@@ -51,24 +55,24 @@ pub(super) fn service_account(request: &mut Request<'_>, root: &State) -> Result
     if !secrets.is_empty() && meta::list(pod, &["spec", "imagePullSecrets"]).is_empty() {
         meta::set(pod, &["spec", "imagePullSecrets"], secrets.to_vec().into());
     }
-    let wish = |object: &Value, path: &[&str]| meta::at(object, path).and_then(Value::as_bool);
-    let automount = wish(pod, &["spec", "automountServiceAccountToken"])
-        .or_else(|| wish(&account, &["automountServiceAccountToken"]))
+    let optional_flag = |object: &Value, path: &[&str]| meta::at(object, path).and_then(Value::as_bool);
+    let automount = optional_flag(pod, &["spec", "automountServiceAccountToken"])
+        .or_else(|| optional_flag(&account, &["automountServiceAccountToken"]))
         .unwrap_or(true);
-    if automount && request.settings.mount_tokens && root.version() >= VERSION_TOKENS {
+    if automount && request.settings.mount_tokens && state.version() >= VERSION_TOKENS {
         mount_token(pod, request.seed);
     }
     Ok(())
 }
 
-/// Gives every container the token of the pod's account, unless it has something else in that place.
+/// Mounts the ServiceAccount token into every container that has no other mount at that path.
 fn mount_token(pod: &mut Value, seed: u64) {
     let volumes = meta::list(pod, &["spec", "volumes"]);
     // The name is copied into every container before the pod is validated, so an invalid one may be megabytes long.
-    let is_token = |name: &&str| name.starts_with(TOKEN_VOLUME) && names::label(name).is_empty();
-    let present = volumes.iter().map(|volume| meta::text(volume, &["name"])).find(is_token);
-    let is_new = present.is_none();
-    let name = present.map_or_else(|| format!("{TOKEN_VOLUME}{}", meta::suffix(seed)), str::to_owned);
+    let is_token = |name: &&str| name.starts_with(TOKEN_VOLUME_PREFIX) && names::label(name).is_empty();
+    let current = volumes.iter().map(|volume| meta::text(volume, &["name"])).find(is_token);
+    let is_new = current.is_none();
+    let name = current.map_or_else(|| format!("{TOKEN_VOLUME_PREFIX}{}", meta::suffix(seed)), str::to_owned);
     let mount = json!({"name": name, "readOnly": true, "mountPath": TOKEN_DIR});
     let mut used = false;
     for list in ["initContainers", "containers"] {
@@ -97,13 +101,13 @@ fn token_volume(name: &str) -> Value {
 }
 
 /// Gives a pod that opts in to fencing the default lease duration. An update that omits these annotations keeps them.
-pub(super) fn at_most_once(request: &mut Request<'_>, _state: &State) -> Result<(), Denied> {
+pub(super) fn at_most_once(request: &mut AdmissionRequest<'_>, _state: &State) -> Result<(), AdmissionError> {
     let pod = &mut *request.object;
     let [once, seconds, opt_in] =
-        [AT_MOST_ONCE, GRANT_SECONDS, FENCING_OPT_IN].map(|name| ["metadata", "annotations", name]);
+        [AT_MOST_ONCE, FENCING_LEASE_SECONDS, FENCING_OPT_IN].map(|name| ["metadata", "annotations", name]);
     if let Some(old) = request.old {
         for (path, value) in [once, seconds, opt_in].iter().filter_map(|path| Some((path, meta::at(old, path)?))) {
-            meta::set_absent(pod, path, value.clone());
+            meta::set_if_absent(pod, path, value.clone());
         }
         // The lease was removed because the pod is pinned to its node. Its original manifest must still apply.
         if meta::text(old, &once) == "true" && meta::at(old, &seconds).is_none() {
@@ -111,33 +115,39 @@ pub(super) fn at_most_once(request: &mut Request<'_>, _state: &State) -> Result<
         }
         return Ok(());
     }
-    // Earlier builds fenced these pods by default, so their templates may set only the duration. That counts as opting in.
-    if meta::at(pod, &seconds).is_some() && crate::grants::was_fenced_by_default(pod) {
-        meta::set_absent(pod, &once, "true".into());
+    // A template that sets only the lease duration counts as opting in, if an older version fenced such pods by
+    // default.
+    if meta::at(pod, &seconds).is_some() && crate::node::fencing_lease::was_fenced_by_default(pod) {
+        meta::set_if_absent(pod, &once, "true".into());
     }
     if meta::text(pod, &once) == "true" {
-        let (least, most) = GRANT_SECONDS_RANGE.into_inner();
-        meta::set_absent(pod, &seconds, request.settings.node_grace.as_secs().clamp(least, most).to_string().into());
+        let (min, max) = FENCING_LEASE_SECONDS_RANGE.into_inner();
+        meta::set_if_absent(
+            pod,
+            &seconds,
+            request.settings.node_monitor_grace_period.as_secs().clamp(min, max).to_string().into(),
+        );
         meta::set(pod, &opt_in, "true".into());
     }
     Ok(())
 }
 
-/// How long a pod stays on a node that is not ready or not heard of, unless it says so itself.
-pub(super) fn default_tolerations(request: &mut Request<'_>, _root: &State) -> Result<(), Denied> {
-    let present = meta::list(request.object, &["spec", "tolerations"]);
+/// The `DefaultTolerationSeconds` plugin: sets how long a pod stays on a not-ready or unreachable node, unless the pod
+/// has its own toleration.
+pub(super) fn default_tolerations(request: &mut AdmissionRequest<'_>, _root: &State) -> Result<(), AdmissionError> {
+    let current = meta::list(request.object, &["spec", "tolerations"]);
     let added: Vec<Value> = [NOT_READY, UNREACHABLE]
         .into_iter()
-        .filter(|taint| !present.iter().any(|toleration| tolerates(toleration, taint)))
+        .filter(|taint| !current.iter().any(|toleration| tolerates(toleration, taint)))
         .map(|taint| {
             json!({
                 "key": taint, "operator": "Exists", "effect": "NoExecute",
-                "tolerationSeconds": request.settings.toleration_s,
+                "tolerationSeconds": request.settings.default_toleration_seconds,
             })
         })
         .collect();
     if !added.is_empty() {
-        let tolerations = [present, &added].concat();
+        let tolerations = [current, &added].concat();
         meta::set(request.object, &["spec", "tolerations"], tolerations.into());
     }
     Ok(())
@@ -155,7 +165,7 @@ mod tests {
     #[test]
     fn only_a_valid_volume_name_is_copied_into_the_containers() {
         for (suffix_bytes, copies) in [(5, 3), (1000, 1)] {
-            let name = format!("{TOKEN_VOLUME}{}", "x".repeat(suffix_bytes));
+            let name = format!("{TOKEN_VOLUME_PREFIX}{}", "x".repeat(suffix_bytes));
             let mut pod = json!({"spec": {"volumes": [{"name": name}], "containers": [{"name": "a"}, {"name": "b"}]}});
             mount_token(&mut pod, 7);
             assert_eq!(pod.to_string().matches(name.as_str()).count(), copies);

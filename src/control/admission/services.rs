@@ -1,33 +1,36 @@
-//! Services: cluster addresses and node ports, chosen from what the claims index shows as free.
+//! Service admission: allocates cluster IPs and node ports that are free in the allocation index, and restricts
+//! external IPs.
 //!
-//! The choice starts at a place the seed gives, so that two masters rarely choose the same; `apply` lets one of them win
-//! and the other request is admitted again. The lowest part of each range is taken last, as it is where people choose.
+//! The search starts at a random position, so two masters rarely pick the same value. If they do, the state machine
+//! accepts one write and the other is admitted again. The lowest part of each range is used last, because users pick
+//! static values there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
-use objects::{FieldError, Reason, meta};
+use objects::{FieldError, FieldErrorType, meta};
 use serde_json::{Value, json};
 use state::State;
 
-use super::{Denied, Request};
-use crate::record;
+use super::{AdmissionError, AdmissionRequest};
+use crate::object::record;
 
-const NODE_PORT_FIRST: u16 = 30_000;
-const NODE_PORTS: u32 = 2768;
+const FIRST_NODE_PORT: u16 = 30_000;
+const NODE_PORT_COUNT: u32 = 2768;
 
-pub(super) fn allocate(request: &mut Request<'_>, root: &State) -> Result<(), Denied> {
+pub(super) fn allocate(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     carry_over(request);
-    let own = record::key(request.kind, meta::namespace(request.object), meta::name(request.object));
-    let taken = |claim: &str| root.claimed(claim).is_some_and(|holder| *holder != own);
-    cluster_ip(request, &taken)?;
-    node_ports(request, &taken)
+    let service_key = record::key(request.kind, meta::namespace(request.object), meta::name(request.object));
+    let taken = |allocation: &str| state.allocation_holder(allocation).is_some_and(|holder| *holder != service_key);
+    allocate_cluster_ip(request, &taken)?;
+    allocate_node_ports(request, &taken)
 }
 
-/// Whoever names an external address gets all that the cluster sends there (CVE-2020-8554), so the operator says which may be named.
-/// Among those, a port of an address belongs to one namespace, and the addresses that hactl assigns to none.
-pub(super) fn external_ips(request: &Request<'_>, root: &State) -> Result<(), Denied> {
+/// Validates `spec.externalIPs`. A Service can intercept all cluster traffic to such an address (CVE-2020-8554), so the
+/// operator configures which ones are allowed. A port of an allowed address belongs to one namespace, and addresses
+/// that hactl assigns are reserved.
+pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     let (service, network) = (&*request.object, &request.settings.network);
     let (addresses, ports) = (external_addresses(service), port_numbers(service));
     let (old_addresses, old_ports) =
@@ -35,10 +38,10 @@ pub(super) fn external_ips(request: &Request<'_>, root: &State) -> Result<(), De
     if addresses.is_empty() || (addresses.is_subset(&old_addresses) && ports.is_subset(&old_ports)) {
         return Ok(());
     }
-    let reject_first = |is_rejected: &dyn Fn(&str) -> bool, why: &str| {
+    let reject_first = |is_rejected: &dyn Fn(&str) -> bool, reason: &str| {
         let mut all = meta::list(service, &["spec", "externalIPs"]).iter().enumerate();
         let found = all.find(|(_, value)| is_rejected(value.as_str().unwrap_or("")));
-        found.map_or(Ok(()), |(i, value)| Err(invalid(&format!("spec.externalIPs[{i}]"), value.clone(), why)))
+        found.map_or(Ok(()), |(i, value)| Err(invalid(&format!("spec.externalIPs[{i}]"), value.clone(), reason)))
     };
     // These come first, so that an address which is not allowed causes no search of all Services.
     reject_first(
@@ -47,12 +50,14 @@ pub(super) fn external_ips(request: &Request<'_>, root: &State) -> Result<(), De
     )?;
     let is_virtual = |address: &str| network.virtual_ip.is_some_and(|ip| ip.to_string() == address);
     reject_first(
-        &|address| !old_addresses.contains(address) && (is_virtual(address) || network.pool.contains(address)),
+        &|address| {
+            !old_addresses.contains(address) && (is_virtual(address) || network.load_balancer_pool.contains(address))
+        },
         "is reserved by the masters' setting load-balancer-pool or virtual-ip",
     )?;
     let new_ports = &ports - &old_ports;
     let mut taken = BTreeSet::new();
-    let others = root.list("", "services", None).filter(|(key, _)| key.namespace != meta::namespace(service));
+    let others = state.list("", "services", None).filter(|(key, _)| key.namespace != meta::namespace(service));
     for (_, other) in others {
         if !std::str::from_utf8(&other.body).is_ok_and(|body| body.contains("\"externalIPs\":")) {
             continue;
@@ -75,21 +80,21 @@ fn port_numbers(service: &Value) -> BTreeSet<(&str, i64)> {
     ports.filter_map(|port| Some((protocol(port), meta::int(port, &["port"])?))).collect()
 }
 
-fn kind_of(service: &Value) -> &str {
+fn service_type(service: &Value) -> &str {
     match meta::text(service, &["spec", "type"]) {
         "" => "ClusterIP",
         kind => kind,
     }
 }
 
-/// Whether its ports may have node ports.
+/// Returns whether the Service's type allows node ports.
 fn has_node_ports(service: &Value) -> bool {
-    matches!(kind_of(service), "NodePort" | "LoadBalancer")
+    matches!(service_type(service), "NodePort" | "LoadBalancer")
 }
 
-/// Whether ports that name no node port get one.
+/// Returns whether node ports are allocated for ports that specify none.
 fn wants_node_ports(service: &Value) -> bool {
-    match kind_of(service) {
+    match service_type(service) {
         "NodePort" => true,
         "LoadBalancer" => {
             meta::at(service, &["spec", "allocateLoadBalancerNodePorts"]).and_then(Value::as_bool).unwrap_or(true)
@@ -98,17 +103,18 @@ fn wants_node_ports(service: &Value) -> bool {
     }
 }
 
-/// An update that leaves out what was allocated keeps it; one that changes the type gives up what the new type has not.
-fn carry_over(request: &mut Request<'_>) {
+/// Keeps the allocated values that an update omits, and releases those that the Service's new type does not use.
+fn carry_over(request: &mut AdmissionRequest<'_>) {
     let Some(old) = request.old else { return };
     let service = &mut *request.object;
-    let external = kind_of(service) == "ExternalName";
+    let external = service_type(service) == "ExternalName";
     let same_ip = meta::text(service, &["spec", "clusterIP"]) == meta::text(old, &["spec", "clusterIP"]);
-    if external && same_ip && kind_of(old) != "ExternalName" {
+    if external && same_ip && service_type(old) != "ExternalName" {
         for field in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
             meta::remove(service, &["spec", field]);
         }
-    } else if !external && meta::text(service, &["spec", "clusterIP"]).is_empty() && kind_of(old) != "ExternalName" {
+    } else if !external && meta::text(service, &["spec", "clusterIP"]).is_empty() && service_type(old) != "ExternalName"
+    {
         meta::copy(service, old, &["spec", "clusterIP"]);
         meta::copy(service, old, &["spec", "clusterIPs"]);
     }
@@ -118,7 +124,7 @@ fn carry_over(request: &mut Request<'_>) {
     }
 }
 
-/// A port keeps its node port by its name, whatever else of it changes.
+/// Keeps the node port of each port with an unchanged name, even if its other fields change.
 fn keep_node_ports(service: &mut Value, old: &Value) {
     let node_port = |port: &Value| meta::int(port, &["nodePort"]).filter(|number| *number != 0);
     let numbers = |service: &Value| -> BTreeSet<i64> {
@@ -143,9 +149,10 @@ fn keep_node_ports(service: &mut Value, old: &Value) {
     }
 }
 
-/// Whether balancers ask a port of its own on each node for endpoints there.
+/// Returns whether the Service needs a `healthCheckNodePort`, on which load balancers check each node for local
+/// endpoints.
 fn needs_health_check(service: &Value) -> bool {
-    kind_of(service) == "LoadBalancer" && meta::text(service, &["spec", "externalTrafficPolicy"]) == "Local"
+    service_type(service) == "LoadBalancer" && meta::text(service, &["spec", "externalTrafficPolicy"]) == "Local"
 }
 
 fn health_check_port(service: &Value) -> i64 {
@@ -166,13 +173,13 @@ fn ports_mut(service: &mut Value) -> &mut [Value] {
     }
 }
 
-fn invalid(field: &str, value: impl Into<Value>, message: impl Into<String>) -> Denied {
-    Denied::Invalid(vec![FieldError::new(field, Reason::Invalid, message).with_value(value.into())])
+fn invalid(field: &str, value: impl Into<Value>, message: impl Into<String>) -> AdmissionError {
+    AdmissionError::Invalid(vec![FieldError::new(field, FieldErrorType::Invalid, message).with_value(value.into())])
 }
 
-fn cluster_ip(request: &mut Request<'_>, taken: &dyn Fn(&str) -> bool) -> Result<(), Denied> {
+fn allocate_cluster_ip(request: &mut AdmissionRequest<'_>, taken: &dyn Fn(&str) -> bool) -> Result<(), AdmissionError> {
     let service = &mut *request.object;
-    if kind_of(service) == "ExternalName" {
+    if service_type(service) == "ExternalName" {
         return Ok(());
     }
     let cidr = request.settings.service_cidr;
@@ -187,7 +194,7 @@ fn cluster_ip(request: &mut Request<'_>, taken: &dyn Fn(&str) -> bool) -> Result
                 invalid("spec.clusterIPs", json!([""]), "failed to allocate a service IP: range is full")
             })?;
         }
-        asked => check_ip(asked, cidr, taken)?,
+        requested => check_ip(requested, cidr, taken)?,
     }
     meta::set(service, &["spec", "clusterIP"], ip.as_str().into());
     meta::set(service, &["spec", "clusterIPs"], json!([ip]));
@@ -199,35 +206,38 @@ fn cluster_ip(request: &mut Request<'_>, taken: &dyn Fn(&str) -> bool) -> Result
     Ok(())
 }
 
-fn check_ip(asked: &str, cidr: Ipv4Net, taken: &dyn Fn(&str) -> bool) -> Result<(), Denied> {
-    let refuse =
-        |why: String| Err(invalid("spec.clusterIPs", json!([asked]), format!("failed to allocate IP {asked}: {why}")));
-    match asked.parse::<Ipv4Addr>() {
+fn check_ip(requested: &str, cidr: Ipv4Net, taken: &dyn Fn(&str) -> bool) -> Result<(), AdmissionError> {
+    let reject = |reason: String| {
+        Err(invalid("spec.clusterIPs", json!([requested]), format!("failed to allocate IP {requested}: {reason}")))
+    };
+    match requested.parse::<Ipv4Addr>() {
         Ok(ip) if !cidr.contains(&ip) || ip == cidr.network() || ip == cidr.broadcast() => {
-            refuse(format!("the provided network does not match the current range: {cidr}"))
+            reject(format!("the provided network does not match the current range: {cidr}"))
         }
-        Ok(ip) if taken(&format!("clusterip/{ip}")) => refuse("provided IP is already allocated".to_owned()),
-        // What is no address at all is refused by validation.
+        Ok(ip) if taken(&format!("clusterip/{ip}")) => reject("provided IP is already allocated".to_owned()),
+        // Validation rejects a value that is not an IP address.
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
-/// How much of a range of `size` dynamic allocation leaves to people as long as it can.
+/// Returns the size of the lower part of a range, which dynamic allocation uses last so that it stays free for static
+/// values.
 fn static_band(size: u32) -> u32 {
     (size / 16).clamp(16, 256).min(size / 2)
 }
 
-/// The places of a range of `size` in the order they are tried: behind the static band first, from where the seed says.
-fn order(size: u32, seed: u64) -> impl Iterator<Item = u32> {
+/// Returns the offsets of a range in allocation order: first those above the static band, starting at a position
+/// derived from the seed.
+fn allocation_order(size: u32, seed: u64) -> impl Iterator<Item = u32> {
     let band = static_band(size);
-    let (upper, start) = (size - band, draw(seed));
+    let (upper, start) = (size - band, mix_seed(seed));
     let rotate =
         move |n: u32, base: u32| (0..n).map(move |i| base + ((start % u64::from(n.max(1))) as u32 + i) % n.max(1));
     rotate(upper, band).chain(rotate(band, 0))
 }
 
-/// Neighbouring seeds give unrelated numbers (the finisher of splitmix64).
-fn draw(seed: u64) -> u64 {
+/// Mixes a seed so that adjacent seeds give unrelated numbers (the SplitMix64 finalizer).
+fn mix_seed(seed: u64) -> u64 {
     let mut z = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -237,72 +247,72 @@ fn draw(seed: u64) -> u64 {
 fn free_ip(cidr: Ipv4Net, seed: u64, taken: &dyn Fn(&str) -> bool) -> Option<String> {
     let first = u32::from(cidr.network()) + 1;
     let size = u32::from(cidr.broadcast()).checked_sub(first).filter(|size| *size > 0)?;
-    order(size, seed)
+    allocation_order(size, seed)
         .map(|offset| Ipv4Addr::from(first + offset))
-        // The first address is the API's own.
+        // The first address is reserved for the `kubernetes` Service.
         .filter(|ip| u32::from(*ip) != first)
         .map(|ip| ip.to_string())
         .find(|ip| !taken(&format!("clusterip/{ip}")))
 }
 
-fn node_ports(request: &mut Request<'_>, taken: &dyn Fn(&str) -> bool) -> Result<(), Denied> {
+fn allocate_node_ports(request: &mut AdmissionRequest<'_>, taken: &dyn Fn(&str) -> bool) -> Result<(), AdmissionError> {
     let service = &mut *request.object;
     if !has_node_ports(service) {
         return Ok(());
     }
     let mut used: BTreeSet<String> = BTreeSet::new();
     let ports = meta::list(service, &["spec", "ports"]).iter().enumerate();
-    let asked = ports
+    let requested = ports
         .map(|(i, port)| (format!("spec.ports[{i}].nodePort"), protocol(port), meta::int(port, &["nodePort"])))
         .chain([("spec.healthCheckNodePort".to_owned(), "TCP", Some(health_check_port(service)))]);
-    for (field, protocol, number) in asked {
+    for (field, protocol, number) in requested {
         let Some(number) = number.filter(|number| *number != 0) else { continue };
-        let claim = format!("nodeport/{protocol}/{number}");
-        if !(i64::from(NODE_PORT_FIRST)..i64::from(NODE_PORT_FIRST) + i64::from(NODE_PORTS)).contains(&number) {
+        let allocation = format!("nodeport/{protocol}/{number}");
+        if !(i64::from(FIRST_NODE_PORT)..i64::from(FIRST_NODE_PORT) + i64::from(NODE_PORT_COUNT)).contains(&number) {
             return Err(invalid(
                 &field,
                 number,
                 "provided port is not in the valid range. The range of valid ports is 30000-32767",
             ));
         }
-        if taken(&claim) {
+        if taken(&allocation) {
             return Err(invalid(&field, number, "provided port is already allocated"));
         }
-        used.insert(claim);
+        used.insert(allocation);
     }
     let chosen: Vec<Value> = meta::list(service, &["spec", "ports"]).to_vec();
     let mut seed = request.seed;
     let mut free = |protocol: &str, used: &BTreeSet<String>| {
-        seed = draw(seed);
-        order(NODE_PORTS, seed).map(|offset| NODE_PORT_FIRST + offset as u16).find(|port| {
-            let claim = format!("nodeport/{protocol}/{port}");
-            !used.contains(&claim) && !taken(&claim)
+        seed = mix_seed(seed);
+        allocation_order(NODE_PORT_COUNT, seed).map(|offset| FIRST_NODE_PORT + offset as u16).find(|port| {
+            let allocation = format!("nodeport/{protocol}/{port}");
+            !used.contains(&allocation) && !taken(&allocation)
         })
     };
     let full = |field: &str| invalid(field, 0, "failed to allocate a nodePort: range is full");
-    let mut given: Vec<(i64, u16)> = chosen
+    let mut assigned: Vec<(i64, u16)> = chosen
         .iter()
         .filter_map(|p| {
             Some((meta::int(p, &["port"])?, u16::try_from(meta::int(p, &["nodePort"])?).ok().filter(|n| *n > 0)?))
         })
         .collect();
-    let wanted = wants_node_ports(service);
+    let allocates_node_ports = wants_node_ports(service);
     for (i, port) in ports_mut(service).iter_mut().enumerate() {
-        if !wanted || meta::int(port, &["nodePort"]).is_some_and(|n| n != 0) {
+        if !allocates_node_ports || meta::int(port, &["nodePort"]).is_some_and(|n| n != 0) {
             continue;
         }
         let number = meta::int(port, &["port"]).unwrap_or(0);
         let protocol = protocol(port).to_owned();
-        // TCP and UDP of one port get one node port where that is possible.
+        // The TCP and UDP entries of one port number share a node port if possible.
         let shared =
-            given.iter().find(|(other, _)| *other == number).map(|(_, node_port)| *node_port).filter(|node_port| {
-                let claim = format!("nodeport/{protocol}/{node_port}");
-                !used.contains(&claim) && !taken(&claim)
+            assigned.iter().find(|(other, _)| *other == number).map(|(_, node_port)| *node_port).filter(|node_port| {
+                let allocation = format!("nodeport/{protocol}/{node_port}");
+                !used.contains(&allocation) && !taken(&allocation)
             });
         let node_port =
             shared.or_else(|| free(&protocol, &used)).ok_or_else(|| full(&format!("spec.ports[{i}].nodePort")))?;
         used.insert(format!("nodeport/{protocol}/{node_port}"));
-        given.push((number, node_port));
+        assigned.push((number, node_port));
         meta::set(port, &["nodePort"], node_port.into());
     }
     if needs_health_check(service) && health_check_port(service) == 0 {

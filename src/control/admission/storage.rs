@@ -1,34 +1,39 @@
-//! Claims and volumes: none goes while it is in use, and no pod gets past the scheduler to one that another holds.
+//! Storage admission: adds the in-use protection finalizers, checks that a pre-bound pod may use its claims, and
+//! validates claim resizing.
 
 use state::State;
 
-use super::{Denied, Request};
-use crate::{json, storage};
+use super::{AdmissionError, AdmissionRequest};
+use crate::object::json;
+use crate::storage;
 
-pub(super) fn protect(request: &mut Request<'_>, _root: &State) -> Result<(), Denied> {
+pub(super) fn add_protection_finalizer(
+    request: &mut AdmissionRequest<'_>,
+    _root: &State,
+) -> Result<(), AdmissionError> {
     let finalizer = if request.kind.namespaced { storage::CLAIM_PROTECTION } else { storage::VOLUME_PROTECTION };
     let finalizers = json::list(request.object, "metadata.finalizers");
-    if !finalizers.iter().any(|present| present == finalizer) {
+    if !finalizers.iter().any(|current| current == finalizer) {
         finalizers.push(finalizer.into());
     }
     Ok(())
 }
 
-/// Of a pod that names its node itself.
-pub(super) fn judge(request: &Request<'_>, root: &State) -> Result<(), Denied> {
+/// Rejects a pod that bypasses the scheduler with `spec.nodeName` and uses a claim that another pod holds.
+pub(super) fn validate_claim_access(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     let node = json::text(request.object, "spec.nodeName");
     if node.is_empty() {
         return Ok(());
     }
-    storage::check_holders(root, request.object, node).map_err(Denied::Forbidden)
+    storage::check_access_modes(state, request.object, node).map_err(AdmissionError::Forbidden)
 }
 
-pub(super) fn resize(request: &Request<'_>, root: &State) -> Result<(), Denied> {
+pub(super) fn validate_resize(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     let size = |claim| objects::quantity::value(json::text(claim, "spec.resources.requests.storage"));
     let grows = request.old.is_some_and(|old| size(request.object) > size(old));
-    if grows && !storage::class_of(root, request.object).is_some_and(|class| class["allowVolumeExpansion"] == true) {
-        let why = "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must support resize";
-        return Err(Denied::Forbidden(why.into()));
+    if grows && !storage::class_of(state, request.object).is_some_and(|class| class["allowVolumeExpansion"] == true) {
+        let reason = "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must support resize";
+        return Err(AdmissionError::Forbidden(reason.into()));
     }
     Ok(())
 }

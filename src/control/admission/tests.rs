@@ -1,26 +1,26 @@
-//! Cases over all rules, on a small cluster.
+//! Tests of the admission plugins on a small cluster.
 
 use objects::{Kinds, meta};
 use serde_json::{Value, json};
 
-use super::{Denied, Operation, Request, mutate, validate};
-use crate::authz::User;
-use crate::harness::World;
+use super::{AdmissionError, AdmissionOperation, AdmissionRequest, mutate, validate};
+use crate::auth::authorizer::UserIdentity;
+use crate::harness::ControlHarness;
 
-/// Admits one write as the API server does; the object as it would be written.
+/// Admits one write as the API server does, and returns the object as it would be stored.
 fn admit(
-    world: &World,
-    user: &User,
-    operation: Operation,
+    world: &ControlHarness,
+    user: &UserIdentity,
+    operation: AdmissionOperation,
     resource: (&str, &str),
     object: Value,
     old: Option<&Value>,
     seed: u64,
-) -> Result<Value, Denied> {
+) -> Result<Value, AdmissionError> {
     let kind = Kinds::builtin().by_resource(resource.0, resource.1).expect("a built-in kind");
     let mut object = object;
     kind.default(&mut object);
-    let mut request = Request {
+    let mut request = AdmissionRequest {
         kind,
         subresource: "",
         operation,
@@ -31,25 +31,25 @@ fn admit(
         seed,
         settings: &world.settings,
     };
-    mutate(&mut request, &world.root)?;
+    mutate(&mut request, &world.state)?;
     kind.default(request.object);
     let once = request.object.clone();
-    mutate(&mut request, &world.root)?;
+    mutate(&mut request, &world.state)?;
     assert_eq!(*request.object, once, "admitting twice changes nothing");
     let errors = kind.validate(request.object, old);
-    if operation != Operation::Delete && !errors.is_empty() {
-        return Err(Denied::Invalid(errors));
+    if operation != AdmissionOperation::Delete && !errors.is_empty() {
+        return Err(AdmissionError::Invalid(errors));
     }
-    validate(&request, &world.root)?;
+    validate(&request, &world.state)?;
     Ok(object)
 }
 
-fn admin() -> User {
-    User::authenticated("admin", vec!["system:masters".into()])
+fn admin() -> UserIdentity {
+    UserIdentity::authenticated("admin", vec!["system:masters".into()])
 }
 
-fn create(world: &World, resource: (&str, &str), object: Value) -> Result<Value, Denied> {
-    admit(world, &admin(), Operation::Create, resource, object, None, 7)
+fn create(world: &ControlHarness, resource: (&str, &str), object: Value) -> Result<Value, AdmissionError> {
+    admit(world, &admin(), AdmissionOperation::Create, resource, object, None, 7)
 }
 
 fn service(name: &str, spec: Value) -> Value {
@@ -57,27 +57,27 @@ fn service(name: &str, spec: Value) -> Value {
 }
 
 #[test]
-fn namespaces() {
-    let world = World::new();
-    let made = create(&world, ("", "namespaces"), json!({"metadata": {"name": "shop"}})).expect("admitted");
-    assert_eq!(made["metadata"]["labels"], json!({"kubernetes.io/metadata.name": "shop"}));
-    assert_eq!(made["spec"]["finalizers"], json!(["kubernetes"]));
-    for (name, good) in [("shop", true), ("default", false), ("kube-system", false), ("kube-public", false)] {
+fn namespaces_get_a_label_and_finalizer_and_system_ones_are_protected() {
+    let world = ControlHarness::new();
+    let created = create(&world, ("", "namespaces"), json!({"metadata": {"name": "shop"}})).expect("admitted");
+    assert_eq!(created["metadata"]["labels"], json!({"kubernetes.io/metadata.name": "shop"}));
+    assert_eq!(created["spec"]["finalizers"], json!(["kubernetes"]));
+    for (name, is_allowed) in [("shop", true), ("default", false), ("kube-system", false), ("kube-public", false)] {
         let object = json!({"metadata": {"name": name}});
-        let result = admit(&world, &admin(), Operation::Delete, ("", "namespaces"), object, None, 1);
-        assert_eq!(result.is_ok(), good, "{name}");
+        let result = admit(&world, &admin(), AdmissionOperation::Delete, ("", "namespaces"), object, None, 1);
+        assert_eq!(result.is_ok(), is_allowed, "{name}");
     }
 }
 
 #[test]
-fn pods() {
-    let world = World::new();
+fn pods_get_a_default_account_priority_and_tolerations() {
+    let world = ControlHarness::new();
     let pod = |spec: Value| create(&world, ("", "pods"), pod(spec)).expect("admitted");
-    let made = pod(json!({}));
-    assert_eq!(made["spec"]["serviceAccountName"], json!("default"));
-    assert_eq!(made["spec"]["priority"], json!(0));
+    let created = pod(json!({}));
+    assert_eq!(created["spec"]["serviceAccountName"], json!("default"));
+    assert_eq!(created["spec"]["priority"], json!(0));
     assert_eq!(
-        made["spec"]["tolerations"],
+        created["spec"]["tolerations"],
         json!([
             {"key": "node.kubernetes.io/not-ready", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 5},
             {"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 5},
@@ -88,8 +88,8 @@ fn pods() {
         (json!([{"key": "node.kubernetes.io/not-ready", "operator": "Exists"}]), 2),
         (json!([{"key": "x", "operator": "Exists", "effect": "NoSchedule"}]), 3),
     ] {
-        let made = pod(json!({ "tolerations": tolerations }));
-        assert_eq!(meta::list(&made, &["spec", "tolerations"]).len(), count, "{made}");
+        let created = pod(json!({ "tolerations": tolerations }));
+        assert_eq!(meta::list(&created, &["spec", "tolerations"]).len(), count, "{created}");
     }
 }
 
@@ -100,68 +100,76 @@ fn pod(spec: Value) -> Value {
 }
 
 #[track_caller]
-fn refused(result: Result<Value, Denied>, why: &str) {
+fn assert_rejected(result: Result<Value, AdmissionError>, reason: &str) {
     match result {
-        Ok(made) => panic!("admitted, not refused because {why:?}: {made}"),
-        Err(denied) => assert_eq!(denied.to_string(), why),
+        Ok(created) => panic!("admitted, but expected the rejection {reason:?}: {created}"),
+        Err(denied) => assert_eq!(denied.to_string(), reason),
     }
 }
 
 #[test]
-fn objects_are_made_in_living_namespaces() {
-    let mut world = World::new();
+fn objects_are_created_only_in_active_namespaces() {
+    let mut world = ControlHarness::new();
     let gone = world.create("", "namespaces", json!({"metadata": {"name": "gone", "finalizers": ["example.com/x"]}}));
     world.settle();
     world.delete(&gone);
     let map = |namespace: &str| json!({"metadata": {"name": "m", "namespace": namespace}});
     for (namespace, denied) in [
         ("default", None),
-        ("none", Some(Denied::NoNamespace("none".into()))),
-        ("gone", Some(Denied::Terminating("gone".into()))),
+        ("none", Some(AdmissionError::NamespaceNotFound("none".into()))),
+        ("gone", Some(AdmissionError::NamespaceTerminating("gone".into()))),
     ] {
         assert_eq!(create(&world, ("", "configmaps"), map(namespace)).err(), denied);
-        let update =
-            admit(&world, &admin(), Operation::Update, ("", "configmaps"), map(namespace), Some(&map(namespace)), 1);
+        let update = admit(
+            &world,
+            &admin(),
+            AdmissionOperation::Update,
+            ("", "configmaps"),
+            map(namespace),
+            Some(&map(namespace)),
+            1,
+        );
         assert!(update.is_ok(), "{update:?}");
     }
 }
 
 #[test]
 fn pods_run_as_accounts_that_exist() {
-    let mut world = World::new();
+    let mut world = ControlHarness::new();
     let robot = || pod(json!({"serviceAccountName": "robot"}));
-    refused(
+    assert_rejected(
         create(&world, ("", "pods"), robot()),
         "error looking up service account default/robot: serviceaccount \"robot\" not found",
     );
     world.create("", "serviceaccounts", json!({"metadata": {"name": "robot", "namespace": "default"}}));
-    let made = create(&world, ("", "pods"), robot()).expect("admitted");
-    assert_eq!(made["spec"]["serviceAccount"], json!("robot"));
-    assert_eq!(made["spec"]["volumes"], Value::Null, "no token is mounted where no key signs any");
-    // A namespace so young that its account is still on its way.
+    let created = create(&world, ("", "pods"), robot()).expect("admitted");
+    assert_eq!(created["spec"]["serviceAccount"], json!("robot"));
+    assert_eq!(created["spec"]["volumes"], Value::Null, "no token is mounted where no key signs any");
+    // A new namespace whose default ServiceAccount does not exist yet.
     let young = json!({"metadata": {"name": "young"}});
     world.create("", "namespaces", young);
     let mut first = pod(json!({}));
     first["metadata"]["namespace"] = "young".into();
     assert_eq!(create(&world, ("", "pods"), first).expect("admitted")["spec"]["serviceAccountName"], json!("default"));
-    // What the account pulls with is the pod's, unless it names its own.
+    // A pod gets the account's image pull secrets unless it has its own.
     let account = json!({"metadata": {"name": "puller", "namespace": "default"}, "imagePullSecrets": [{"name": "s"}]});
     world.create("", "serviceaccounts", account);
     for (own, expected) in [(json!([]), json!([{"name": "s"}])), (json!([{"name": "t"}]), json!([{"name": "t"}]))] {
-        let made = create(&world, ("", "pods"), pod(json!({"serviceAccountName": "puller", "imagePullSecrets": own})));
-        assert_eq!(made.expect("admitted")["spec"]["imagePullSecrets"], expected);
+        let created =
+            create(&world, ("", "pods"), pod(json!({"serviceAccountName": "puller", "imagePullSecrets": own})));
+        assert_eq!(created.expect("admitted")["spec"]["imagePullSecrets"], expected);
     }
 }
 
 #[test]
 fn pods_get_the_token_of_their_account() {
-    let mut world = World::new();
+    let mut world = ControlHarness::new();
     world.settings.mount_tokens = true;
     let account = |name: &str, automount: bool| json!({"metadata": {"name": name, "namespace": "default"}, "automountServiceAccountToken": automount});
     world.create("", "serviceaccounts", account("robot", true));
     world.create("", "serviceaccounts", account("shy", false));
-    let made = |spec: Value| create(&world, ("", "pods"), pod(spec)).expect("admitted");
-    let place = "/var/run/secrets/kubernetes.io/serviceaccount";
+    let created = |spec: Value| create(&world, ("", "pods"), pod(spec)).expect("admitted");
+    let token_dir = "/var/run/secrets/kubernetes.io/serviceaccount";
     for (spec, mounted) in [
         (json!({}), true),
         (json!({"serviceAccountName": "robot"}), true),
@@ -169,10 +177,10 @@ fn pods_get_the_token_of_their_account() {
         (json!({"serviceAccountName": "shy", "automountServiceAccountToken": true}), true),
         (json!({"serviceAccountName": "robot", "automountServiceAccountToken": false}), false),
     ] {
-        let pod = made(spec.clone());
+        let pod = created(spec.clone());
         let (volume, mount) = (&pod["spec"]["volumes"][0], &pod["spec"]["containers"][0]["volumeMounts"][0]);
         assert_eq!(volume["name"].is_string(), mounted, "{spec}");
-        assert_eq!((&volume["name"], mount["mountPath"] == place), (&mount["name"], mounted), "{spec}");
+        assert_eq!((&volume["name"], mount["mountPath"] == token_dir), (&mount["name"], mounted), "{spec}");
         if mounted {
             assert!(volume["name"].as_str().is_some_and(|name| name.starts_with("kube-api-access-")), "{volume}");
             let sources = volume["projected"]["sources"].as_array().expect("sources");
@@ -180,31 +188,31 @@ fn pods_get_the_token_of_their_account() {
             assert_eq!(names, ["serviceAccountToken", "configMap", "downwardAPI"]);
         }
     }
-    // Who has something else there keeps it, and needs no volume.
+    // A container with its own mount at that path keeps it, and no token volume is added.
     let own = json!({"volumes": [{"name": "own", "emptyDir": {}}], "containers": [
-        {"name": "c", "image": "i", "volumeMounts": [{"name": "own", "mountPath": place}]}]});
-    assert_eq!(made(own)["spec"]["volumes"].as_array().map(Vec::len), Some(1));
-    let mut older = World::of_version(4);
+        {"name": "c", "image": "i", "volumeMounts": [{"name": "own", "mountPath": token_dir}]}]});
+    assert_eq!(created(own)["spec"]["volumes"].as_array().map(Vec::len), Some(1));
+    let mut older = ControlHarness::with_version(4);
     older.settings.mount_tokens = true;
-    let made = create(&older, ("", "pods"), pod(json!({}))).expect("admitted");
-    assert_eq!(made["spec"]["volumes"], Value::Null, "a master of the build before would refuse it");
+    let created = create(&older, ("", "pods"), pod(json!({}))).expect("admitted");
+    assert_eq!(created["spec"]["volumes"], Value::Null, "an older master would reject the volume");
 }
 
 #[test]
-fn a_runtime_says_what_it_costs_and_where_it_runs() {
-    let mut world = World::new();
+fn runtime_class_sets_overhead_and_scheduling() {
+    let mut world = ControlHarness::new();
     let class = json!({
         "metadata": {"name": "sealed"}, "handler": "runsc", "overhead": {"podFixed": {"cpu": "100m"}},
         "scheduling": {"nodeSelector": {"sealed": "yes"}, "tolerations": [{"key": "sealed", "operator": "Exists"}]},
     });
     world.create("node.k8s.io", "runtimeclasses", class);
-    let of = |world: &World, spec: Value| create(world, ("", "pods"), pod(spec));
-    let made = of(&world, json!({"runtimeClassName": "sealed", "nodeSelector": {"zone": "a"}})).expect("admitted");
-    assert_eq!(made["spec"]["overhead"], json!({"cpu": "100m"}));
-    assert_eq!(made["spec"]["nodeSelector"], json!({"sealed": "yes", "zone": "a"}));
-    assert!(meta::list(&made, &["spec", "tolerations"]).iter().any(|toleration| toleration["key"] == "sealed"));
+    let of = |world: &ControlHarness, spec: Value| create(world, ("", "pods"), pod(spec));
+    let created = of(&world, json!({"runtimeClassName": "sealed", "nodeSelector": {"zone": "a"}})).expect("admitted");
+    assert_eq!(created["spec"]["overhead"], json!({"cpu": "100m"}));
+    assert_eq!(created["spec"]["nodeSelector"], json!({"sealed": "yes", "zone": "a"}));
+    assert!(meta::list(&created, &["spec", "tolerations"]).iter().any(|toleration| toleration["key"] == "sealed"));
     assert!(of(&world, json!({"runtimeClassName": "sealed", "overhead": {"cpu": "0.1"}})).is_ok(), "the same amount");
-    for (spec, why) in [
+    for (spec, reason) in [
         (json!({"runtimeClassName": "none"}), "pod rejected: RuntimeClass \"none\" not found"),
         (
             json!({"runtimeClassName": "sealed", "overhead": {"cpu": "1"}}),
@@ -219,51 +227,55 @@ fn a_runtime_says_what_it_costs_and_where_it_runs() {
             "conflict: runtimeClass.scheduling.nodeSelector[sealed] = yes; pod.spec.nodeSelector[sealed] = no",
         ),
     ] {
-        refused(of(&world, spec), why);
+        assert_rejected(of(&world, spec), reason);
     }
 }
 
 #[test]
-fn priority_comes_of_a_class() {
-    let mut world = World::new();
+fn priority_is_resolved_from_the_priority_class() {
+    let mut world = ControlHarness::new();
     let class = |name: &str, value: i64, default: bool| json!({"metadata": {"name": name}, "value": value, "globalDefault": default, "preemptionPolicy": "Never"});
     let classes = ("scheduling.k8s.io", "priorityclasses");
-    let of = |world: &World, spec: Value| create(world, ("", "pods"), pod(spec));
-    let said = |made: &Value| (made["spec"]["priorityClassName"].clone(), made["spec"]["priority"].clone());
-    assert_eq!(said(&of(&world, json!({})).expect("admitted")), (Value::Null, json!(0)));
+    let of = |world: &ControlHarness, spec: Value| create(world, ("", "pods"), pod(spec));
+    let priority_of =
+        |created: &Value| (created["spec"]["priorityClassName"].clone(), created["spec"]["priority"].clone());
+    assert_eq!(priority_of(&of(&world, json!({})).expect("admitted")), (Value::Null, json!(0)));
     world.create(classes.0, classes.1, class("high", 1000, false));
     let high = of(&world, json!({"priorityClassName": "high"})).expect("admitted");
-    assert_eq!((said(&high), &high["spec"]["preemptionPolicy"]), ((json!("high"), json!(1000)), &json!("Never")));
+    assert_eq!(
+        (priority_of(&high), &high["spec"]["preemptionPolicy"]),
+        ((json!("high"), json!(1000)), &json!("Never"))
+    );
     assert!(of(&world, json!({"priorityClassName": "high", "priority": 1000})).is_ok(), "as its class says");
-    refused(of(&world, json!({"priorityClassName": "none"})), "no PriorityClass with name none was found");
-    refused(
+    assert_rejected(of(&world, json!({"priorityClassName": "none"})), "no PriorityClass with name none was found");
+    assert_rejected(
         of(&world, json!({"priority": 5})),
         "the integer value of priority (5) must not be provided in pod spec; priority admission controller computed 0 from the given PriorityClass name",
     );
-    refused(
+    assert_rejected(
         of(&world, json!({"priorityClassName": "high", "preemptionPolicy": "PreemptLowerPriority"})),
         "the string value of PreemptionPolicy (PreemptLowerPriority) must not be provided in pod spec; priority admission controller computed Never from the given PriorityClass name",
     );
-    // The cluster's own are there even where their objects are not.
+    // The system classes work even without their objects.
     world.remove(&state::Key::new(classes.0, classes.1, "", "system-node-critical"));
     let critical = of(&world, json!({"priorityClassName": "system-node-critical"})).expect("admitted");
-    assert_eq!(said(&critical), (json!("system-node-critical"), json!(2_000_001_000)));
-    // One class may be that of all who name none.
+    assert_eq!(priority_of(&critical), (json!("system-node-critical"), json!(2_000_001_000)));
+    // Only one class can be the global default.
     let usual = create(&world, classes, class("usual", 7, true)).expect("admitted");
     world.create(classes.0, classes.1, usual.clone());
-    assert_eq!(said(&of(&world, json!({})).expect("admitted")), (json!("usual"), json!(7)));
-    refused(
+    assert_eq!(priority_of(&of(&world, json!({})).expect("admitted")), (json!("usual"), json!(7)));
+    assert_rejected(
         create(&world, classes, class("another", 8, true)),
         "PriorityClass usual is already marked as default. Only one default can exist",
     );
-    assert!(admit(&world, &admin(), Operation::Update, classes, usual.clone(), Some(&usual), 1).is_ok());
-    // An update that leaves out what was chosen keeps it.
+    assert!(admit(&world, &admin(), AdmissionOperation::Update, classes, usual.clone(), Some(&usual), 1).is_ok());
+    // An update that omits the resolved fields keeps them.
     let mut plain = high.clone();
     for field in ["priority", "preemptionPolicy"] {
         meta::remove(&mut plain, &["spec", field]);
     }
     assert_eq!(
-        admit(&world, &admin(), Operation::Update, ("", "pods"), plain, Some(&high), 1).expect("admitted"),
+        admit(&world, &admin(), AdmissionOperation::Update, ("", "pods"), plain, Some(&high), 1).expect("admitted"),
         high
     );
 }
@@ -273,29 +285,29 @@ fn range(limits: Value) -> Value {
 }
 
 #[test]
-fn containers_get_what_limit_ranges_say() {
-    let mut world = World::new();
+fn containers_get_limit_range_defaults() {
+    let mut world = ControlHarness::new();
     let limits =
         json!([{"type": "Container", "default": {"cpu": "2", "memory": "1Gi"}, "defaultRequest": {"cpu": "1"}}]);
     world.create("", "limitranges", range(limits));
-    let made = create(&world, ("", "pods"), pod(json!({}))).expect("admitted");
+    let created = create(&world, ("", "pods"), pod(json!({}))).expect("admitted");
     let resources = json!({"limits": {"cpu": "2", "memory": "1Gi"}, "requests": {"cpu": "1", "memory": "1Gi"}});
-    assert_eq!(made["spec"]["containers"][0]["resources"], resources);
+    assert_eq!(created["spec"]["containers"][0]["resources"], resources);
     assert_eq!(
-        made["metadata"]["annotations"],
+        created["metadata"]["annotations"],
         json!({"kubernetes.io/limit-ranger": "LimitRanger plugin set: cpu, memory request for container c; cpu, memory limit for container c"})
     );
     let asks = json!({"containers": [{"name": "c", "image": "i:1", "resources": {"requests": {"cpu": "3"}, "limits": {"cpu": "4"}}}]});
-    let made = create(&world, ("", "pods"), pod(asks)).expect("admitted");
+    let created = create(&world, ("", "pods"), pod(asks)).expect("admitted");
     let resources = json!({"limits": {"cpu": "4", "memory": "1Gi"}, "requests": {"cpu": "3", "memory": "1Gi"}});
-    assert_eq!(made["spec"]["containers"][0]["resources"], resources);
+    assert_eq!(created["spec"]["containers"][0]["resources"], resources);
 }
 
 #[test]
-fn limit_ranges_refuse() {
+fn limit_range_violations_are_rejected() {
     let asks = |requests: Value, limits: Value| json!({"name": "c", "image": "i:1", "resources": {"requests": requests, "limits": limits}});
     let cpu = |amount: &str| json!({"cpu": amount});
-    for (limit, containers, why) in [
+    for (limit, containers, reason) in [
         (
             json!({"type": "Container", "max": cpu("1")}),
             json!([asks(cpu("1"), cpu("2"))]),
@@ -335,13 +347,13 @@ fn limit_ranges_refuse() {
             "[maximum cpu usage per Pod is 1, but limit is 2, maximum memory usage per Pod is 1Gi, but limit is 2Gi]",
         ),
     ] {
-        let mut world = World::new();
+        let mut world = ControlHarness::new();
         world.create("", "limitranges", range(json!([limit])));
         let mut containers = containers;
         for (i, container) in containers.as_array_mut().into_iter().flatten().enumerate() {
             container["name"] = format!("c{i}").into();
         }
-        refused(create(&world, ("", "pods"), pod(json!({ "containers": containers }))), why);
+        assert_rejected(create(&world, ("", "pods"), pod(json!({ "containers": containers }))), reason);
     }
 }
 
@@ -357,58 +369,58 @@ fn claim(class: Value, storage: &str) -> Value {
 }
 
 #[test]
-fn limit_ranges_bound_claims() {
+fn limit_ranges_apply_to_claims() {
     const CLAIMS: (&str, &str) = ("", "persistentvolumeclaims");
-    let mut world = World::new();
+    let mut world = ControlHarness::new();
     let limit = json!({"type": "PersistentVolumeClaim", "min": {"storage": "1Gi"}, "max": {"storage": "2Gi"}});
     let mut bound = claim(json!("c"), "3Gi");
     meta::set(&mut bound, &["status"], json!({"phase": "Bound", "capacity": {"storage": "3Gi"}}));
     Kinds::builtin().by_resource("", CLAIMS.1).expect("a kind").default(&mut bound);
     world.create("", "limitranges", range(json!([limit])));
     assert!(create(&world, CLAIMS, claim(json!("c"), "2Gi")).is_ok());
-    refused(
+    assert_rejected(
         create(&world, CLAIMS, claim(json!("c"), "3Gi")),
         "maximum storage usage per PersistentVolumeClaim is 2Gi, but request is 3Gi",
     );
-    refused(
+    assert_rejected(
         create(&world, CLAIMS, claim(json!("c"), "1Mi")),
         "minimum storage usage per PersistentVolumeClaim is 1Gi, but request is 1Mi",
     );
-    // One that was there before lives on; what it grows to must fit.
-    let update = |new: Value| admit(&world, &admin(), Operation::Update, CLAIMS, new, Some(&bound), 1);
+    // An existing claim above the limit stays valid, but a new size must be within the limit.
+    let update = |new: Value| admit(&world, &admin(), AdmissionOperation::Update, CLAIMS, new, Some(&bound), 1);
     assert_eq!(update(bound.clone()), Ok(bound.clone()));
     let mut larger = bound.clone();
     meta::set(&mut larger, &["spec", "resources", "requests", "storage"], "4Gi".into());
-    refused(update(larger), "maximum storage usage per PersistentVolumeClaim is 2Gi, but request is 4Gi");
+    assert_rejected(update(larger), "maximum storage usage per PersistentVolumeClaim is 2Gi, but request is 4Gi");
 }
 
-/// Only a resize changes what a living pod asks for.
+/// The resources of an existing pod change only through a resize.
 #[test]
-fn limit_ranges_bound_resized_pods() {
-    let mut world = World::new();
+fn limit_ranges_apply_to_resized_pods() {
+    let mut world = ControlHarness::new();
     world.create("", "limitranges", range(json!([{"type": "Container", "max": {"cpu": "1"}}])));
     let asks =
         |cpu: &str| pod(json!({"containers": [{"name": "c", "image": "i:1", "resources": {"limits": {"cpu": cpu}}}]}));
     let mut large = asks("2");
     Kinds::builtin().by_resource("", "pods").expect("a kind").default(&mut large);
-    let update = |new: Value| admit(&world, &admin(), Operation::Update, ("", "pods"), new, Some(&large), 1);
+    let update = |new: Value| admit(&world, &admin(), AdmissionOperation::Update, ("", "pods"), new, Some(&large), 1);
     assert!(update(large.clone()).is_ok(), "it was there before");
-    refused(update(asks("3")), "maximum cpu usage per Container is 1, but limit is 3");
+    assert_rejected(update(asks("3")), "maximum cpu usage per Container is 1, but limit is 3");
     assert!(update(asks("1")).is_ok());
 }
 
 #[test]
 fn the_newest_default_class_is_taken() {
-    let mut world = World::new();
+    let mut world = ControlHarness::new();
     let storage = |name: &str| {
         json!({
             "metadata": {"name": name, "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
             "provisioner": "example.com/disk",
         })
     };
-    let class = |world: &World, class: Value| {
-        let made = create(world, ("", "persistentvolumeclaims"), claim(class, "1Gi")).expect("admitted");
-        made["spec"]["storageClassName"].clone()
+    let class = |world: &ControlHarness, class: Value| {
+        let created = create(world, ("", "persistentvolumeclaims"), claim(class, "1Gi")).expect("admitted");
+        created["spec"]["storageClassName"].clone()
     };
     assert_eq!(class(&world, Value::Null), "local-path");
     world.create("storage.k8s.io", "storageclasses", storage("z"));
@@ -427,19 +439,20 @@ fn the_newest_default_class_is_taken() {
     };
     let classes = ("networking.k8s.io", "ingressclasses");
     let default = json!({"ingressclass.kubernetes.io/is-default-class": "true"});
-    let made = json!({"metadata": {"name": "web", "annotations": default}, "spec": {"controller": "example.com/web"}});
-    world.create(classes.0, classes.1, made);
+    let created =
+        json!({"metadata": {"name": "web", "annotations": default}, "spec": {"controller": "example.com/web"}});
+    world.create(classes.0, classes.1, created);
     let class = |annotations| {
-        let made = create(&world, ("networking.k8s.io", "ingresses"), ingress(annotations)).expect("admitted");
-        made["spec"]["ingressClassName"].clone()
+        let created = create(&world, ("networking.k8s.io", "ingresses"), ingress(annotations)).expect("admitted");
+        created["spec"]["ingressClassName"].clone()
     };
     assert_eq!(class(json!({})), json!("web"));
     assert_eq!(class(json!({"kubernetes.io/ingress.class": "old"})), Value::Null);
 }
 
 #[test]
-fn quotas_must_be_told_what_pods_ask_for() {
-    let mut world = World::new();
+fn quotas_require_pods_to_specify_limited_resources() {
+    let mut world = ControlHarness::new();
     let hard = json!({"cpu": "9", "limits.memory": "9Gi", "pods": "9"});
     let quota =
         json!({"metadata": {"name": "q", "namespace": "default"}, "spec": {"hard": hard, "scopes": ["NotBestEffort"]}});
@@ -451,33 +464,38 @@ fn quotas_must_be_told_what_pods_ask_for() {
         container("b", json!({"limits": {"memory": "1Gi"}})),
         container("c", json!({})),
     ]);
-    refused(
+    assert_rejected(
         create(&world, ("", "pods"), pod(json!({ "containers": containers }))),
         "failed quota: q: must specify cpu for: b,c; limits.memory for: c",
     );
-    let beyond = |name: &str, asked, taken, limit| state::Beyond { name: name.into(), asked, taken, limit };
+    let beyond = |name: &str, asked, taken, limit| state::ExceededQuotaLimit {
+        name: name.into(),
+        requested: asked,
+        used: taken,
+        limit,
+    };
     let parts = vec![beyond("cpu", 1500, 0, 1000), beyond("requests.memory", 1 << 30, 512 << 20, 1 << 30)];
     assert_eq!(
-        super::exceeded(&state::Exceeded { by: "q".into(), parts }),
+        super::quota_exceeded_message(&state::QuotaExceeded { quota_name: "q".into(), limits: parts }),
         "exceeded quota: q, requested: cpu=1500m,requests.memory=1Gi, used: cpu=0,requests.memory=512Mi, limited: cpu=1,requests.memory=1Gi"
     );
 }
 
 #[test]
-fn service_addresses() {
-    let mut world = World::new();
-    let made = create(&world, ("", "services"), service("a", json!({"ports": [{"port": 80}]}))).expect("admitted");
-    let ip: std::net::Ipv4Addr = meta::text(&made, &["spec", "clusterIP"]).parse().expect("an address");
+fn cluster_ips_are_allocated_and_validated() {
+    let mut world = ControlHarness::new();
+    let created = create(&world, ("", "services"), service("a", json!({"ports": [{"port": 80}]}))).expect("admitted");
+    let ip: std::net::Ipv4Addr = meta::text(&created, &["spec", "clusterIP"]).parse().expect("an address");
     assert!(world.settings.service_cidr.contains(&ip));
-    assert_eq!(made["spec"]["clusterIPs"], json!([ip.to_string()]));
-    assert_eq!(made["spec"]["ipFamilyPolicy"], json!("SingleStack"));
+    assert_eq!(created["spec"]["clusterIPs"], json!([ip.to_string()]));
+    assert_eq!(created["spec"]["ipFamilyPolicy"], json!("SingleStack"));
     assert_eq!(
         create(&world, ("", "services"), service("a", json!({"ports": [{"port": 80}]}))).expect("admitted"),
-        made,
+        created,
         "the same seed chooses the same address"
     );
-    world.create("", "services", made);
-    // The address is taken now, for others but not for its holder.
+    world.create("", "services", created);
+    // The address is now allocated, so another Service gets a different one.
     let again = create(&world, ("", "services"), service("b", json!({"ports": [{"port": 80}]}))).expect("admitted");
     assert_ne!(again["spec"]["clusterIP"], json!(ip.to_string()));
     for (spec, expected) in [
@@ -498,9 +516,9 @@ fn service_addresses() {
 
 #[test]
 fn a_port_of_an_external_address_belongs_to_one_namespace() {
-    let mut world = World::new();
+    let mut world = ControlHarness::new();
     world.settings.network.external_ips = "192.0.2.0/24".parse().expect("a range");
-    world.settings.network.pool = "192.0.2.10-20".parse().expect("a range");
+    world.settings.network.load_balancer_pool = "192.0.2.10-20".parse().expect("a range");
     let external =
         |address: &str, port: u16| service("a", json!({"externalIPs": [address], "ports": [{"port": port}]}));
     let mut first = external("192.0.2.1", 80);
@@ -513,8 +531,9 @@ fn a_port_of_an_external_address_belongs_to_one_namespace() {
         assert!(error.contains(expected), "{error}");
     }
     let old = create(&world, ("", "services"), external("192.0.2.1", 81)).expect("another port is free");
-    let update =
-        |new: &Value, old| admit(&world, &admin(), Operation::Update, ("", "services"), new.clone(), Some(old), 7);
+    let update = |new: &Value, old| {
+        admit(&world, &admin(), AdmissionOperation::Update, ("", "services"), new.clone(), Some(old), 7)
+    };
     let mut moved = old.clone();
     moved["spec"]["ports"][0]["port"] = 80.into();
     assert!(update(&moved, &old).is_err());
@@ -522,34 +541,34 @@ fn a_port_of_an_external_address_belongs_to_one_namespace() {
 }
 
 #[test]
-fn node_ports_come_and_go_with_the_type() {
-    let mut world = World::new();
+fn node_ports_follow_the_service_type() {
+    let mut world = ControlHarness::new();
     let spec = json!({"type": "NodePort", "ports": [{"name": "t", "port": 53}, {"name": "u", "port": 53, "protocol": "UDP"}, {"name": "x", "port": 80}]});
-    let made = create(&world, ("", "services"), service("a", spec)).expect("admitted");
+    let created = create(&world, ("", "services"), service("a", spec)).expect("admitted");
     let ports = |service: &Value| -> Vec<i64> {
         meta::list(service, &["spec", "ports"]).iter().filter_map(|port| meta::int(port, &["nodePort"])).collect()
     };
-    let first = ports(&made);
+    let first = ports(&created);
     assert_eq!(first.len(), 3);
     assert_eq!(first[0], first[1], "one port number serves both protocols");
     assert!(first.iter().all(|port| (30000..=32767).contains(port)));
-    world.create("", "services", made.clone());
+    world.create("", "services", created.clone());
 
     let update = |new: Value| {
-        admit(&world, &admin(), Operation::Update, ("", "services"), new, Some(&made), 9).expect("admitted")
+        admit(&world, &admin(), AdmissionOperation::Update, ("", "services"), new, Some(&created), 9).expect("admitted")
     };
     let mut applied = service("a", json!({"type": "NodePort", "ports": [{"name": "t", "port": 53}]}));
-    meta::copy(&mut applied, &made, &["metadata"]);
+    meta::copy(&mut applied, &created, &["metadata"]);
     let kept = update(applied);
     assert_eq!(ports(&kept), [first[0]]);
-    assert_eq!(kept["spec"]["clusterIP"], made["spec"]["clusterIP"]);
+    assert_eq!(kept["spec"]["clusterIP"], created["spec"]["clusterIP"]);
 
-    let mut inner = made.clone();
+    let mut inner = created.clone();
     meta::set(&mut inner, &["spec", "type"], "ClusterIP".into());
     meta::remove(&mut inner, &["spec", "externalTrafficPolicy"]);
     assert_eq!(ports(&update(inner)), Vec::<i64>::new());
 
-    let mut outer = made.clone();
+    let mut outer = created.clone();
     for (path, value) in [("type", json!("ExternalName")), ("externalName", json!("a.example"))] {
         meta::set(&mut outer, &["spec", path], value);
     }
@@ -559,7 +578,7 @@ fn node_ports_come_and_go_with_the_type() {
     let outer = update(outer);
     assert_eq!(meta::text(&outer, &["spec", "clusterIP"]), "");
     let services = Kinds::builtin().by_resource("", "services").expect("a built-in kind");
-    assert_eq!(services.claims(&outer), Vec::<String>::new());
+    assert_eq!(services.allocations(&outer), Vec::<String>::new());
 
     let taken = service("b", json!({"type": "NodePort", "ports": [{"port": 1, "nodePort": first[2]}]}));
     let error = create(&world, ("", "services"), taken).expect_err("taken").to_string();
@@ -567,8 +586,8 @@ fn node_ports_come_and_go_with_the_type() {
 }
 
 #[test]
-fn node_ports_are_as_asked_for() {
-    let mut world = World::new();
+fn requested_node_ports_are_kept() {
+    let mut world = ControlHarness::new();
     let services = ("", "services");
     let balancer = |ports: Value| {
         let spec = json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false,
@@ -576,19 +595,19 @@ fn node_ports_are_as_asked_for() {
         create(&world, services, service("lb", spec))
     };
     let ports = json!([{"name": "a", "port": 80, "nodePort": 30_080}, {"name": "b", "port": 81}]);
-    let made = balancer(ports).expect("admitted");
+    let created = balancer(ports).expect("admitted");
     let node_ports = |service: &Value| -> Vec<Option<i64>> {
         meta::list(service, &["spec", "ports"]).iter().map(|port| meta::int(port, &["nodePort"])).collect()
     };
-    assert_eq!(node_ports(&made), [Some(30_080), None], "none is given, and what is asked for stands");
-    let checked = meta::int(&made, &["spec", "healthCheckNodePort"]);
-    assert!(checked.is_some_and(|port| (30_000..32_768).contains(&port)), "{made}");
+    assert_eq!(node_ports(&created), [Some(30_080), None], "only the requested node port is set");
+    let checked = meta::int(&created, &["spec", "healthCheckNodePort"]);
+    assert!(checked.is_some_and(|port| (30_000..32_768).contains(&port)), "{created}");
     let error = balancer(json!([{"port": 80, "nodePort": 80}])).expect_err("out of range").to_string();
     assert!(error.contains("30000-32767"), "{error}");
-    let again = admit(&world, &admin(), Operation::Update, services, made.clone(), Some(&made), 9);
-    assert_eq!(again, Ok(made.clone()), "a write of nothing");
+    let again = admit(&world, &admin(), AdmissionOperation::Update, services, created.clone(), Some(&created), 9);
+    assert_eq!(again, Ok(created.clone()), "a no-op update changes nothing");
 
-    // The port changes, its name and so its node port stay; so does where balancers ask.
+    // When a port's number changes, it keeps its node port by name. The health check node port stays too.
     let spec =
         json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "ports": [{"name": "a", "port": 8080}]});
     let old = create(&world, services, service("web", spec.clone())).expect("admitted");
@@ -596,14 +615,14 @@ fn node_ports_are_as_asked_for() {
     let mut applied = service("web", spec);
     applied["spec"]["ports"][0]["port"] = json!(9090);
     meta::copy(&mut applied, &old, &["metadata"]);
-    let new = admit(&world, &admin(), Operation::Update, services, applied, Some(&old), 9).expect("admitted");
+    let new = admit(&world, &admin(), AdmissionOperation::Update, services, applied, Some(&old), 9).expect("admitted");
     assert_eq!(node_ports(&new), node_ports(&old));
     assert_eq!(new["spec"]["healthCheckNodePort"], old["spec"]["healthCheckNodePort"]);
 }
 
 #[test]
-fn a_full_range_says_so() {
-    let mut world = World::new();
+fn create_is_rejected_when_the_service_cidr_is_full() {
+    let mut world = ControlHarness::new();
     world.settings.service_cidr = "10.9.0.0/30".parse().expect("a network");
     let one = create(&world, ("", "services"), service("a", json!({"ports": [{"port": 80}]}))).expect("admitted");
     assert_eq!(one["spec"]["clusterIP"], json!("10.9.0.2"), "the first address is the API's, the last the broadcast's");
@@ -613,9 +632,10 @@ fn a_full_range_says_so() {
 }
 
 #[test]
-fn a_node_changes_neither_its_spec_nor_what_keeps_it_there() {
-    let (world, old) = (World::with_nodes(1), json!({"metadata": {"name": "node-1"}, "spec": {"unschedulable": true}}));
-    for (path, value, good) in [
+fn a_node_cannot_change_its_spec_finalizers_or_owners() {
+    let (world, old) =
+        (ControlHarness::with_nodes(1), json!({"metadata": {"name": "node-1"}, "spec": {"unschedulable": true}}));
+    for (path, value, is_allowed) in [
         (["metadata", "annotations"], json!({"a": "b"}), true),
         (["metadata", "finalizers"], json!(["a.example/stay"]), false),
         (["metadata", "ownerReferences"], json!([{"uid": "u"}]), false),
@@ -623,25 +643,26 @@ fn a_node_changes_neither_its_spec_nor_what_keeps_it_there() {
     ] {
         let mut new = old.clone();
         meta::set(&mut new, &path, value);
-        let admitted = admit(&world, &User::node("node-1"), Operation::Update, ("", "nodes"), new, Some(&old), 1);
-        assert_eq!(admitted.is_ok(), good, "{path:?}");
+        let admitted =
+            admit(&world, &UserIdentity::node("node-1"), AdmissionOperation::Update, ("", "nodes"), new, Some(&old), 1);
+        assert_eq!(admitted.is_ok(), is_allowed, "{path:?}");
     }
 }
 
 #[test]
-fn a_mirror_pod_is_made_by_its_node_alone() {
-    let (world, mut pod) = (World::with_nodes(1), crate::harness::pod("p", json!({"nodeName": "node-1"})));
+fn only_its_node_can_create_a_mirror_pod() {
+    let (world, mut pod) = (ControlHarness::with_nodes(1), crate::harness::pod("p", json!({"nodeName": "node-1"})));
     pod["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "the uid of another's pod"});
-    let may = |user| admit(&world, &user, Operation::Create, ("", "pods"), pod.clone(), None, 1).is_ok();
-    assert_eq!([User::node("node-1"), User::node("node-2"), admin()].map(may), [true, false, false]);
+    let may = |user| admit(&world, &user, AdmissionOperation::Create, ("", "pods"), pod.clone(), None, 1).is_ok();
+    assert_eq!([UserIdentity::node("node-1"), UserIdentity::node("node-2"), admin()].map(may), [true, false, false]);
 }
 
 #[test]
-fn a_node_labels_itself_as_the_kubelet_does() {
-    let world = World::with_nodes(1);
-    let node = User::node("node-1");
+fn a_node_can_set_only_kubelet_labels() {
+    let world = ControlHarness::with_nodes(1);
+    let node = UserIdentity::node("node-1");
     let labelled = |labels: Value| json!({"metadata": {"name": "node-1", "labels": labels}});
-    for (label, good) in [
+    for (label, is_allowed) in [
         ("kubernetes.io/hostname", true),
         ("node.kubernetes.io/instance-type", true),
         ("kubelet.kubernetes.io/anything", true),
@@ -657,28 +678,28 @@ fn a_node_labels_itself_as_the_kubelet_does() {
         ("example.com.node-restriction.kubernetes.io/pci", false),
     ] {
         let (with, without) = (labelled(json!({label: "node-1"})), labelled(json!({})));
-        let judge = |user: &User, operation, object: &Value, old: Option<&Value>| {
+        let is_admitted = |user: &UserIdentity, operation, object: &Value, old: Option<&Value>| {
             admit(&world, user, operation, ("", "nodes"), object.clone(), old, 1).is_ok()
         };
-        assert_eq!(judge(&node, Operation::Create, &with, None), good, "{label}");
-        assert_eq!(judge(&node, Operation::Update, &with, Some(&without)), good, "{label}");
-        assert_eq!(judge(&node, Operation::Update, &without, Some(&with)), good, "{label}");
-        assert!(judge(&node, Operation::Update, &with, Some(&with)), "{label} stays");
-        assert!(judge(&admin(), Operation::Update, &with, Some(&without)), "{label}");
+        assert_eq!(is_admitted(&node, AdmissionOperation::Create, &with, None), is_allowed, "{label}");
+        assert_eq!(is_admitted(&node, AdmissionOperation::Update, &with, Some(&without)), is_allowed, "{label}");
+        assert_eq!(is_admitted(&node, AdmissionOperation::Update, &without, Some(&with)), is_allowed, "{label}");
+        assert!(is_admitted(&node, AdmissionOperation::Update, &with, Some(&with)), "{label} stays");
+        assert!(is_admitted(&admin(), AdmissionOperation::Update, &with, Some(&without)), "{label}");
     }
 }
 
 #[test]
-fn nodes_touch_only_what_is_theirs() {
-    let world = World::with_nodes(2);
-    let node = User::node("node-1");
+fn a_node_can_write_only_its_own_objects() {
+    let world = ControlHarness::with_nodes(2);
+    let node = UserIdentity::node("node-1");
     let pod = |bound: &str| json!({"metadata": {"name": "p", "namespace": "default"}, "spec": {"nodeName": bound, "containers": [{"name": "c", "image": "i"}]}});
     let named = |name: &str| json!({"metadata": {"name": name}});
     let lease = |namespace: &str, name: &str| json!({"metadata": {"name": name, "namespace": namespace}});
     let tainted = json!({"metadata": {"name": "node-1"}, "spec": {"taints": [{"key": "a", "effect": "NoSchedule"}]}});
     let leases = ("coordination.k8s.io", "leases");
-    use Operation::{Create, Delete, Update};
-    for (operation, resource, object, old, good) in [
+    use AdmissionOperation::{Create, Delete, Update};
+    for (operation, resource, object, old, is_allowed) in [
         (Create, ("", "nodes"), named("node-1"), None, true),
         (Create, ("", "nodes"), named("node-2"), None, false),
         (Update, ("", "nodes"), named("node-1"), Some(tainted.clone()), false),
@@ -691,13 +712,13 @@ fn nodes_touch_only_what_is_theirs() {
         (Create, leases, lease("default", "node-1"), None, false),
     ] {
         let result = admit(&world, &node, operation, resource, object.clone(), old.as_ref(), 1);
-        assert_eq!(result.is_ok(), good, "{operation:?} {resource:?} {object}: {result:?}");
+        assert_eq!(result.is_ok(), is_allowed, "{operation:?} {resource:?} {object}: {result:?}");
     }
 }
 
 #[test]
-fn a_node_certificate_gets_no_further_over_the_api_than_over_a_session() {
-    let world = World::with_nodes(2);
+fn node_restrictions_apply_to_api_requests() {
+    let world = ControlHarness::with_nodes(2);
     let node = json!({"metadata": {"name": "node-1"}});
     let pod = json!({"metadata": {"name": "p", "namespace": "default"}, "spec": {"nodeName": "node-1"}});
     let event = json!({"metadata": {"name": "e", "namespace": "default"}, "source": {"host": "node-1"},
@@ -721,17 +742,21 @@ fn a_node_certificate_gets_no_further_over_the_api_than_over_a_session() {
         let mut new = old.clone();
         meta::set(&mut new, &path, value);
         let kind = objects::Kinds::builtin().by_resource("", resource).expect("a kind");
-        let request = Request {
+        let request = AdmissionRequest {
             kind,
             subresource: "",
-            operation: Operation::Update,
+            operation: AdmissionOperation::Update,
             object: &mut new,
             old: Some(old),
-            user: &User::node("node-1"),
+            user: &UserIdentity::node("node-1"),
             now: world.now,
             seed: 1,
             settings: &world.settings,
         };
-        assert_eq!(super::nodes::restrict(&request, &world.root).is_ok(), is_allowed, "{resource} {path:?}");
+        assert_eq!(
+            super::node_restriction::restrict(&request, &world.state).is_ok(),
+            is_allowed,
+            "{resource} {path:?}"
+        );
     }
 }

@@ -3,19 +3,19 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::*;
-use crate::harness::{World, deployment, named, with};
-use crate::traffic::REQUESTS;
+use crate::harness::{ControlHarness, deployment, named, with};
+use crate::network::traffic::REQUESTS;
 
-/// Four pods that request 100m each, behind a Service and an Ingress.
-struct Scaled {
-    world: World,
-    autoscaler: Autoscaler,
+/// Test fixture with an autoscaler for four pods that request 100m CPU each, behind a Service and an Ingress.
+struct HpaFixture {
+    world: ControlHarness,
+    autoscaler: HpaController,
     key: Key,
 }
 
-impl Scaled {
+impl HpaFixture {
     fn new(spec: Value) -> Self {
-        let (mut world, mut web) = (World::with_nodes(1), deployment("web", 4));
+        let (mut world, mut web) = (ControlHarness::with_nodes(1), deployment("web", 4));
         web["spec"]["template"]["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "100m"}});
         world.create("apps", "deployments", web);
         world.create("", "services", named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]})));
@@ -28,23 +28,24 @@ impl Scaled {
         let spec = with(spec, "scaleTargetRef", json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}));
         let key = world.create(AUTOSCALERS.0, AUTOSCALERS.1, named("web", with(spec, "maxReplicas", 20.into())));
         world.settle();
-        Self { world, autoscaler: Autoscaler::default(), key }
+        Self { world, autoscaler: HpaController::default(), key }
     }
 
-    /// The pods after so many seconds and one look at a load, in millicores and in requests, that they share.
+    /// Advances the clock, reconciles once with `load` (in millicores and requests) spread over the pods, and returns
+    /// the number of pods.
     fn after(&mut self, seconds: u64, load: f64) -> usize {
         self.world.advance(Duration::from_secs(seconds));
         let (pods, mut cx) = (self.world.pods(), self.world.cx());
         let each = load / pods.len().max(1) as f64;
         let served = pods.iter().map(|(key, _)| key.name.clone()).chain(pods.is_empty().then(String::new));
         let flows =
-            served.map(|pod| Flow { namespace: "default".into(), service: "web".into(), pod, rates: [each; 5] });
-        let samples = Samples {
+            served.map(|pod| TrafficFlow { namespace: "default".into(), service: "web".into(), pod, rates: [each; 5] });
+        let samples = AutoscalerSamples {
             usage: pods.iter().map(|(_, pod)| (pod.header.uid.clone(), vec![("c".into(), [each; 2])])).collect(),
             traffic: Some([("default".into(), flows.collect())].into()),
         };
-        if let Some(command) = self.autoscaler.plan(&self.world.root, &self.key, &samples, &mut cx) {
-            assert_eq!(self.world.apply(&command).refusal, None);
+        if let Some(command) = self.autoscaler.reconcile(&self.world.state, &self.key, &samples, &mut cx) {
+            assert_eq!(self.world.apply(&command).rejection, None);
         }
         self.world.settle();
         self.world.pods().len()
@@ -70,7 +71,7 @@ fn every_type_of_metric_scales_up_at_once_and_down_after_its_window() {
         json!({"type": "Object", "object": with(source(REQUESTS), "describedObject", service)}),
         external(REQUESTS),
     ] {
-        let mut web = Scaled::new(json!({"metrics": [metric]}));
+        let mut web = HpaFixture::new(json!({"metrics": [metric]}));
         let sizes = [(20, 215.0), (20, 290.0), (20, 90.0), (300, 90.0), (20, 0.0), (300, 0.0)]
             .map(|(seconds, load)| web.after(seconds, load));
         assert_eq!(sizes, [4, 6, 6, 2, 2, 1], "{metric}");
@@ -78,11 +79,11 @@ fn every_type_of_metric_scales_up_at_once_and_down_after_its_window() {
 }
 
 #[test]
-fn policies_bound_each_step_down_to_zero_and_traffic_wakes() {
+fn policies_limit_each_step_and_traffic_scales_up_from_zero() {
     let down =
         json!({"stabilizationWindowSeconds": 0, "policies": [{"type": "Pods", "value": 15, "periodSeconds": 60}]});
     let mut web =
-        Scaled::new(json!({"metrics": [external(REQUESTS)], "minReplicas": 0, "behavior": {"scaleDown": down}}));
+        HpaFixture::new(json!({"metrics": [external(REQUESTS)], "minReplicas": 0, "behavior": {"scaleDown": down}}));
     assert_eq!([3, 3, 16, 16].map(|seconds| web.after(seconds, 9000.0)), [8, 8, 16, 20]);
     assert_eq!(web.world.condition(&web.key, "ScalingLimited"), "True: TooManyReplicas");
     assert_eq!([61, 3, 61].map(|seconds| web.after(seconds, 0.0)), [5, 5, 0]);
@@ -90,27 +91,27 @@ fn policies_bound_each_step_down_to_zero_and_traffic_wakes() {
 }
 
 #[test]
-fn what_is_missing_is_told_and_takes_no_pod_away() {
-    let mut web = Scaled::new(json!({"metrics": [external(REQUESTS), external("queue")]}));
+fn a_missing_metric_is_reported_and_prevents_scale_down() {
+    let mut web = HpaFixture::new(json!({"metrics": [external(REQUESTS), external("queue")]}));
     assert_eq!([0.0, 0.0, 300.0, 0.0, 0.0].map(|load| web.after(400, load)), [4, 4, 6, 6, 6]);
     assert_eq!(web.world.condition(&web.key, "ScalingActive"), "False: FailedGetExternalMetric");
     web.world.change(&web.key, "spec.scaleTargetRef.name", "nothing".into());
     web.after(3, 0.0);
-    assert!(web.world.was_told("web", "FailedGetScale"));
+    assert!(web.world.has_event("web", "FailedGetScale"));
 }
 
 #[test]
-fn requests_that_nobody_counts_are_not_taken_for_none() {
-    let mut web = Scaled::new(json!({"metrics": [external(REQUESTS)]}));
+fn unmeasured_requests_are_not_treated_as_zero() {
+    let mut web = HpaFixture::new(json!({"metrics": [external(REQUESTS)]}));
     web.world.remove(&Key::new(crate::network::GROUP, "ingresses", "default", "web"));
     assert_eq!([0.0; 3].map(|load| web.after(400, load)), [4; 3]);
     assert_eq!(web.world.condition(&web.key, "ScalingActive"), "False: FailedGetExternalMetric");
 }
 
 #[test]
-fn a_new_leader_waits_out_the_window() {
-    let mut web = Scaled::new(json!({"metrics": [external(REQUESTS)]}));
+fn a_new_leader_waits_for_the_stabilization_window() {
+    let mut web = HpaFixture::new(json!({"metrics": [external(REQUESTS)]}));
     assert_eq!(web.after(3, 400.0), 8);
-    web.autoscaler = Autoscaler::default();
+    web.autoscaler = HpaController::default();
     assert_eq!([3, 200, 200].map(|seconds| web.after(seconds, 0.0)), [8, 8, 1]);
 }

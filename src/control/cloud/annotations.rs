@@ -1,6 +1,8 @@
-//! What a Service asks of its load balancer, in the annotations that are usual on each cloud.
+//! Parses a Service's load balancer configuration from its spec and from the annotations that are customary on each
+//! cloud.
 //!
-//! **Invariant:** one that looks like ours and is not understood is an error: a misspelt `internal` must not make a public one.
+//! **Invariant:** an annotation that looks like a supported one but is not understood is an error. A misspelled
+//! `internal` must not create a public load balancer.
 
 use std::ops::RangeInclusive;
 
@@ -8,81 +10,86 @@ use ipnet::Ipv4Net;
 use objects::meta;
 use serde_json::Value;
 
-use super::model::{HEALTH_PORT, Listener, Options};
-use super::services::PORTS_MAX;
-use crate::json;
+use super::load_balancers::MAX_PORTS;
+use super::model::{HEALTH_PORT, LoadBalancerListener, LoadBalancerOptions};
+use crate::object::json;
 
-/// So few letters from a known one, a name is a misspelling.
-const TYPO_MAX: usize = 3;
-/// The number of annotations of a Service with a load balancer. Each is compared with all known names in every round.
-const ANNOTATIONS_MAX: usize = 256;
-/// The length of an annotation's value that is passed on to the provider.
-const VALUE_BYTES_MAX: usize = 1024;
-/// The number of source ranges of one Service, after overlapping ones are merged.
-const SOURCES_MAX: usize = 1000;
-/// All that begin so are meant for that cloud's load balancers.
+/// Maximum edit distance from a known annotation name at which a name counts as a misspelling.
+const MAX_TYPO_DISTANCE: usize = 3;
+/// Maximum number of annotations on a LoadBalancer Service, because each is compared with all known names in every
+/// reconcile.
+const MAX_ANNOTATIONS: usize = 256;
+/// Maximum length of an annotation value that is passed to the cloud provider, in bytes.
+const MAX_VALUE_BYTES: usize = 1024;
+/// Maximum number of source ranges of one Service, after overlapping ones are merged.
+const MAX_SOURCE_RANGES: usize = 1000;
+/// Annotation prefixes that are reserved for load balancers, by cloud provider ("" for all providers).
 const PREFIXES: &[(&str, &str)] = &[
     ("aws", "service.beta.kubernetes.io/aws-"),
     ("azure", "service.beta.kubernetes.io/azure-"),
     ("", "hactl.io/load-balancer"),
 ];
 
+/// The load balancer that one Service requests through its spec and annotations.
 #[derive(Default)]
-pub struct Wish {
-    /// Services of a namespace that say the same share one.
-    pub shared: String,
-    pub options: Options,
-    pub listeners: Vec<Listener>,
+pub struct LoadBalancerSpec {
+    /// Name of a shared load balancer. Services of one namespace with the same non-empty name share it.
+    pub shared_name: String,
+    /// Options that apply to the whole load balancer.
+    pub options: LoadBalancerOptions,
+    /// One listener for each port of the Service.
+    pub listeners: Vec<LoadBalancerListener>,
 }
 
 #[derive(Default)]
-struct Said {
-    wish: Wish,
-    every: Listener,
-    /// Names or numbers; none: all.
+struct AnnotationParser {
+    spec: LoadBalancerSpec,
+    listener_template: LoadBalancerListener,
+    /// Names or numbers of the ports on which TLS is terminated; all ports if empty.
     tls_ports: Vec<String>,
-    /// Written for the AWS Load Balancer Controller, whose balancers are internal unless a Service says which it wants.
-    is_of_controller: bool,
+    /// Whether the annotations are written for the AWS Load Balancer Controller, whose load balancers are internal
+    /// unless the Service sets a scheme.
+    targets_aws_controller: bool,
     has_scheme: bool,
 }
 
-type Reader = fn(&mut Said, &str) -> Result<(), String>;
+type AnnotationHandler = fn(&mut AnnotationParser, &str) -> Result<(), String>;
 
-/// Provider ("": each), name, meaning.
+/// The supported annotations: cloud provider ("" for all), annotation name, and the handler that applies its value.
 #[rustfmt::skip]
-const ALL: &[(&str, &str, Reader)] = &[
-    ("", "hactl.io/load-balancer-name", |said, text| set(&mut said.wish.shared, text.into())),
+const ANNOTATIONS: &[(&str, &str, AnnotationHandler)] = &[
+    ("", "hactl.io/load-balancer-name", |said, text| set(&mut said.spec.shared_name, text.into())),
     ("", "hactl.io/load-balancer-internal", |said, text| internal(said, flag(text)?)),
-    ("", "service.beta.kubernetes.io/load-balancer-source-ranges", |said, text| set(&mut said.every.sources, list(text))),
+    ("", "service.beta.kubernetes.io/load-balancer-source-ranges", |said, text| set(&mut said.listener_template.sources, list(text))),
     ("aws", "service.beta.kubernetes.io/aws-load-balancer-internal", |said, text| internal(said, flag(text)?)),
     ("aws", "service.beta.kubernetes.io/aws-load-balancer-scheme",
-        |said, text| internal(said, is_first(text, &["internal", "internet-facing"])?)),
+        |said, text| internal(said, is_first_choice(text, &["internal", "internet-facing"])?)),
     ("aws", "service.beta.kubernetes.io/aws-load-balancer-type",
         aws_type),
-    ("aws", "service.beta.kubernetes.io/aws-load-balancer-nlb-target-type", |_, text| is_first(text, &["instance"]).map(drop)),
-    ("aws", "service.beta.kubernetes.io/aws-load-balancer-backend-protocol", |_, text| is_first(text, &["tcp", "http"]).map(drop)),
+    ("aws", "service.beta.kubernetes.io/aws-load-balancer-nlb-target-type", |_, text| is_first_choice(text, &["instance"]).map(drop)),
+    ("aws", "service.beta.kubernetes.io/aws-load-balancer-backend-protocol", |_, text| is_first_choice(text, &["tcp", "http"]).map(drop)),
     ("aws", "service.beta.kubernetes.io/aws-load-balancer-ssl-cert",
-        |said, text| set(&mut said.every.certificate, printable(text)?)),
+        |said, text| set(&mut said.listener_template.certificate, printable(text)?)),
     ("aws", "service.beta.kubernetes.io/aws-load-balancer-ssl-ports", |said, text| tls_ports(said, text)),
     ("aws", "service.beta.kubernetes.io/aws-load-balancer-proxy-protocol",
-        |said, text| set(&mut said.every.proxy_protocol, is_first(text, &["*"])?)),
+        |said, text| set(&mut said.listener_template.proxy_protocol, is_first_choice(text, &["*"])?)),
     ("aws", "service.beta.kubernetes.io/aws-load-balancer-cross-zone-load-balancing-enabled",
-        |said, text| set(&mut said.wish.options.zonal, !flag(text)?)),
+        |said, text| set(&mut said.spec.options.zonal, !flag(text)?)),
     ("aws", "service.beta.kubernetes.io/aws-load-balancer-healthcheck-path", health_path),
     ("aws", "service.beta.kubernetes.io/aws-load-balancer-healthcheck-interval", health_seconds),
     ("azure", "service.beta.kubernetes.io/azure-load-balancer-internal", |said, text| internal(said, flag(text)?)),
-    ("azure", "service.beta.kubernetes.io/azure-load-balancer-ipv4", |said, text| set(&mut said.wish.options.address, text.into())),
+    ("azure", "service.beta.kubernetes.io/azure-load-balancer-ipv4", |said, text| set(&mut said.spec.options.address, text.into())),
     ("azure", "service.beta.kubernetes.io/azure-load-balancer-health-probe-request-path", health_path),
     ("azure", "service.beta.kubernetes.io/azure-load-balancer-health-probe-interval", health_seconds),
     ("azure", "service.beta.kubernetes.io/azure-load-balancer-tcp-idle-timeout",
-        |said, text| set(&mut said.every.idle_minutes, number(text, 4..=100)?)),
+        |said, text| set(&mut said.listener_template.idle_minutes, number(text, 4..=100)?)),
     ("azure", "service.beta.kubernetes.io/azure-dns-label-name",
-        |said, text| set(&mut said.wish.options.dns_label, printable(text)?)),
-    ("gcp", "networking.gke.io/load-balancer-type", |said, text| internal(said, is_first(text, &["Internal", "External"])?)),
-    ("gcp", "cloud.google.com/load-balancer-type", |said, text| internal(said, is_first(text, &["Internal", "External"])?)),
+        |said, text| set(&mut said.spec.options.dns_label, printable(text)?)),
+    ("gcp", "networking.gke.io/load-balancer-type", |said, text| internal(said, is_first_choice(text, &["Internal", "External"])?)),
+    ("gcp", "cloud.google.com/load-balancer-type", |said, text| internal(said, is_first_choice(text, &["Internal", "External"])?)),
     ("gcp", "networking.gke.io/internal-load-balancer-allow-global-access",
-        |said, text| set(&mut said.wish.options.global, flag(text)?)),
-    ("gcp", "cloud.google.com/l4-rbs", |_, text| is_first(text, &["enabled"]).map(drop)),
+        |said, text| set(&mut said.spec.options.global, flag(text)?)),
+    ("gcp", "cloud.google.com/l4-rbs", |_, text| is_first_choice(text, &["enabled"]).map(drop)),
 ];
 
 fn set<T>(field: &mut T, value: T) -> Result<(), String> {
@@ -90,48 +97,48 @@ fn set<T>(field: &mut T, value: T) -> Result<(), String> {
     Ok(())
 }
 
-/// Where two disagree, the careful one counts.
-fn internal(said: &mut Said, internal: bool) -> Result<(), String> {
-    said.wish.options.internal |= internal;
-    set(&mut said.has_scheme, true)
+/// Records whether the load balancer is internal. If two annotations disagree, internal wins as the safer choice.
+fn internal(parser: &mut AnnotationParser, internal: bool) -> Result<(), String> {
+    parser.spec.options.internal |= internal;
+    set(&mut parser.has_scheme, true)
 }
 
-fn aws_type(said: &mut Said, text: &str) -> Result<(), String> {
-    said.is_of_controller = text.eq_ignore_ascii_case("external");
-    set(&mut said.wish.options.application, is_first(text, &["alb", "nlb", "external"])?)
+fn aws_type(parser: &mut AnnotationParser, text: &str) -> Result<(), String> {
+    parser.targets_aws_controller = text.eq_ignore_ascii_case("external");
+    set(&mut parser.spec.options.application, is_first_choice(text, &["alb", "nlb", "external"])?)
 }
 
-fn health_path(said: &mut Said, text: &str) -> Result<(), String> {
+fn health_path(parser: &mut AnnotationParser, text: &str) -> Result<(), String> {
     if !text.starts_with('/') {
         return Err("must begin with /".into());
     }
-    set(&mut said.every.health_path, printable(text)?)
+    set(&mut parser.listener_template.health_path, printable(text)?)
 }
 
-fn tls_ports(said: &mut Said, text: &str) -> Result<(), String> {
-    said.tls_ports = list(text);
-    if said.tls_ports.len() > PORTS_MAX { Err(format!("must name at most {PORTS_MAX} ports")) } else { Ok(()) }
+fn tls_ports(parser: &mut AnnotationParser, text: &str) -> Result<(), String> {
+    parser.tls_ports = list(text);
+    if parser.tls_ports.len() > MAX_PORTS { Err(format!("must name at most {MAX_PORTS} ports")) } else { Ok(()) }
 }
 
 /// Checks text that is stored in the journal, once for each port, and sent to the provider.
 fn printable(text: &str) -> Result<String, String> {
-    if text.len() > VALUE_BYTES_MAX || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err(format!("must have at most {VALUE_BYTES_MAX} printable ASCII characters and no spaces"));
+    if text.len() > MAX_VALUE_BYTES || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err(format!("must have at most {MAX_VALUE_BYTES} printable ASCII characters and no spaces"));
     }
     Ok(text.to_owned())
 }
 
-fn health_seconds(said: &mut Said, text: &str) -> Result<(), String> {
-    set(&mut said.every.health_seconds, number(text, 5..=300)?)
+fn health_seconds(parser: &mut AnnotationParser, text: &str) -> Result<(), String> {
+    set(&mut parser.listener_template.health_seconds, number(text, 5..=300)?)
 }
 
-fn is_first(text: &str, words: &[&str]) -> Result<bool, String> {
+fn is_first_choice(text: &str, words: &[&str]) -> Result<bool, String> {
     let found = words.iter().position(|word| word.eq_ignore_ascii_case(text));
     found.map(|at| at == 0).ok_or_else(|| format!("must be {}", words.join(" or ")))
 }
 
 fn flag(text: &str) -> Result<bool, String> {
-    is_first(text, &["true", "false"])
+    is_first_choice(text, &["true", "false"])
 }
 
 fn number(text: &str, range: RangeInclusive<u32>) -> Result<u32, String> {
@@ -145,48 +152,48 @@ fn list(text: &str) -> Vec<String> {
     text.split_terminator(',').map(|one| one.trim().to_owned()).collect()
 }
 
-impl Said {
+impl AnnotationParser {
     fn read(&mut self, provider: &str, name: &str, text: &str) -> Result<(), String> {
-        let is_here = |of: &str| of.is_empty() || of == provider;
+        let is_here = |provider_name: &str| provider_name.is_empty() || provider_name == provider;
         let distance_to = |known: &str| match name.len().abs_diff(known.len()) {
-            0..=TYPO_MAX => strsim::levenshtein(name, known),
+            0..=MAX_TYPO_DISTANCE => strsim::levenshtein(name, known),
             too_far => too_far,
         };
-        let Some((distance, (of, nearest, read))) =
-            ALL.iter().map(|row| (distance_to(row.1), row)).min_by_key(|one| one.0)
+        let Some((distance, (provider_name, nearest, read))) =
+            ANNOTATIONS.iter().map(|entry| (distance_to(entry.1), entry)).min_by_key(|one| one.0)
         else {
             return Ok(());
         };
         match distance {
-            0 if is_here(of) => {
+            0 if is_here(provider_name) => {
                 read(self, text).map_err(|why| format!("{:?} {why}", &text[..text.floor_char_boundary(100)]))
             }
-            1..=TYPO_MAX if is_here(of) => Err(format!("is not known; did you mean {nearest}?")),
-            _ if PREFIXES.iter().any(|(of, prefix)| is_here(of) && name.starts_with(prefix)) => {
-                Err("is none that hactl honours; docs/cloud.md lists them".into())
+            1..=MAX_TYPO_DISTANCE if is_here(provider_name) => Err(format!("is not known; did you mean {nearest}?")),
+            _ if PREFIXES.iter().any(|(provider_name, prefix)| is_here(provider_name) && name.starts_with(prefix)) => {
+                Err("is not supported by hactl; docs/cloud.md lists them".into())
             }
             _ => Ok(()),
         }
     }
 
-    fn listener(&self, service: &Value, port: &Value) -> Listener {
+    fn listener(&self, service: &Value, port: &Value) -> LoadBalancerListener {
         let number = |value, path| u16::try_from(json::count(value, path)).unwrap_or(0);
-        let mut one = Listener {
+        let mut one = LoadBalancerListener {
             protocol: json::text(port, "protocol").into(),
             port: number(port, "port"),
             node_port: number(port, "nodePort"),
-            ..self.every.clone()
+            ..self.listener_template.clone()
         };
         (one.health_port, one.health_path) = match number(service, "spec.healthCheckNodePort") {
             0 if one.protocol == "TCP" && !one.health_path.is_empty() => (one.node_port, one.health_path),
-            // Its checks begin with the PROXY header too, and those of HTTP can only ask the pods.
+            // Health checks also send the PROXY header, so an HTTP check could only be answered by the pods.
             _ if one.proxy_protocol => (one.node_port, String::new()),
-            0 if self.wish.options.application => (one.node_port, "/".into()),
+            0 if self.spec.options.application => (one.node_port, "/".into()),
             0 => (HEALTH_PORT, String::new()),
             local => (local, "/healthz".into()),
         };
         if one.protocol != "TCP"
-            || !self.tls_ports.is_empty() && !self.tls_ports.iter().any(|said| names_port(said, port))
+            || !self.tls_ports.is_empty() && !self.tls_ports.iter().any(|parser| names_port(parser, port))
         {
             one.certificate.clear();
         }
@@ -194,41 +201,46 @@ impl Said {
     }
 }
 
-fn names_port(said: &str, port: &Value) -> bool {
-    said == "*" || said == json::text(port, "name") || said.parse().ok() == json::int(port, "port")
+fn names_port(parser: &str, port: &Value) -> bool {
+    parser == "*" || parser == json::text(port, "name") || parser.parse().ok() == json::int(port, "port")
 }
 
+/// Parses and validates the load balancer that a Service requests from `provider`.
+///
 /// # Errors
-/// Names the annotation or field.
-pub fn wish(provider: &str, service: &Value) -> Result<Wish, String> {
-    let (spec, mut said) = (&service["spec"], Said::default());
-    said.wish.options.address = json::text(spec, "loadBalancerIP").into();
-    said.every.service = format!("{}/{}", meta::namespace(service), meta::name(service));
-    (said.every.health_seconds, said.every.sticky) = (5, spec["sessionAffinity"] == "ClientIP");
+/// Returns a message that names the invalid annotation or field.
+pub fn parse_service(provider: &str, service: &Value) -> Result<LoadBalancerSpec, String> {
+    let (spec, mut parser) = (&service["spec"], AnnotationParser::default());
+    parser.spec.options.address = json::text(spec, "loadBalancerIP").into();
+    parser.listener_template.service = format!("{}/{}", meta::namespace(service), meta::name(service));
+    (parser.listener_template.health_seconds, parser.listener_template.sticky) =
+        (5, spec["sessionAffinity"] == "ClientIP");
     let (annotations, ports) = (meta::strings(service, &["metadata", "annotations"]), json::items(spec, "ports"));
-    if annotations.len() > ANNOTATIONS_MAX {
-        return Err(format!("metadata.annotations: a Service with a load balancer has at most {ANNOTATIONS_MAX}"));
+    if annotations.len() > MAX_ANNOTATIONS {
+        return Err(format!("metadata.annotations: a Service with a load balancer has at most {MAX_ANNOTATIONS}"));
     }
-    if ports.len() > PORTS_MAX {
-        return Err(format!("spec.ports: a load balancer has at most {PORTS_MAX} ports"));
+    if ports.len() > MAX_PORTS {
+        return Err(format!("spec.ports: a load balancer has at most {MAX_PORTS} ports"));
     }
     for (name, text) in annotations {
-        said.read(provider, &name, &text).map_err(|why| format!("annotation {name}: {why}"))?;
+        parser.read(provider, &name, &text).map_err(|why| format!("annotation {name}: {why}"))?;
     }
-    said.wish.options.internal |= said.is_of_controller && !said.has_scheme;
-    said.every.sources = sources(spec, &said.every.sources)?;
-    if said.every.sources.len() > SOURCES_MAX {
-        return Err(format!("spec.loadBalancerSourceRanges: a load balancer has at most {SOURCES_MAX} ranges"));
+    parser.spec.options.internal |= parser.targets_aws_controller && !parser.has_scheme;
+    parser.listener_template.sources = sources(spec, &parser.listener_template.sources)?;
+    if parser.listener_template.sources.len() > MAX_SOURCE_RANGES {
+        return Err(format!("spec.loadBalancerSourceRanges: a load balancer has at most {MAX_SOURCE_RANGES} ranges"));
     }
-    if let Some(none) = said.tls_ports.iter().find(|one| !ports.iter().any(|port| names_port(one, port))) {
+    if let Some(none) = parser.tls_ports.iter().find(|one| !ports.iter().any(|port| names_port(one, port))) {
         return Err(format!(
             "annotation service.beta.kubernetes.io/aws-load-balancer-ssl-ports: there is no port {none}"
         ));
     }
-    said.wish.listeners = ports.iter().map(|port| said.listener(service, port)).collect();
-    let Wish { options, listeners, .. } = &said.wish;
+    parser.spec.listeners = ports.iter().map(|port| parser.listener(service, port)).collect();
+    let LoadBalancerSpec { options, listeners, .. } = &parser.spec;
     let wrong = match () {
-        () if listeners.iter().any(|one| one.protocol == "SCTP") => "spec.ports: no cloud balances SCTP",
+        () if listeners.iter().any(|one| one.protocol == "SCTP") => {
+            "spec.ports: cloud load balancers do not support SCTP"
+        }
         () if listeners.iter().any(|one| one.health_port == 0 || one.node_port == 0 && provider == "aws") => {
             "spec.allocateLoadBalancerNodePorts: this load balancer needs node ports"
         }
@@ -236,12 +248,12 @@ pub fn wish(provider: &str, service: &Value) -> Result<Wish, String> {
             "spec.ports: an application load balancer carries neither UDP nor the PROXY protocol"
         }
         () if !options.address.is_empty() && provider == "aws" => {
-            "spec.loadBalancerIP: a load balancer of AWS has a name, and no one address"
+            "spec.loadBalancerIP: an AWS load balancer has a DNS name, not a fixed address"
         }
         () if !options.address.is_empty() && options.address.parse::<std::net::Ipv4Addr>().is_err() => {
-            "spec.loadBalancerIP: is no IPv4 address"
+            "spec.loadBalancerIP: is not an IPv4 address"
         }
-        () => return Ok(said.wish),
+        () => return Ok(parser.spec),
     };
     Err(wrong.into())
 }
@@ -252,8 +264,8 @@ fn sources(spec: &Value, annotated: &[String]) -> Result<Vec<String>, String> {
         all.extend(annotated.iter().map(String::as_str).chain(annotated.is_empty().then_some("0.0.0.0/0")));
     }
     let ranges = all.into_iter().map(|text| {
-        text.trim().parse().map_err(|_| format!("spec.loadBalancerSourceRanges: {text:?} is no IPv4 range"))
+        text.trim().parse().map_err(|_| format!("spec.loadBalancerSourceRanges: {text:?} is not an IPv4 range"))
     });
-    // Azure refuses those that overlap.
+    // Azure rejects overlapping ranges.
     Ok(Ipv4Net::aggregate(&ranges.collect::<Result<_, _>>()?).iter().map(Ipv4Net::to_string).collect())
 }

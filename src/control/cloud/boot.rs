@@ -1,83 +1,93 @@
-//! How a new machine comes into the cluster: its user data, and when the token in that holds.
+//! Bootstraps new cloud machines: builds their user data, and decides when the join token in it is valid.
 //!
 //! **Invariant:** a token admits only machines that the cloud lists, by their names, and each only until it has joined.
-//! With `instanceIdentity` it admits none by itself: the machine must also prove that it is that instance.
+//! With `instanceIdentity` the token alone is not enough: the machine must also prove that it is that instance.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use state::{Key, State};
 
-use super::model::{Pool, Resource};
-use super::spec::{Install, Spec};
-use super::{Seen, Settings, journal};
-use crate::{emit, json, record};
+use super::model::{CloudResource, InstancePool};
+use super::spec::{CloudClusterSpec, MachineInstallSpec};
+use super::{CloudSettings, ObservedCloudState, journal};
+use crate::object::{emit, json, record};
 
-/// Stands for the secret in the journal, which holds none.
-pub const TOKEN: &str = "@token@";
+/// Placeholder for the join token in user data, because the journal must not store secrets.
+pub const TOKEN_PLACEHOLDER: &str = "@token@";
 
 fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
-/// Installs hactl and runs `hactl cloud boot` with these flags.
-pub fn user_data(cloud: &Settings, spec: &Spec, flags: &[(&str, &str)]) -> String {
+/// Returns the user data script that installs hactl and runs `hactl cloud boot` with these flags.
+pub fn user_data(cloud: &CloudSettings, spec: &CloudClusterSpec, flags: &[(&str, &str)]) -> String {
     let install = &spec.install;
     let flags = flags.iter().copied().chain(spec.instance_identity.then_some(("instance-identity", "true")));
-    let flags = flags.map(|(name, value)| (name.to_owned(), value.to_owned())).chain(cloud.named());
+    let flags = flags.map(|(name, value)| (name.to_owned(), value.to_owned())).chain(cloud.to_pairs());
     let flags = Vec::from_iter(flags.map(|(name, value)| quoted(&format!("--{name}={value}")))).join(" ");
     let [url, sha256, key] = [&install.url, &install.sha256, &install.ssh_key].map(|text| quoted(text));
     format!(
-        "#!/bin/sh\nurl={url} sha256={sha256} ssh_key={key} token='{TOKEN}'\nset -- {flags}\n{}",
+        "#!/bin/sh\nurl={url} sha256={sha256} ssh_key={key} token='{TOKEN_PLACEHOLDER}'\nset -- {flags}\n{}",
         include_str!("../../../deploy/user-data")
     )
 }
 
-/// Where a new machine finds the masters.
-pub(super) fn masters(seen: &Seen) -> String {
-    Vec::from_iter(seen.members.iter().filter(|member| member.voter).map(|member| member.address.as_str())).join(",")
+/// Returns the comma-separated API addresses of the voting masters, which a new machine joins through.
+pub(super) fn master_addresses(observed: &ObservedCloudState) -> String {
+    Vec::from_iter(observed.members.iter().filter(|member| member.voter).map(|member| member.address.as_str()))
+        .join(",")
 }
 
-/// Whether this user data fetches the program where it is now, and knows one of the present masters.
-pub(super) fn leads_in(user_data: &str, install: &Install, seen: &Seen) -> bool {
-    user_data.contains(&quoted(&install.url)) && seen.members.iter().any(|member| user_data.contains(&member.address))
+/// Returns whether user data is still usable: it has the current download URL and the address of a current master.
+pub(super) fn is_usable(user_data: &str, install: &MachineInstallSpec, observed: &ObservedCloudState) -> bool {
+    user_data.contains(&quoted(&install.url))
+        && observed.members.iter().any(|member| user_data.contains(&member.address))
 }
 
-/// Whom one token admits now.
+/// The machines that one cloud join token currently admits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Awaited {
+pub struct AdmittedMachines {
+    /// Whether the machines join as masters rather than as nodes.
     pub master: bool,
-    /// The machines must prove their identity.
+    /// Whether the machines must prove their instance identity.
     pub instance_identity: bool,
+    /// Names of the instances that may join.
     pub names: BTreeSet<String>,
 }
 
-/// By the pool or machine whose token it is.
-pub fn awaited(root: &State, seen: &Seen) -> BTreeMap<String, Awaited> {
-    let mut all = BTreeMap::<_, Awaited>::new();
-    let requires_identity = Spec::of(root).is_some_and(|spec| spec.instance_identity);
-    for (name, (instance, since_ms)) in &seen.instances {
+/// Returns the machines that may join now, keyed by the name of the pool or master machine that the token belongs to.
+pub fn admitted_machines(state: &State, observed: &ObservedCloudState) -> BTreeMap<String, AdmittedMachines> {
+    let mut all = BTreeMap::<_, AdmittedMachines>::new();
+    let requires_identity = CloudClusterSpec::from_state(state).is_some_and(|spec| spec.instance_identity);
+    for (name, (instance, since_ms)) in &observed.instances {
         let master = instance.pool.is_empty();
-        let has_joined =
-            if master { seen.members.iter().any(|one| one.name == *name && one.voter) } else { has_spoken(root, name) };
+        let has_joined = if master {
+            observed.members.iter().any(|one| one.name == *name && one.voter)
+        } else {
+            has_reported_status(state, name)
+        };
         let owner = if master { name } else { &instance.pool };
-        let is_new = !has_joined && !instance.stopping && seen.listed_ms - since_ms < super::JOINS_WITHIN_MS;
-        let effect = is_new.then(|| journal::get(root, owner)).flatten().filter(journal::Effect::is_wanted);
-        let Some(Resource::Machine(machine) | Resource::Pool(Pool { machine, .. })) = effect.map(|one| one.resource)
+        let is_new = !has_joined && !instance.stopping && observed.listed_ms - since_ms < super::JOIN_TIMEOUT_MS;
+        let effect = is_new.then(|| journal::get(state, owner)).flatten().filter(journal::CloudJournalEntry::is_wanted);
+        let Some(CloudResource::Machine(machine) | CloudResource::Pool(InstancePool { machine, .. })) =
+            effect.map(|one| one.resource)
         else {
             continue;
         };
-        // This retires the tokens that were sufficient by themselves.
+        // Once instance identity is required, tokens that were sufficient on their own stop working.
         if machine.instance_identity || !requires_identity {
-            let none = Awaited { master, instance_identity: machine.instance_identity, names: BTreeSet::new() };
+            let none =
+                AdmittedMachines { master, instance_identity: machine.instance_identity, names: BTreeSet::new() };
             all.entry(owner.clone()).or_insert(none).names.insert(name.clone());
         }
     }
     all
 }
 
-/// Until then the answer to its join may have been lost.
-pub(super) fn has_spoken(root: &State, node: &str) -> bool {
-    root.get(&Key::node(node)).is_some_and(|node| {
+/// Returns whether a node has reported its status at least once. Until then it may need to join again, because the
+/// response to its join may have been lost.
+pub(super) fn has_reported_status(state: &State, node: &str) -> bool {
+    state.get(&Key::node(node)).is_some_and(|node| {
         emit::is_ready(node)
             || json::condition(&record::parse(node), "Ready")
                 .is_some_and(|ready| ready["reason"] != "NodeStatusNeverUpdated")

@@ -1,11 +1,13 @@
-//! The cloud's disks for claims: made in the zone of the first pod, attached where the pod is, grown, and deleted by policy.
+//! Provisions cloud disks for PersistentVolumeClaims: creates each in the zone of its first pod, attaches it to the
+//! pod's machine, expands it, and deletes it according to the reclaim policy.
 //!
 //! ```text
-//! claim ─▶ disk ─▶ volume ─▶ attached, and the volume says where ─▶ the kubelet mounts it … no pod there ─▶ detached
+//! PVC ─▶ disk ─▶ PV ─▶ attached, and the PV names the device ─▶ the kubelet mounts it … no pod left ─▶ detached
 //! ```
 //!
-//! **Invariant:** a disk is taken from a machine only when its node has said that it is not mounted, or the cloud or the
-//! operator (with the out-of-service taint) that the machine has stopped. A volume names a device only while the disk is there.
+//! **Invariant:** a disk is detached from a machine only when its node reports that it is not mounted, or when the
+//! cloud or the operator (with the out-of-service taint) confirms that the machine has stopped. A volume names a device
+//! only while the disk is attached.
 
 use std::collections::BTreeMap;
 
@@ -14,52 +16,54 @@ use objects::{meta, quantity};
 use serde_json::{Value, json};
 use state::{Command, Key, Record, State};
 
-use super::journal::{self, Effect, Phase};
-use super::model::{Cause, Disk, Problem, Resource};
+use super::journal::{self, CloudJournalEntry, CloudResourcePhase};
+use super::model::{CloudDisk, CloudError, CloudErrorKind, CloudResource};
 use super::spec::NamespaceLimits;
-use super::{Seen, has_finalizer, nodes, warn};
-use crate::controllers::node::is_out_of_service;
-use crate::controllers::provision;
-use crate::storage::{self, CLAIMS, SELECTED_NODE, Sharing, VOLUMES};
-use crate::{Context, emit, json, placement, record};
+use super::{ObservedCloudState, has_finalizer, nodes, warn};
+use crate::ReconcileContext;
+use crate::controllers::node::node_lifecycle::is_out_of_service;
+use crate::controllers::storage::provision;
+use crate::node::placement;
+use crate::object::{emit, json, record};
+use crate::storage::{self, CLAIMS, ClaimSharing, SELECTED_NODE, VOLUMES};
 
 const FINALIZER: &str = "hactl.io/disk-cleanup";
 
 /// The number and total size of one namespace's disks.
 #[derive(Clone, Copy, Default)]
-struct DiskUsage {
+struct NamespaceDiskUsage {
     disks: u64,
     gib: u64,
 }
 
-/// Keeps the disks of each namespace within [`NamespaceLimits`].
+/// Keeps the cloud disks of each namespace within its [`NamespaceLimits`].
 struct DiskBudget {
     limits: NamespaceLimits,
-    usage: BTreeMap<String, DiskUsage>,
+    usage: BTreeMap<String, NamespaceDiskUsage>,
 }
 
 impl DiskBudget {
-    fn new(root: &State, known: &BTreeMap<String, Effect>) -> Self {
-        let mut usage = BTreeMap::<_, DiskUsage>::new();
-        for effect in known.values().filter(|effect| effect.phase != Phase::Removed) {
+    fn new(state: &State, known: &BTreeMap<String, CloudJournalEntry>) -> Self {
+        let mut usage = BTreeMap::<_, NamespaceDiskUsage>::new();
+        for effect in known.values().filter(|effect| effect.phase != CloudResourcePhase::Removed) {
             // A retained disk outlives its claim, and still counts.
             let from_volume = || {
-                let volume = record::parse(root.get(&storage::volume_key(&provision::name(&effect.owner)))?);
+                let volume = record::parse(state.get(&storage::volume_key(&provision::volume_name(&effect.owner)))?);
                 Some(json::text(&volume, "spec.claimRef.namespace").to_owned())
             };
-            let namespace = root.by_uid(&effect.owner).map(|claim| claim.namespace.to_string()).or_else(from_volume);
-            if let (Resource::Disk(disk), Some(namespace)) = (&effect.resource, namespace) {
+            let namespace = state.by_uid(&effect.owner).map(|claim| claim.namespace.to_string()).or_else(from_volume);
+            if let (CloudResource::Disk(disk), Some(namespace)) = (&effect.resource, namespace) {
                 let used = usage.entry(namespace).or_default();
-                *used = DiskUsage { disks: used.disks + 1, gib: used.gib + u64::from(disk.gib) };
+                *used = NamespaceDiskUsage { disks: used.disks + 1, gib: used.gib + u64::from(disk.gib) };
             }
         }
-        Self { limits: NamespaceLimits::of(root), usage }
+        Self { limits: NamespaceLimits::from_state(state), usage }
     }
 
     /// Adds `more` to the usage of the claim's namespace, unless that would exceed a limit.
-    fn reserve(&mut self, claim: &Value, more: DiskUsage) -> Result<(), Problem> {
+    fn reserve(&mut self, claim: &Value, more: NamespaceDiskUsage) -> Result<(), CloudError> {
         let used = self.usage.entry(meta::namespace(claim).to_owned()).or_default();
-        let total = DiskUsage { disks: used.disks + more.disks, gib: used.gib + more.gib };
+        let total = NamespaceDiskUsage { disks: used.disks + more.disks, gib: used.gib + more.gib };
         if more.disks > 0 && total.disks > self.limits.disks {
             return Err(NamespaceLimits::exceeded("disks", self.limits.disks));
         }
@@ -71,48 +75,56 @@ impl DiskBudget {
     }
 }
 
-pub(super) fn plan(root: &State, seen: &Seen, cx: &mut Context) -> Vec<Command> {
-    let (known, mut commands) = (journal::all(root, "disk"), Vec::new());
-    let mut budget = DiskBudget::new(root, &known);
-    for (key, present) in root.list("", CLAIMS, None).filter(|(_, claim)| emit::field(claim, "phase") == "Pending") {
-        let (name, claim) =
-            (format!("{}-{}", seen.cloud.cluster, provision::name(&present.header.uid)), record::parse(present));
-        let Some(class) = storage::maker(root, &claim).ok().filter(|class| class["provisioner"] == CLOUD_DRIVER) else {
-            continue;
-        };
-        if present.header.deletion_ms == 0
-            && !storage::offers(root, key, &claim).iter().any(storage::Offer::is_reserved)
-        {
-            let made = provide(root, seen, (&name, known.get(&name)), (key, &claim), &class, &mut budget, cx);
-            commands.extend(made.unwrap_or_else(|problem| warn(root, &claim, &problem, cx)));
-        }
-    }
-    let users = if known.is_empty() { BTreeMap::new() } else { users(root) };
-    for (name, effect) in &known {
-        let (Resource::Disk(disk), key) = (&effect.resource, storage::volume_key(&provision::name(&effect.owner)))
+pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<Command> {
+    let (known, mut commands) = (journal::all(state, "disk"), Vec::new());
+    let mut budget = DiskBudget::new(state, &known);
+    for (key, current) in state.list("", CLAIMS, None).filter(|(_, claim)| emit::field(claim, "phase") == "Pending") {
+        let (name, claim) = (
+            format!("{}-{}", observed.cloud.cluster, provision::volume_name(&current.header.uid)),
+            record::parse(current),
+        );
+        let Some(class) =
+            storage::provisioning_class(state, &claim).ok().filter(|class| class["provisioner"] == CLOUD_DRIVER)
         else {
             continue;
         };
-        let is_awaited = root
+        if current.header.deletion_ms == 0
+            && !storage::candidate_volumes(state, key, &claim).iter().any(storage::CandidateVolume::is_reserved)
+        {
+            let created =
+                provision_claim(state, observed, (&name, known.get(&name)), (key, &claim), &class, &mut budget, cx);
+            commands.extend(created.unwrap_or_else(|problem| warn(state, &claim, &problem, cx)));
+        }
+    }
+    let users = if known.is_empty() { BTreeMap::new() } else { claim_nodes(state) };
+    for (name, effect) in &known {
+        let (CloudResource::Disk(disk), key) =
+            (&effect.resource, storage::volume_key(&provision::volume_name(&effect.owner)))
+        else {
+            continue;
+        };
+        let is_awaited = state
             .by_uid(&effect.owner)
-            .and_then(|key| root.get(key))
+            .and_then(|key| state.get(key))
             .is_some_and(|claim| emit::field(claim, "phase") == "Pending");
-        commands.extend(match root.get(&key) {
-            Some(present) => {
-                Volume { root, seen, name, effect, disk, key: &key, present }.plan(&users, &mut budget, cx)
-            }
+        commands.extend(match state.get(&key) {
+            Some(current) => CloudDiskVolume { state, observed, name, effect, disk, key: &key, current }.reconcile(
+                &users,
+                &mut budget,
+                cx,
+            ),
             None if !effect.is_wanted() || is_awaited => None,
-            None if disk.id.is_empty() => journal::unwant(root, name, cx),
-            // No data goes for something that is absent.
-            None => journal::forget(root, name),
+            None if disk.id.is_empty() => journal::mark_for_deletion(state, name, cx),
+            // A missing PersistentVolume object must not delete data, so the disk stays in the cloud.
+            None => journal::forget(state, name),
         });
     }
     commands
 }
 
-/// The node that has each claim.
-fn users(root: &State) -> BTreeMap<Key, &str> {
-    let placed = root.list("", "pods", None).filter(|(_, pod)| !pod.header.node.is_empty() && !emit::is_finished(pod));
+/// Returns the node that uses each PersistentVolumeClaim.
+fn claim_nodes(state: &State) -> BTreeMap<Key, &str> {
+    let placed = state.list("", "pods", None).filter(|(_, pod)| !pod.header.node.is_empty() && !emit::is_finished(pod));
     placed
         .flat_map(|(key, pod)| storage::claims_of(&key.namespace, pod).map(|claim| (claim, pod.header.node.as_str())))
         .collect()
@@ -126,131 +138,160 @@ fn gib(claim: &Value) -> u32 {
         .unwrap_or(u32::MAX)
 }
 
-/// First the disk, then its volume.
-fn provide(
-    root: &State,
-    seen: &Seen,
-    (name, effect): (&str, Option<&Effect>),
+/// Takes the next provisioning step for a pending claim: first the disk, then its PersistentVolume.
+fn provision_claim(
+    state: &State,
+    observed: &ObservedCloudState,
+    (name, effect): (&str, Option<&CloudJournalEntry>),
     (key, claim): (&Key, &Value),
     class: &Value,
     budget: &mut DiskBudget,
-    cx: &mut Context,
-) -> Result<Option<Command>, Problem> {
+    cx: &mut ReconcileContext,
+) -> Result<Option<Command>, CloudError> {
     let Some(mut effect) = effect.cloned() else {
-        let disk = design(root, seen, claim, class).map_err(|why| Cause::Invalid.because(why))?;
+        let disk =
+            disk_for_claim(state, observed, claim, class).map_err(|why| CloudErrorKind::Invalid.with_message(why))?;
         if let Some(disk) = &disk {
-            budget.reserve(claim, DiskUsage { disks: 1, gib: disk.gib.into() })?;
+            budget.reserve(claim, NamespaceDiskUsage { disks: 1, gib: disk.gib.into() })?;
         }
         return Ok(disk.and_then(|disk| {
             journal::put(
-                root,
+                state,
                 name,
-                &Effect { owner: meta::uid(claim).into(), ..Effect::new(Resource::Disk(disk), cx) },
+                &CloudJournalEntry {
+                    owner: meta::uid(claim).into(),
+                    ..CloudJournalEntry::new(CloudResource::Disk(disk), cx)
+                },
             )
         }));
     };
-    effect.trouble().cloned().map_or(Ok(()), Err)?;
-    let (Resource::Disk(disk), Phase::Done) = (&mut effect.resource, effect.phase) else { return Ok(None) };
-    disk.id.clone_from(&effect.made.id);
-    let mut volume = provision::volume(claim, class);
+    effect.failure().cloned().map_or(Ok(()), Err)?;
+    let (CloudResource::Disk(disk), CloudResourcePhase::Done) = (&mut effect.resource, effect.phase) else {
+        return Ok(None);
+    };
+    disk.id.clone_from(&effect.outputs.id);
+    let mut volume = provision::new_volume(claim, class);
     let zone = json!({"key": placement::ZONE, "operator": "In", "values": [disk.zone]});
     json::set(&mut volume, "metadata.finalizers", json!([FINALIZER]));
     json::set(&mut volume, "spec.capacity.storage", format!("{}Gi", disk.gib).into());
     json::set(&mut volume, "spec.csi.volumeHandle", disk.id.as_str().into());
     json::set(&mut volume, "spec.nodeAffinity.required.nodeSelectorTerms", json!([{"matchExpressions": [zone]}]));
-    let mut made = emit::create(root, "", VOLUMES, volume, cx).map_err(|why| Cause::Invalid.because(why))?;
-    made.expects.push(state::Expect::uid(key.clone(), meta::uid(claim)));
-    Ok(Some(emit::told(made, journal::put(root, name, &effect))))
+    let mut created =
+        emit::create(state, "", VOLUMES, volume, cx).map_err(|why| CloudErrorKind::Invalid.with_message(why))?;
+    created.preconditions.push(state::Precondition::uid(key.clone(), meta::uid(claim)));
+    Ok(Some(emit::combine(created, journal::put(state, name, &effect))))
 }
 
-/// `None` while its zone is not known.
-fn design(root: &State, seen: &Seen, claim: &Value, class: &Value) -> Result<Option<Disk>, String> {
+/// Builds the disk for a claim, or returns `None` while its zone is not known.
+fn disk_for_claim(
+    state: &State,
+    observed: &ObservedCloudState,
+    claim: &Value,
+    class: &Value,
+) -> Result<Option<CloudDisk>, String> {
     let mut parameters = meta::strings(class, &["parameters"]);
     let disk_type = parameters.remove("type").unwrap_or_default();
     if let Some(other) = parameters.keys().next() {
         return Err(format!("parameters.{other} of StorageClass {}: the only one is type", meta::name(class)));
     }
-    if Sharing::of(claim) == Sharing::Any {
+    if ClaimSharing::from_claim(claim) == ClaimSharing::Any {
         return Err("spec.accessModes: a disk is ReadWriteOnce or ReadWriteOncePod".into());
     }
     let instance = match meta::annotation(claim, SELECTED_NODE) {
-        "" if storage::waits_for_consumer(root, claim) => None,
+        "" if storage::waits_for_consumer(state, claim) => None,
         "" => {
-            let open = root.list("", "nodes", None).filter(|(_, node)| storage::makes_on(class, &node.header.labels));
-            open.filter_map(|(key, _)| seen.instance(&key.name))
+            let open =
+                state.list("", "nodes", None).filter(|(_, node)| storage::can_provision_on(class, &node.header.labels));
+            open.filter_map(|(key, _)| observed.instance(&key.name))
                 .max_by_key(|one| super::digest(&format!("{}{}", one.name, meta::uid(claim))))
         }
-        node => seen.instance(node),
+        node => observed.instance(node),
     };
-    Ok(instance.map(|instance| Disk { zone: instance.zone.clone(), gib: gib(claim), disk_type, ..Disk::default() }))
+    Ok(instance.map(|instance| CloudDisk {
+        zone: instance.zone.clone(),
+        gib: gib(claim),
+        disk_type,
+        ..CloudDisk::default()
+    }))
 }
 
-/// With its disk.
-struct Volume<'a> {
-    root: &'a State,
-    seen: &'a Seen,
+/// A PersistentVolume together with its cloud disk and that disk's journal entry.
+struct CloudDiskVolume<'a> {
+    state: &'a State,
+    observed: &'a ObservedCloudState,
     name: &'a str,
-    effect: &'a Effect,
-    disk: &'a Disk,
+    effect: &'a CloudJournalEntry,
+    disk: &'a CloudDisk,
     key: &'a Key,
-    present: &'a Record,
+    current: &'a Record,
 }
 
-impl Volume<'_> {
-    fn plan(&self, users: &BTreeMap<Key, &str>, budget: &mut DiskBudget, cx: &mut Context) -> Option<Command> {
-        let Self { root, name, effect, key, present, .. } = *self;
-        let mut volume = record::parse(present);
+impl CloudDiskVolume<'_> {
+    fn reconcile(
+        &self,
+        users: &BTreeMap<Key, &str>,
+        budget: &mut DiskBudget,
+        cx: &mut ReconcileContext,
+    ) -> Option<Command> {
+        let Self { state, name, effect, key, current, .. } = *self;
+        let mut volume = record::parse(current);
         let bound_to = json::text(&volume, "spec.claimRef.uid");
-        let claim = root.by_uid(bound_to).and_then(|key| root.get(key)).map(|claim| record::parse(claim));
+        let claim = state.by_uid(bound_to).and_then(|key| state.get(key)).map(|claim| record::parse(claim));
         let deletes =
             claim.is_none() && !bound_to.is_empty() && volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete";
-        if let Some(told) =
-            effect.trouble().and_then(|problem| warn(root, claim.as_ref().unwrap_or(&volume), problem, cx))
+        if let Some(warning) =
+            effect.failure().and_then(|problem| warn(state, claim.as_ref().unwrap_or(&volume), problem, cx))
         {
-            return Some(told);
+            return Some(warning);
         }
-        let node = root.by_uid(bound_to).and_then(|claim| users.get(claim).copied()).unwrap_or_default();
+        let node = state.by_uid(bound_to).and_then(|claim| users.get(claim).copied()).unwrap_or_default();
         if let Some(holder) = self.mounted_on().filter(|holder| *holder != node) {
-            let waits = Cause::Pending.because(format!("the disk comes when node {holder} has unmounted it"));
-            return warn(root, claim.as_ref().filter(|_| !node.is_empty())?, &waits, cx);
+            let waiting =
+                CloudErrorKind::Pending.with_message(format!("waiting for node {holder} to unmount the disk"));
+            return warn(state, claim.as_ref().filter(|_| !node.is_empty())?, &waiting, cx);
         }
         let mut disk = match self.moved_to(node) {
             Ok(disk) => disk,
-            Err(problem) => return warn(root, claim.as_ref().unwrap_or(&volume), &problem, cx),
+            Err(problem) => return warn(state, claim.as_ref().unwrap_or(&volume), &problem, cx),
         };
-        let has = quantity::value(json::text(&volume, "spec.capacity.storage")) >> 30;
-        // It grows where it is: a growth that the cloud refuses keeps no pod from it.
+        let capacity_gib = quantity::value(json::text(&volume, "spec.capacity.storage")) >> 30;
+        // Expand only when the disk is not moving, so that a rejected expansion never keeps it from a pod.
         let is_in_place = disk.instance == self.disk.instance
             && (disk.instance.is_empty() || !meta::annotation(&volume, ATTACHED).is_empty());
-        disk.gib = claim.as_ref().filter(|_| is_in_place).map_or(0, gib).max(has.try_into().unwrap_or(disk.gib));
-        let growth = DiskUsage { disks: 0, gib: disk.gib.saturating_sub(self.disk.gib).into() };
+        disk.gib =
+            claim.as_ref().filter(|_| is_in_place).map_or(0, gib).max(capacity_gib.try_into().unwrap_or(disk.gib));
+        let growth = NamespaceDiskUsage { disks: 0, gib: disk.gib.saturating_sub(self.disk.gib).into() };
         if let Some(claim) = &claim
             && let Err(problem) = budget.reserve(claim, growth)
         {
             disk.gib = self.disk.gib;
-            if let Some(warning) = warn(root, claim, &problem, cx) {
+            if let Some(warning) = warn(state, claim, &problem, cx) {
                 return Some(warning);
             }
         }
         match effect.phase {
-            Phase::Unwanted => return None,
-            Phase::Removed => return Some(emit::remove(key, present)),
+            CloudResourcePhase::Unwanted => return None,
+            CloudResourcePhase::Removed => return Some(emit::remove(key, current)),
             _ if disk != *self.disk => {
                 if disk.instance != self.disk.instance {
                     json::remove_entry(&mut volume, "metadata.annotations", ATTACHED);
                 }
-                return Some(emit::told(
-                    journal::want(root, name, Resource::Disk(disk), cx)?,
-                    emit::update(key, present, &volume),
+                return Some(emit::combine(
+                    journal::ensure(state, name, CloudResource::Disk(disk), cx)?,
+                    emit::update(key, current, &volume),
                 ));
             }
-            _ if deletes => return journal::unwant(root, name, cx),
-            Phase::Wanted if effect.trouble().is_none_or(|problem| problem.cause != Cause::NotFound) => return None,
-            _ if claim.is_none() && present.header.deletion_ms != 0 && has_finalizer(present, FINALIZER) => {
-                return emit::drop_finalizer(key, present, FINALIZER);
+            _ if deletes => return journal::mark_for_deletion(state, name, cx),
+            CloudResourcePhase::Wanted
+                if effect.failure().is_none_or(|problem| problem.cause != CloudErrorKind::NotFound) =>
+            {
+                return None;
             }
-            Phase::Wanted => return None,
-            Phase::Done => {}
+            _ if claim.is_none() && current.header.deletion_ms != 0 && has_finalizer(current, FINALIZER) => {
+                return emit::remove_finalizer(key, current, FINALIZER);
+            }
+            CloudResourcePhase::Wanted => return None,
+            CloudResourcePhase::Done => {}
         }
         json::set(&mut volume, "spec.capacity.storage", quantity::canonical(&format!("{}Gi", disk.gib)).into());
         if !disk.instance.is_empty() {
@@ -258,47 +299,53 @@ impl Volume<'_> {
                 &mut volume,
                 "metadata.annotations",
                 ATTACHED,
-                format!("{node} {}", effect.made.devices.join(" ")).into(),
+                format!("{node} {}", effect.outputs.devices.join(" ")).into(),
             );
         }
-        emit::update(key, present, &volume)
+        emit::update(key, current, &volume)
     }
 
-    /// The Node of the machine that has it, and whether its word is current.
-    fn holder(&self) -> Option<(&Key, &Record, bool)> {
-        let mut nodes = self.root.list("", "nodes", None).take_while(|_| !self.disk.instance.is_empty());
+    /// Returns the Node that the disk is attached to, and whether that Node's status is up to date.
+    fn attached_node(&self) -> Option<(&Key, &Record, bool)> {
+        let mut nodes = self.state.list("", "nodes", None).take_while(|_| !self.disk.instance.is_empty());
         let (key, node) = nodes.find(|(_, node)| nodes::instance_id(node) == self.disk.instance)?;
-        Some((key, node, emit::field(node, "ready") != "unknown" && !self.seen.silent.contains_key(&key.name)))
+        Some((
+            key,
+            node,
+            emit::field(node, "ready") != "unknown" && !self.observed.unresponsive_nodes.contains_key(&key.name),
+        ))
     }
 
-    /// That its pods have ended or were deleted by force does not mean that all they wrote is on it.
+    /// Returns the node that reports the disk as mounted. Finished or force-deleted pods do not prove that all their
+    /// writes have reached the disk.
     fn mounted_on(&self) -> Option<&str> {
-        let (key, node, speaks) = self.holder()?;
-        (speaks && super::drain::mentions(node, &disk_in_use(&self.present.header.uid))).then_some(&key.name)
+        let (key, node, is_responsive) = self.attached_node()?;
+        (is_responsive && super::drain::body_contains(node, &disk_in_use(&self.current.header.uid)))
+            .then_some(&key.name)
     }
 
-    /// The disk, attached to this node's machine or to none.
+    /// Returns the desired disk: attached to the machine of `node`, or detached if `node` is empty.
     ///
     /// # Errors
-    /// Where it must stay.
-    fn moved_to(&self, node: &str) -> Result<Disk, Problem> {
-        let Self { root, seen, disk, .. } = *self;
-        let instance = root.get(&Key::node(node)).map_or("", |node| nodes::instance_id(node));
+    /// Fails if the disk must stay on an unresponsive machine that may still write to it.
+    fn moved_to(&self, node: &str) -> Result<CloudDisk, CloudError> {
+        let Self { state, observed, disk, .. } = *self;
+        let instance = state.get(&Key::node(node)).map_or("", |node| nodes::instance_id(node));
         if instance == disk.instance || disk.instance.is_empty() {
-            let force = disk.force && self.effect.phase != Phase::Done;
-            return Ok(Disk { instance: instance.into(), force, ..disk.clone() });
+            let force = disk.force && self.effect.phase != CloudResourcePhase::Done;
+            return Ok(CloudDisk { instance: instance.into(), force, ..disk.clone() });
         }
-        let listed = seen.instances.values().map(|(one, _)| one).find(|one| one.id == disk.instance);
-        let holder = self.holder();
-        let speaks = holder.is_some_and(|(.., speaks)| speaks);
-        let is_stopped = seen.is_current() && listed.map_or(holder.is_none(), |one| one.stopped);
-        let is_dead = !speaks && (is_stopped || holder.is_some_and(|(_, node, _)| is_out_of_service(node)));
-        if !speaks && !is_dead {
-            return Err(Cause::Pending.because(format!(
-                "the disk stays with {}, which is silent and may be writing to it; stop that machine",
+        let listed = observed.instances.values().map(|(one, _)| one).find(|one| one.id == disk.instance);
+        let holder = self.attached_node();
+        let is_responsive = holder.is_some_and(|(.., is_responsive)| is_responsive);
+        let is_stopped = observed.has_current_list() && listed.map_or(holder.is_none(), |one| one.stopped);
+        let is_dead = !is_responsive && (is_stopped || holder.is_some_and(|(_, node, _)| is_out_of_service(node)));
+        if !is_responsive && !is_dead {
+            return Err(CloudErrorKind::Pending.with_message(format!(
+                "the disk stays with {}, which is unresponsive and may be writing to it; stop that machine",
                 disk.instance
             )));
         }
-        Ok(Disk { instance: instance.into(), force: is_dead, ..disk.clone() })
+        Ok(CloudDisk { instance: instance.into(), force: is_dead, ..disk.clone() })
     }
 }

@@ -1,88 +1,107 @@
-//! Effects in the cloud, written down before they are tried: one record per resource, in a group that the API does not show.
+//! The journal of cloud operations. Each is recorded before it is attempted, with one record per cloud resource, in an
+//! API group that is not served.
 //!
 //! ```text
-//! Wanted ─ensured─▶ Done ─(changed, or found amiss)─▶ Wanted
-//! any ─▶ Unwanted ─removed─▶ Removed ─(a while later, removed once more)─▶ no record
+//! Wanted ─ensured─▶ Done ─(changed, or found broken)─▶ Wanted
+//! any ─▶ Unwanted ─removed─▶ Removed ─(removed once more, a while later)─▶ no record
 //! ```
 //!
-//! The second removal finds what a leader asked for just before it died, and the cloud did not show yet at the first.
+//! The second removal catches a resource that a leader requested just before it died, and that the cloud did not show
+//! yet at the first removal.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use state::{Command, Expect, Header, Key, Op, Put, Record, State};
+use state::{Command, CommandOp, Key, Precondition, PutOp, Record, RecordHeader, State};
 
-use super::model::{Cause, Made, Problem, Resource};
-use crate::{Context, emit, record};
+use super::model::{CloudError, CloudErrorKind, CloudResource, CloudResourceOutputs};
+use crate::ReconcileContext;
+use crate::object::{emit, record};
 
 const GROUP: &str = "hactl.io";
+/// Name of the internal resource under which the cloud journal's entries are stored.
 pub const EFFECTS: &str = "effects";
-/// Between the two removals.
+/// Time between the first and the second removal of a cloud resource, in milliseconds.
 pub const SETTLE_MS: i64 = 60_000;
 
+/// The lifecycle phase of a cloud resource in the journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Phase {
+pub enum CloudResourcePhase {
+    /// The cloud resource must be created or updated.
     Wanted,
+    /// The cloud resource matches its journal entry.
     Done,
+    /// The cloud resource must be deleted.
     Unwanted,
+    /// The cloud resource was deleted once, and is deleted again after `SETTLE_MS` before its entry is dropped.
     Removed,
 }
 
+/// The journal entry of one cloud resource: its desired state, its phase, and the result of the last attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Effect {
-    pub resource: Resource,
-    pub phase: Phase,
-    /// When it came into its phase.
+pub struct CloudJournalEntry {
+    /// The desired state of the cloud resource.
+    pub resource: CloudResource,
+    /// The lifecycle phase of the cloud resource.
+    pub phase: CloudResourcePhase,
+    /// Time at which the entry entered its current phase, in Unix milliseconds.
     pub phase_ms: i64,
-    pub made: Made,
-    /// Of the last try.
-    pub problem: Option<Problem>,
-    /// Of a pool: its group. Of a disk: the uid of its claim.
+    /// The values that the cloud assigned to the resource, such as its ID.
+    #[serde(rename = "made")]
+    pub outputs: CloudResourceOutputs,
+    /// The error of the last attempt to ensure or remove the resource, if it failed.
+    pub problem: Option<CloudError>,
+    /// For a pool, its node group; for a disk, the UID of its claim; for a master's machine, `member` once it has
+    /// joined.
     pub owner: String,
-    /// Of machines: `Spec::revision`.
+    /// For machines and pools, the hash of the spec fields that they were created from.
     pub revision: String,
-    /// Of a pool: since when it has fewer machines than it should.
-    pub short_ms: Option<i64>,
-    /// Of a pool that gave none: until when others are tried, and why.
-    pub avoided: Option<(i64, Problem)>,
+    /// For a pool, the time since which it has had fewer machines than desired, in Unix milliseconds.
+    #[serde(rename = "short_ms")]
+    pub shortage_since_ms: Option<i64>,
+    /// For a pool that failed to provide a machine, the end of its backoff in Unix milliseconds, and the error.
+    #[serde(rename = "avoided")]
+    pub backoff: Option<(i64, CloudError)>,
 }
 
-impl Effect {
-    pub fn new(resource: Resource, cx: &Context) -> Self {
-        let (made, problem, owner, revision, short_ms, avoided) = Default::default();
+impl CloudJournalEntry {
+    /// Creates a journal entry for a resource that is yet to be created.
+    pub fn new(resource: CloudResource, cx: &ReconcileContext) -> Self {
+        let (created, problem, owner, revision, short_ms, avoided) = Default::default();
         Self {
             resource,
-            phase: Phase::Wanted,
+            phase: CloudResourcePhase::Wanted,
             phase_ms: cx.now_ms(),
-            made,
+            outputs: created,
             problem,
             owner,
             revision,
-            short_ms,
-            avoided,
+            shortage_since_ms: short_ms,
+            backoff: avoided,
         }
     }
 
+    /// Returns whether the resource should exist in the cloud.
     pub fn is_wanted(&self) -> bool {
-        matches!(self.phase, Phase::Wanted | Phase::Done)
+        matches!(self.phase, CloudResourcePhase::Wanted | CloudResourcePhase::Done)
     }
 
-    pub(super) fn enter(&mut self, phase: Phase, cx: &Context) {
+    pub(super) fn enter(&mut self, phase: CloudResourcePhase, cx: &ReconcileContext) {
         if self.phase != phase {
             (self.phase, self.phase_ms) = (phase, cx.now_ms());
         }
     }
 
-    pub(super) fn want(&mut self, resource: Resource, cx: &Context) {
+    pub(super) fn set_desired(&mut self, resource: CloudResource, cx: &ReconcileContext) {
         if self.resource != resource || !self.is_wanted() {
             self.resource = resource;
-            self.enter(Phase::Wanted, cx);
+            self.enter(CloudResourcePhase::Wanted, cx);
         }
     }
 
-    /// Its problem, unless it is only under way.
-    pub(super) fn trouble(&self) -> Option<&Problem> {
-        self.problem.as_ref().filter(|problem| problem.cause != Cause::Pending)
+    /// Returns the error of the last attempt, unless it only means that the operation is still in progress.
+    pub(super) fn failure(&self) -> Option<&CloudError> {
+        self.problem.as_ref().filter(|problem| problem.cause != CloudErrorKind::Pending)
     }
 }
 
@@ -90,76 +109,84 @@ fn key(name: &str) -> Key {
     Key::new(GROUP, EFFECTS, "", name)
 }
 
-/// `None` for one of a newer version, which is left to that.
-fn read(record: &Record) -> Option<Effect> {
+/// Parses a journal entry. Returns `None` for an entry of a newer version, which is left for that version to handle.
+fn read(record: &Record) -> Option<CloudJournalEntry> {
     #[derive(Deserialize)]
-    struct Body {
-        spec: Effect,
+    struct JournalRecordBody {
+        spec: CloudJournalEntry,
     }
-    record::typed(record).map(|Body { spec }| spec)
+    record::typed(record).map(|JournalRecordBody { spec }| spec)
 }
 
-pub fn get(root: &State, name: &str) -> Option<Effect> {
-    read(root.get(&key(name))?)
+/// Returns the journal entry of the cloud resource with this name.
+pub fn get(state: &State, name: &str) -> Option<CloudJournalEntry> {
+    read(state.get(&key(name))?)
 }
 
-/// Those of one [`Resource::kind`]; of "", all.
-pub fn all(root: &State, kind: &str) -> BTreeMap<String, Effect> {
-    let found = root.list(GROUP, EFFECTS, None).filter(|(_, one)| kind.is_empty() || emit::field(one, "kind") == kind);
+/// Returns the journal entries of one resource kind by name, or all entries if `kind` is empty.
+pub fn all(state: &State, kind: &str) -> BTreeMap<String, CloudJournalEntry> {
+    let found = state.list(GROUP, EFFECTS, None).filter(|(_, one)| kind.is_empty() || emit::field(one, "kind") == kind);
     found.filter_map(|(key, one)| Some((key.name.clone(), read(one)?))).collect()
 }
 
-/// `None` when it stands so.
-pub(super) fn put(root: &State, name: &str, effect: &Effect) -> Option<Command> {
+/// Returns the command that stores a journal entry, or `None` if it is unchanged.
+pub(super) fn put(state: &State, name: &str, effect: &CloudJournalEntry) -> Option<Command> {
     let key = key(name);
     let head = format!(r#"{{"metadata":{{"name":{},"resourceVersion":"#, serde_json::Value::from(name));
     let body = format!(r#"{head}}},"spec":{}}}"#, serde_json::to_string(effect).ok()?);
-    let expect = match root.get(&key) {
-        Some(present) if present.body == body => return None,
-        Some(present) => Expect::revision(key.clone(), present.revision),
-        None => Expect::absent(key.clone()),
+    let expect = match state.get(&key) {
+        Some(current) if current.body == body => return None,
+        Some(current) => Precondition::revision(key.clone(), current.revision),
+        None => Precondition::absent(key.clone()),
     };
-    let mut header = Header { uid: key.to_string(), ..Header::default() };
+    let mut header = RecordHeader { uid: key.to_string(), ..RecordHeader::default() };
     header.fields.insert("kind", effect.resource.kind());
-    let put = Put { key, header, body: body.into(), split: head.len().try_into().ok()?, ..Put::default() };
-    Some(emit::command(vec![expect], Op::put(put)))
+    let put = PutOp { key, header, body: body.into(), split: head.len().try_into().ok()?, ..PutOp::default() };
+    Some(emit::command(vec![expect], CommandOp::put(put)))
 }
 
-pub fn want(root: &State, name: &str, resource: Resource, cx: &Context) -> Option<Command> {
-    let mut effect = get(root, name).unwrap_or_else(|| Effect::new(resource.clone(), cx));
-    effect.want(resource, cx);
-    put(root, name, &effect)
+/// Returns the command that records `resource` as the desired state of the cloud resource `name`, or `None` if it
+/// already is.
+pub fn ensure(state: &State, name: &str, resource: CloudResource, cx: &ReconcileContext) -> Option<Command> {
+    let mut effect = get(state, name).unwrap_or_else(|| CloudJournalEntry::new(resource.clone(), cx));
+    effect.set_desired(resource, cx);
+    put(state, name, &effect)
 }
 
-pub fn unwant(root: &State, name: &str, cx: &Context) -> Option<Command> {
-    let mut effect = get(root, name).filter(Effect::is_wanted)?;
-    effect.enter(Phase::Unwanted, cx);
-    put(root, name, &effect)
+/// Returns the command that marks a cloud resource for deletion, or `None` if it is unknown or already marked.
+pub fn mark_for_deletion(state: &State, name: &str, cx: &ReconcileContext) -> Option<Command> {
+    let mut effect = get(state, name).filter(CloudJournalEntry::is_wanted)?;
+    effect.enter(CloudResourcePhase::Unwanted, cx);
+    put(state, name, &effect)
 }
 
-/// Whatever is in the cloud stays there.
-pub(super) fn forget(root: &State, name: &str) -> Option<Command> {
-    Some(emit::command(vec![Expect::revision(key(name), root.get(&key(name))?.revision)], Op::delete(key(name))))
+/// Returns the command that drops a journal entry without deleting its resource in the cloud.
+pub(super) fn forget(state: &State, name: &str) -> Option<Command> {
+    Some(emit::command(
+        vec![Precondition::revision(key(name), state.get(&key(name))?.revision)],
+        CommandOp::delete(key(name)),
+    ))
 }
 
-/// Writes down what came of carrying `tried` out. What has been changed meanwhile is not done by that.
+/// Returns the command that records the outcome of carrying out the entry `tried`. If the entry has changed since, it
+/// is not marked as done.
 pub fn record(
-    root: &State,
+    state: &State,
     name: &str,
-    tried: &Effect,
-    outcome: &Result<Made, Problem>,
-    cx: &Context,
+    tried: &CloudJournalEntry,
+    outcome: &Result<CloudResourceOutputs, CloudError>,
+    cx: &ReconcileContext,
 ) -> Option<Command> {
-    let mut effect = get(root, name).filter(|now| now.is_wanted() == tried.is_wanted())?;
+    let mut effect = get(state, name).filter(|now| now.is_wanted() == tried.is_wanted())?;
     effect.problem = outcome.clone().err();
-    effect.made = outcome.clone().unwrap_or(effect.made);
+    effect.outputs = outcome.clone().unwrap_or(effect.outputs);
     match (outcome, tried.phase) {
         (Ok(_), _) if effect.resource != tried.resource => {}
-        (Ok(_), Phase::Wanted | Phase::Done) => effect.enter(Phase::Done, cx),
-        (Ok(_), Phase::Unwanted) => effect.enter(Phase::Removed, cx),
-        (Ok(_), Phase::Removed) => return forget(root, name),
-        (Err(_), Phase::Done) => effect.enter(Phase::Wanted, cx),
+        (Ok(_), CloudResourcePhase::Wanted | CloudResourcePhase::Done) => effect.enter(CloudResourcePhase::Done, cx),
+        (Ok(_), CloudResourcePhase::Unwanted) => effect.enter(CloudResourcePhase::Removed, cx),
+        (Ok(_), CloudResourcePhase::Removed) => return forget(state, name),
+        (Err(_), CloudResourcePhase::Done) => effect.enter(CloudResourcePhase::Wanted, cx),
         (Err(_), _) => {}
     }
-    put(root, name, &effect)
+    put(state, name, &effect)
 }

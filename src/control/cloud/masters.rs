@@ -1,60 +1,71 @@
-//! As many masters as the spec says, each in another zone, behind one address; new ones for the dead and for the outdated.
+//! Keeps the number of masters that the spec requests, spread over zones and behind one load balancer, and replaces
+//! dead and outdated ones.
 //!
-//! **Invariant:** one change at a time; a living master leaves only when all others answer and its successor votes. Masters that
-//! were joined by hand count, and are never touched.
+//! **Invariant:** only one membership change happens at a time. A healthy master is removed only when all others
+//! respond and its replacement is a voter. Masters that were joined manually are counted but never touched.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use state::{Command, State};
 
-use super::journal::{self, Effect, Phase};
-use super::model::{API_PORT, Balancer, Cause, Listener, Machine, Resource, Target};
-use super::spec::Spec;
-use super::{JOINS_WITHIN_MS, SILENCE_MAX, Seen, Settings, boot};
-use crate::Context;
+use super::journal::{self, CloudJournalEntry, CloudResourcePhase};
+use super::model::{
+    API_PORT, CloudErrorKind, CloudLoadBalancer, CloudMachineSpec, CloudResource, InstanceTarget, LoadBalancerListener,
+};
+use super::spec::CloudClusterSpec;
+use super::{CloudSettings, JOIN_TIMEOUT_MS, ObservedCloudState, UNRESPONSIVE_TIMEOUT, boot};
+use crate::ReconcileContext;
 
 const DISK_GIB: u32 = 30;
-/// By then the slowest load balancer uses a new target.
+/// Time after which even the slowest cloud load balancer sends traffic to a new target, in milliseconds.
 const HEALTHY_AFTER_MS: i64 = 3 * 60_000;
 
+/// A Raft member and its health, as the cloud controller on the leader observes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Member {
+pub struct ObservedMaster {
+    /// The Raft member ID.
     pub id: u64,
+    /// Name of the master, which for a cloud machine is its instance name.
     pub name: String,
-    /// Of its API.
+    /// The `host:port` of the master's API.
     pub address: String,
+    /// Whether the master is a Raft voter rather than a learner.
     pub voter: bool,
-    pub leads: bool,
-    /// For how long it has not answered.
-    pub silent: Option<Duration>,
+    /// Whether the master is the Raft leader.
+    pub is_leader: bool,
+    /// Time since the master last responded, if it is unresponsive.
+    pub unresponsive_for: Option<Duration>,
 }
 
-pub fn api_name(cloud: &Settings) -> String {
+/// Returns the name of the load balancer in front of the masters' API.
+pub fn api_name(cloud: &CloudSettings) -> String {
     format!("{}-api", cloud.cluster)
 }
 
-/// Of the one that `hactl cloud up` makes itself.
-pub fn first_name(cloud: &Settings) -> String {
+/// Returns the machine name of the first master, which `hactl cloud up` creates itself.
+pub fn first_name(cloud: &CloudSettings) -> String {
     format!("{}-master-first", cloud.cluster)
 }
 
-pub fn api(spec: &Spec, targets: Vec<Target>) -> Resource {
-    let listener = Listener {
+/// Returns the desired load balancer for the API, with the given masters as targets.
+pub fn api(spec: &CloudClusterSpec, targets: Vec<InstanceTarget>) -> CloudResource {
+    let listener = LoadBalancerListener {
         protocol: "TCP".into(),
         port: API_PORT,
         node_port: API_PORT,
         sources: spec.api_from.clone(),
         health_port: API_PORT,
         health_seconds: 5,
-        ..Listener::default()
+        ..LoadBalancerListener::default()
     };
-    Resource::Balancer(Balancer { listeners: vec![listener], targets, ..Balancer::default() })
+    CloudResource::Balancer(CloudLoadBalancer { listeners: vec![listener], targets, ..CloudLoadBalancer::default() })
 }
 
-pub fn machine(spec: &Spec, zone: &str, user_data: String) -> Resource {
+/// Returns the desired machine for a master in `zone`.
+pub fn machine(spec: &CloudClusterSpec, zone: &str, user_data: String) -> CloudResource {
     let (machine_type, image) = (spec.masters.machine_type.clone(), spec.masters.image.clone());
-    Resource::Machine(Machine {
+    CloudResource::Machine(CloudMachineSpec {
         zone: zone.into(),
         machine_type,
         image,
@@ -65,62 +76,74 @@ pub fn machine(spec: &Spec, zone: &str, user_data: String) -> Resource {
     })
 }
 
-fn zone(effect: &Effect) -> &str {
-    if let Resource::Machine(machine) = &effect.resource { &machine.zone } else { "" }
+fn zone(effect: &CloudJournalEntry) -> &str {
+    if let CloudResource::Machine(machine) = &effect.resource { &machine.zone } else { "" }
 }
 
-fn is_outdated(spec: &Spec, effect: &Effect) -> bool {
+fn is_outdated(spec: &CloudClusterSpec, effect: &CloudJournalEntry) -> bool {
     effect.revision != spec.revision(None) || !spec.zones.iter().any(|one| one == zone(effect))
 }
 
-pub(super) fn plan(root: &State, seen: &Seen, cx: &mut Context) -> Vec<Command> {
-    let Some(spec) = Spec::of(root).filter(|_| seen.is_current() && !seen.members.is_empty()) else {
+pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<Command> {
+    let Some(spec) =
+        CloudClusterSpec::from_state(state).filter(|_| observed.has_current_list() && !observed.members.is_empty())
+    else {
         return Vec::new();
     };
-    let known = journal::all(root, "machine");
-    let voters = seen.members.iter().filter(|member| member.voter).filter_map(|member| seen.instance(&member.name));
+    let known = journal::all(state, "machine");
+    let voters =
+        observed.members.iter().filter(|member| member.voter).filter_map(|member| observed.instance(&member.name));
     let targets = Vec::from_iter(voters.filter(|one| !one.stopping && !one.address.is_empty()).map(|one| one.target()));
-    let balanced = (!targets.is_empty()).then(|| journal::want(root, &api_name(&seen.cloud), api(&spec, targets), cx));
-    Vec::from_iter(balanced.flatten().into_iter().chain(step(root, seen, &spec, &known, cx)))
+    let balanced =
+        (!targets.is_empty()).then(|| journal::ensure(state, &api_name(&observed.cloud), api(&spec, targets), cx));
+    Vec::from_iter(balanced.flatten().into_iter().chain(next_machine_change(state, observed, &spec, &known, cx)))
 }
 
-fn step(root: &State, seen: &Seen, spec: &Spec, known: &BTreeMap<String, Effect>, cx: &mut Context) -> Option<Command> {
-    let member = |name: &str| seen.members.iter().find(|member| member.name == name);
-    let new = |zone, user_data, cx: &Context| Effect {
+fn next_machine_change(
+    state: &State,
+    observed: &ObservedCloudState,
+    spec: &CloudClusterSpec,
+    known: &BTreeMap<String, CloudJournalEntry>,
+    cx: &mut ReconcileContext,
+) -> Option<Command> {
+    let member = |name: &str| observed.members.iter().find(|member| member.name == name);
+    let new = |zone, user_data, cx: &ReconcileContext| CloudJournalEntry {
         revision: spec.revision(None),
-        ..Effect::new(machine(spec, zone, user_data), cx)
+        ..CloudJournalEntry::new(machine(spec, zone, user_data), cx)
     };
-    let first = first_name(&seen.cloud);
+    let first = first_name(&observed.cloud);
     if member(&first).is_some() && !known.contains_key(&first) {
-        let instance = seen.instance(&first)?;
-        let mut adopted = Effect { phase: Phase::Done, ..new(&instance.zone, String::new(), cx) };
-        adopted.made.id.clone_from(&instance.id);
-        return journal::put(root, &first, &adopted);
+        let instance = observed.instance(&first)?;
+        let mut adopted =
+            CloudJournalEntry { phase: CloudResourcePhase::Done, ..new(&instance.zone, String::new(), cx) };
+        adopted.outputs.id.clone_from(&instance.id);
+        return journal::put(state, &first, &adopted);
     }
     let wanted = known.iter().filter(|(_, effect)| effect.is_wanted());
     let (former, wanted): (Vec<_>, Vec<_>) =
         wanted.partition(|(name, effect)| effect.owner == JOINED && member(name).is_none());
-    // After a recovery their disks may hold what this one lacks.
-    let is_whole = seen.members.len() >= spec.masters.count && is_calm(seen);
-    if let Some((name, _)) = former.iter().find(|(name, _)| is_whole || seen.instance(name).is_none()) {
-        return journal::unwant(root, name, cx);
+    // After a recovery, the disks of former members may hold data that this master lacks, so keep them until the
+    // cluster is healthy.
+    let is_healthy = observed.members.len() >= spec.masters.count && all_members_healthy(observed);
+    if let Some((name, _)) = former.iter().find(|(name, _)| is_healthy || observed.instance(name).is_none()) {
+        return journal::mark_for_deletion(state, name, cx);
     }
     if let Some((name, effect)) = wanted.iter().find(|(name, _)| member(name).is_none_or(|member| !member.voter)) {
-        let is_late = cx.now_ms() - effect.phase_ms > JOINS_WITHIN_MS;
-        let is_refused = effect.trouble().is_some_and(|problem| problem.cause == Cause::QuotaExceeded)
+        let is_late = cx.now_ms() - effect.phase_ms > JOIN_TIMEOUT_MS;
+        let is_rejected = effect.failure().is_some_and(|problem| problem.cause == CloudErrorKind::QuotaExceeded)
             && cx.now_ms() - effect.phase_ms > 60_000;
-        return journal::unwant(root, name, cx)
-            .filter(|_| member(name).is_none() && (is_late || is_refused || is_outdated(spec, effect)));
+        return journal::mark_for_deletion(state, name, cx)
+            .filter(|_| member(name).is_none() && (is_late || is_rejected || is_outdated(spec, effect)));
     }
     if let Some((name, effect)) = wanted.iter().find(|(_, effect)| effect.owner != JOINED) {
-        return journal::put(root, name, &Effect { owner: JOINED.into(), ..(*effect).clone() });
+        return journal::put(state, name, &CloudJournalEntry { owner: JOINED.into(), ..(*effect).clone() });
     }
-    let is_renewed = wanted.iter().any(|(_, effect)| is_outdated(spec, effect));
-    if seen.members.len() >= spec.masters.count + usize::from(is_renewed) || !is_calm(seen) {
+    let has_outdated = wanted.iter().any(|(_, effect)| is_outdated(spec, effect));
+    if observed.members.len() >= spec.masters.count + usize::from(has_outdated) || !all_members_healthy(observed) {
         return None;
     }
-    // A zone that has just given none counts as fuller.
-    let weight = |(name, effect): (&String, &Effect)| match member(name) {
+    // A zone that recently failed to provide a machine counts as fuller.
+    let weight = |(name, effect): (&String, &CloudJournalEntry)| match member(name) {
         Some(_) => usize::from(!is_outdated(spec, effect)),
         None => 2 * usize::from(effect.owner != JOINED && !is_outdated(spec, effect)),
     };
@@ -128,36 +151,43 @@ fn step(root: &State, seen: &Seen, spec: &Spec, known: &BTreeMap<String, Effect>
         .zones
         .iter()
         .min_by_key(|one| known.iter().filter(|(_, effect)| zone(effect) == *one).map(weight).sum::<usize>())?;
-    let name = format!("{}-master-{}", seen.cloud.cluster, cx.suffix());
-    let user_data = boot::user_data(&seen.cloud, spec, &[("master", &name), ("join", &boot::masters(seen))]);
-    journal::put(root, &name, &new(emptiest, user_data, cx))
+    let name = format!("{}-master-{}", observed.cloud.cluster, cx.suffix());
+    let user_data =
+        boot::user_data(&observed.cloud, spec, &[("master", &name), ("join", &boot::master_addresses(observed))]);
+    journal::put(state, &name, &new(emptiest, user_data, cx))
 }
 
-/// `Effect::owner` of a machine that has been seen to vote: when it is no member any more, it is ended.
+/// Value of a journal entry's `owner` for a master's machine that has become a voter. Such a machine is terminated once
+/// it is no longer a member.
 const JOINED: &str = "member";
 
-fn is_calm(seen: &Seen) -> bool {
-    seen.members.iter().all(|member| member.voter && member.silent.is_none())
+fn all_members_healthy(observed: &ObservedCloudState) -> bool {
+    observed.members.iter().all(|member| member.voter && member.unresponsive_for.is_none())
 }
 
-/// The member to take out of the cluster now. The leader is the last, and hands over first.
-pub fn dismissed<'a>(root: &State, seen: &'a Seen) -> Option<&'a Member> {
-    let spec = Spec::of(root).filter(|_| seen.is_current())?;
+/// Returns the master to remove from the cluster now, if any: a dead one, or else a surplus one. The leader is chosen
+/// last, and transfers leadership first.
+pub fn member_to_remove<'a>(state: &State, observed: &'a ObservedCloudState) -> Option<&'a ObservedMaster> {
+    let spec = CloudClusterSpec::from_state(state).filter(|_| observed.has_current_list())?;
     let ours =
-        Vec::from_iter(seen.members.iter().filter_map(|member| Some((member, journal::get(root, &member.name)?))));
+        Vec::from_iter(observed.members.iter().filter_map(|member| Some((member, journal::get(state, &member.name)?))));
     let dead = ours.iter().find(|(member, effect)| {
-        member
-            .silent
-            .is_some_and(|silent| silent > SILENCE_MAX || seen.gone.contains(&effect.made.id) || !effect.is_wanted())
+        member.unresponsive_for.is_some_and(|silent| {
+            silent > UNRESPONSIVE_TIMEOUT || observed.gone.contains(&effect.outputs.id) || !effect.is_wanted()
+        })
     });
-    let company = |effect: &Effect| ours.iter().filter(|(_, other)| zone(other) == zone(effect)).count();
-    let surplus =
-        ours.iter().max_by_key(|(member, effect)| (is_outdated(&spec, effect), company(effect), !member.leads));
-    // Users must have a way to those that stay.
-    let is_balanced = journal::get(root, &api_name(&seen.cloud)).is_some_and(|api| {
-        let has_all = matches!(&api.resource, Resource::Balancer(all) if all.targets.len() >= ours.len().max(2));
-        has_all && api.phase == Phase::Done && seen.listed_ms - api.phase_ms >= HEALTHY_AFTER_MS
+    let masters_in_zone =
+        |effect: &CloudJournalEntry| ours.iter().filter(|(_, other)| zone(other) == zone(effect)).count();
+    let surplus = ours
+        .iter()
+        .max_by_key(|(member, effect)| (is_outdated(&spec, effect), masters_in_zone(effect), !member.is_leader));
+    // Clients must be able to reach the remaining masters through the load balancer.
+    let is_balanced = journal::get(state, &api_name(&observed.cloud)).is_some_and(|api| {
+        let has_all = matches!(&api.resource, CloudResource::Balancer(all) if all.targets.len() >= ours.len().max(2));
+        has_all && api.phase == CloudResourcePhase::Done && observed.listed_ms - api.phase_ms >= HEALTHY_AFTER_MS
     });
-    dead.or(surplus.filter(|_| seen.members.len() > spec.masters.count && is_calm(seen) && is_balanced))
-        .map(|(member, _)| *member)
+    dead.or(
+        surplus.filter(|_| observed.members.len() > spec.masters.count && all_members_healthy(observed) && is_balanced)
+    )
+    .map(|(member, _)| *member)
 }

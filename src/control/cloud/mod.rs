@@ -1,24 +1,27 @@
-//! What the cluster wants of its cloud, and what the cloud's word means for the cluster.
+//! The pure part of the cloud controller: decides which cloud resources the cluster needs, and what the cloud's state
+//! means for the cluster. The counterpart of Kubernetes' cloud-controller-manager and Cluster Autoscaler.
 //!
 //! ```text
-//! Nodes, Services, claims, pods, kube-system/hactl-cloud ─ ROWS ─▶ journal ─ crate `cloud` ─▶ the provider's calls
-//!          ▲                                                          │ outcomes                    │ instances
-//!          └────────────────────────── ROWS ◀─────────────────────────┴────────── Seen ◀────────────┘
+//! Nodes, Services, PVCs, pods, kube-system/hactl-cloud ─ reconcilers ─▶ journal ─ crate `cloud` ─▶ provider API
+//!          ▲                                                              │ outcomes                   │ instances
+//!          └────────────── reconcilers ◀──────────────────────────────────┴──── ObservedCloudState ◀───┘
 //! ```
 //!
-//! Not here: any provider's words. **Invariant:** nothing is made in the cloud that the journal does not name before, and a name
-//! leaves the journal only after its thing has left the cloud.
+//! Provider-specific code is in the `cloud` crate.
+//!
+//! **Invariant:** a cloud resource is created only after the journal names it, and its name leaves the journal only
+//! after the resource is gone from the cloud.
 
 mod annotations;
 pub mod boot;
 mod disks;
 mod drain;
-mod groups;
 pub mod journal;
+mod load_balancers;
 pub mod masters;
 pub mod model;
+mod node_groups;
 mod nodes;
-mod services;
 pub mod spec;
 mod status;
 #[cfg(test)]
@@ -30,41 +33,43 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use state::{Command, Event, Key, Record, State};
+use state::{ChangeEvent, Command, Key, Record, State};
 
-use crate::{Context, emit, json, storage};
-use model::{Instance, Problem, Shape};
+use crate::object::{emit, json};
+use crate::{ReconcileContext, storage};
+use model::{CloudError, CloudInstance, MachineTypeInfo};
 pub use nodes::UNINITIALIZED;
-pub use status::STATUS;
+pub use status::STATUS_CONFIG_MAP;
 
 const COMPONENT: &str = "cloud-controller";
-/// A machine that has not joined by then is replaced.
-const JOINS_WITHIN_MS: i64 = 10 * 60_000;
-/// And one that the cloud says runs, and that has been silent for so long.
-const SILENCE_MAX: Duration = Duration::from_secs(5 * 60);
+/// Time for a new machine to join the cluster before it is replaced, in milliseconds.
+const JOIN_TIMEOUT_MS: i64 = 10 * 60_000;
+/// Time without a heartbeat after which a machine is replaced, even though the cloud reports it as running.
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// Which cloud, and where in it: the settings `cloud-…`.
+/// The `cloud-*` settings: the cloud provider and the cluster's location in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Settings {
-    /// `aws`, `azure`, `gcp` or `external`.
+pub struct CloudSettings {
+    /// Name of the cloud provider: `aws`, `azure`, `gcp` or `external`.
     pub provider: String,
-    /// What everything of ours carries, and what its name begins with.
+    /// Cluster ID with which every cloud resource is tagged, and with which its name begins.
     pub cluster: String,
+    /// Cloud region in which the cluster runs, such as `eu-central-1`.
     pub region: String,
-    /// Google's project, Azure's subscription.
+    /// Google Cloud project or Azure subscription.
     pub project: String,
-    /// Empty: the provider's public one.
+    /// Endpoint of the cloud provider's API. If empty, the public endpoint is used.
     pub endpoint: String,
 }
 
-impl Settings {
-    /// Tells whether the provider's machines can prove which instance they are.
+impl CloudSettings {
+    /// Returns whether the provider's machines can prove their instance identity.
     pub fn has_instance_identity(&self) -> bool {
         self.provider != "external"
     }
 
-    /// Those that are set, by the names of docs/settings.md.
-    pub fn named(&self) -> impl Iterator<Item = (String, String)> {
+    /// Returns the non-empty cloud settings as pairs of setting name (as in `docs/settings.md`) and value.
+    pub fn to_pairs(&self) -> impl Iterator<Item = (String, String)> {
         let Self { provider, cluster, region, project, endpoint } = self;
         let all = [
             ("provider", provider),
@@ -79,70 +84,87 @@ impl Settings {
     }
 }
 
-/// What the leader knows beside the state. A new one begins with nothing, and so decides the same later.
+/// What the leader has observed of the cloud and of machine health, outside the replicated state. A new leader starts
+/// empty, and reaches the same decisions once it has observed again.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
-    pub cloud: Settings,
-    /// By name, each with when it was first listed.
-    pub instances: BTreeMap<String, (Instance, i64)>,
-    /// When that list was asked for; 0: there is none yet.
+pub struct ObservedCloudState {
+    /// The cloud provider and the cluster's location in it.
+    pub cloud: CloudSettings,
+    /// The cloud's instances by name, each with the time at which it was first listed, in Unix milliseconds.
+    pub instances: BTreeMap<String, (CloudInstance, i64)>,
+    /// Time at which the latest successful instance list was requested, in Unix milliseconds; 0 if there is none yet.
     pub listed_ms: i64,
-    /// Why there is no newer one.
-    pub problem: Option<Problem>,
-    /// Instances that were asked for by their id and are no more. That one is not listed proves nothing.
+    /// The error of the latest attempt to list instances, if it failed.
+    pub list_error: Option<CloudError>,
+    /// IDs of the instances that the cloud confirmed as gone when queried by ID. Absence from a list alone proves
+    /// nothing.
     pub gone: BTreeSet<String>,
-    /// Nodes that have missed heartbeats, and for how long.
-    pub silent: BTreeMap<String, Duration>,
-    pub members: Vec<masters::Member>,
-    /// By machine type.
-    pub shapes: BTreeMap<String, Result<Shape, Problem>>,
-    /// Of the issuers: tokens hold only with it.
-    pub pin: String,
+    /// Nodes that have missed heartbeats, with the time since their last one.
+    pub unresponsive_nodes: BTreeMap<String, Duration>,
+    /// The Raft members of the cluster, with their health.
+    pub members: Vec<masters::ObservedMaster>,
+    /// The provider's description of each machine type, or the error of looking it up.
+    pub machine_types: BTreeMap<String, Result<MachineTypeInfo, CloudError>>,
+    /// Hash of the cluster's certificate authorities. Join tokens are valid only with this hash.
+    pub ca_pin: String,
 }
 
-impl Seen {
-    fn instance(&self, name: &str) -> Option<&Instance> {
+impl ObservedCloudState {
+    fn instance(&self, name: &str) -> Option<&CloudInstance> {
         self.instances.get(name).map(|(instance, _)| instance)
     }
 
-    /// Whether machines may be judged by the list.
-    fn is_current(&self) -> bool {
-        self.listed_ms != 0 && self.problem.is_none()
+    /// Returns whether the latest instance list succeeded, so that decisions about machines may rely on it.
+    fn has_current_list(&self) -> bool {
+        self.listed_ms != 0 && self.list_error.is_none()
     }
 
-    /// How old the list may get: less while machines come and go, and least when one has just fallen silent.
-    pub fn list_every(&self, root: &State) -> Duration {
+    /// Returns the interval at which to list instances. It is shorter while machines are created or terminated, and
+    /// shortest just after one has missed heartbeats.
+    pub fn list_interval(&self, state: &State) -> Duration {
         let (soonest, busy, idle) = (Duration::from_secs(2), Duration::from_secs(5), Duration::from_secs(60));
-        let is_busy = journal::all(root, "pool").values().any(|one| {
+        let is_busy = journal::all(state, "pool").values().any(|one| {
             one.is_wanted()
-                && (one.short_ms.is_some()
-                    || matches!(&one.resource, model::Resource::Pool(pool) if !pool.doomed.is_empty()))
-        }) || journal::all(root, "machine")
+                && (one.shortage_since_ms.is_some()
+                    || matches!(&one.resource, model::CloudResource::Pool(pool) if !pool.to_terminate.is_empty()))
+        }) || journal::all(state, "machine")
             .iter()
-            .any(|(name, one)| one.phase == journal::Phase::Done && self.instance(name).is_none())
+            .any(|(name, one)| one.phase == journal::CloudResourcePhase::Done && self.instance(name).is_none())
             || self
                 .instances
                 .values()
-                .any(|(one, since_ms)| one.address.is_empty() && self.listed_ms - since_ms < JOINS_WITHIN_MS);
-        let silences = self.silent.values().copied().chain(self.members.iter().filter_map(|member| member.silent));
+                .any(|(one, since_ms)| one.address.is_empty() && self.listed_ms - since_ms < JOIN_TIMEOUT_MS);
+        let silences = self
+            .unresponsive_nodes
+            .values()
+            .copied()
+            .chain(self.members.iter().filter_map(|member| member.unresponsive_for));
         silences.map(|silence| (silence / 3).max(soonest)).fold(if is_busy { busy } else { idle }, Duration::min)
     }
 
-    /// Takes the answer to a list that was asked for at `asked_ms`, with these ids in doubt.
-    pub fn take_list(&mut self, root: &State, asked_ms: i64, doubted: Vec<String>, listed: Vec<Instance>) {
-        let still = self.doubted(root);
+    /// Stores an instance list that was requested at `asked_ms`. The IDs in `doubted` were queried explicitly, and are
+    /// recorded as gone if the list lacks them.
+    pub fn record_instance_list(
+        &mut self,
+        state: &State,
+        asked_ms: i64,
+        doubted: Vec<String>,
+        listed: Vec<CloudInstance>,
+    ) {
+        let still = self.suspect_instance_ids(state);
         self.gone.extend(doubted);
         self.gone.retain(|id| still.contains(id) && listed.iter().all(|one| one.id != *id));
-        let since = |one: &Instance| self.instances.get(&one.name).map_or(asked_ms, |(_, since_ms)| *since_ms);
+        let since = |one: &CloudInstance| self.instances.get(&one.name).map_or(asked_ms, |(_, since_ms)| *since_ms);
         self.instances = listed.iter().map(|one| (one.name.clone(), (one.clone(), since(one)))).collect();
-        (self.listed_ms, self.problem) = (asked_ms, None);
-        self.take_members(self.members.clone());
+        (self.listed_ms, self.list_error) = (asked_ms, None);
+        self.record_members(self.members.clone());
     }
 
-    /// A member goes by its machine's name: a restore gives it another. Returns whether anything has changed.
-    pub fn take_members(&mut self, mut members: Vec<masters::Member>) -> bool {
+    /// Stores the Raft members, and returns whether they changed. Each member is named after its machine, because a
+    /// restore may have given it another name.
+    pub fn record_members(&mut self, mut members: Vec<masters::ObservedMaster>) -> bool {
         for member in members.iter_mut().filter(|member| !member.name.starts_with(&self.cloud.cluster)) {
-            let is_it = |one: &Instance| {
+            let is_it = |one: &CloudInstance| {
                 one.pool.is_empty() && member.address == format!("{}:{}", one.address, model::API_PORT)
             };
             if let Some((name, _)) = self.instances.iter().find(|(_, (one, _))| is_it(one)) {
@@ -152,59 +174,64 @@ impl Seen {
         std::mem::replace(&mut self.members, members) != self.members
     }
 
-    /// The ids of the instances that may be dead.
-    pub fn doubted(&self, root: &State) -> BTreeSet<String> {
-        let nodes =
-            self.silent.keys().filter_map(|name| Some(nodes::instance_id(root.get(&Key::node(name))?).to_owned()));
-        let silent = self.members.iter().filter(|member| member.silent.is_some());
-        let masters = silent.filter_map(|member| Some(journal::get(root, &member.name)?.made.id));
+    /// Returns the IDs of the instances that may be dead: those of unresponsive nodes and masters.
+    pub fn suspect_instance_ids(&self, state: &State) -> BTreeSet<String> {
+        let nodes = self
+            .unresponsive_nodes
+            .keys()
+            .filter_map(|name| Some(nodes::instance_id(state.get(&Key::node(name))?).to_owned()));
+        let silent = self.members.iter().filter(|member| member.unresponsive_for.is_some());
+        let masters = silent.filter_map(|member| Some(journal::get(state, &member.name)?.outputs.id));
         nodes.chain(masters).filter(|id| !id.is_empty()).collect()
     }
 }
 
-/// Plans all of its concern, on a root that holds the outcomes of the rows before it.
-pub type Row = fn(&State, &Seen, &mut Context) -> Vec<Command>;
+/// One step of the cloud controller. It reconciles all objects of its concern, on a state that includes the writes of
+/// the steps before it.
+pub type CloudReconciler = fn(&State, &ObservedCloudState, &mut ReconcileContext) -> Vec<Command>;
 
-pub const ROWS: &[Row] = &[
-    nodes::plan,
-    nodes::routes,
-    services::plan,
-    disks::plan,
-    masters::plan,
-    groups::tend,
-    groups::grow,
-    drain::plan,
-    status::plan,
+/// All steps of the cloud controller, in the order in which they run.
+pub const RECONCILERS: &[CloudReconciler] = &[
+    nodes::reconcile,
+    nodes::reconcile_routes,
+    load_balancers::reconcile,
+    disks::reconcile,
+    masters::reconcile,
+    node_groups::repair_pools,
+    node_groups::scale_up,
+    drain::reconcile,
+    status::reconcile,
 ];
 
-/// Whether the rows should look again soon.
-pub fn depends_on(event: &Event) -> bool {
+/// Returns whether a state change should trigger the cloud reconcilers soon.
+pub fn depends_on(event: &ChangeEvent) -> bool {
     let any = |holds: fn(&Record) -> bool| event.old.iter().chain(&event.new).any(|one| holds(one));
     match event.key.resource.as_str() {
         "nodes" | journal::EFFECTS | storage::CLAIMS | storage::VOLUMES => true,
         "configmaps" => event.key == spec::key(),
-        "services" => any(services::concerns),
+        "services" => any(load_balancers::is_managed),
         "pods" => any(|pod| !emit::field(pod, "volume-claims").is_empty()),
         _ => false,
     }
 }
 
-/// Ten hex digits, the same in every version: names in the cloud are made of them.
+/// Hashes text to ten hex digits. The hash must stay the same in every version, because names of cloud resources
+/// contain it.
 pub fn digest(text: &str) -> String {
     let mut hasher = siphasher::sip::SipHasher24::new();
     hasher.write(text.as_bytes());
     format!("{:010x}", hasher.finish() >> 24)
 }
 
-fn warn(root: &State, object: &Value, problem: &Problem, cx: &mut Context) -> Option<Command> {
-    emit::warn_once(root, object, (COMPONENT, &problem.reason()), &problem.to_string(), cx)
+fn warn(state: &State, object: &Value, problem: &CloudError, cx: &mut ReconcileContext) -> Option<Command> {
+    emit::warn_once(state, object, (COMPONENT, &problem.reason()), &problem.to_string(), cx)
 }
 
 fn has_finalizer(record: &Record, finalizer: &str) -> bool {
     record.header.finalizers.iter().any(|one| one == finalizer)
 }
 
-/// Puts a NoSchedule taint on a Node, or takes it off.
+/// Adds a NoSchedule taint to a Node, or removes it.
 fn set_taint(node: &mut Value, key: &str, wanted: bool) {
     match (json::items(node, "spec.taints").iter().any(|taint| taint["key"] == key), wanted) {
         (false, true) => json::list(node, "spec.taints").push(serde_json::json!({"key": key, "effect": "NoSchedule"})),

@@ -1,27 +1,36 @@
-//! What a provider is asked for and answers, in no provider's words. The journal stores these, and `proto/hactl/v1/cloud.proto` has
-//! the same fields: they are only added to.
+//! The provider-neutral types of cloud requests and responses. The journal stores them and `proto/hactl/v1/cloud.proto`
+//! has the same fields, so fields may only be added.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+/// Port of the Kubernetes API on masters and on their cloud load balancer.
 pub const API_PORT: u16 = 6443;
-/// Takes connections on every node that is not about to go: for the health checks of load balancers. kube-proxy's.
+/// Port for load balancer health checks, as in kube-proxy. Every node that is not about to be removed accepts
+/// connections on it.
 pub const HEALTH_PORT: u16 = 10256;
 
-/// Something that shall exist, whole. Its name is given beside it, and is all that makes it the same one.
+/// The complete desired state of one cloud resource. Its name is passed separately and is its only identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Resource {
-    Network(Network),
-    Machine(Machine),
-    Pool(Pool),
-    Balancer(Balancer),
-    Route(Route),
-    Disk(Disk),
+pub enum CloudResource {
+    /// The cluster's network.
+    Network(CloudNetwork),
+    /// A single machine, used for a master.
+    Machine(CloudMachineSpec),
+    /// A pool of identical machines, used for nodes.
+    Pool(InstancePool),
+    /// A load balancer for Services or for the API.
+    Balancer(CloudLoadBalancer),
+    /// A route to the pod CIDR of one node.
+    Route(PodCidrRoute),
+    /// A disk for a PersistentVolume.
+    Disk(CloudDisk),
 }
 
-impl Resource {
+impl CloudResource {
+    /// Returns the kind of the cloud resource, as stored in the journal and shown in messages.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Network(_) => "network",
@@ -34,211 +43,261 @@ impl Resource {
     }
 }
 
-/// With its subnets, its firewall, its way out, and the rights of the masters. Named as the cluster.
+/// The cluster's cloud network, including its subnets, firewall, internet access and the masters' permissions. It has
+/// the cluster's name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Network {
-    /// A /16.
+pub struct CloudNetwork {
+    /// CIDR range of the machines' addresses, by default a /16.
     pub cidr: String,
+    /// CIDR range of the cluster's pod addresses.
     pub pod_cidr: String,
+    /// The availability zones in which the cluster has machines.
     pub zones: Vec<String>,
-    /// Who may reach port 22.
+    /// CIDR ranges that may connect to port 22 (SSH).
     pub ssh_from: Vec<String>,
 }
 
-/// By itself a master, with the masters' rights; in a [`Pool`] a node, with none. It never changes.
+/// The immutable specification of a cloud machine. A standalone machine is a master and has the masters' cloud
+/// permissions; a machine in an [`InstancePool`] is a node and has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Machine {
+pub struct CloudMachineSpec {
+    /// Availability zone of the machine.
     pub zone: String,
+    /// The provider's name of the machine type, such as `m6i.large`.
     pub machine_type: String,
-    /// Empty: the provider's Debian 12.
+    /// The machine image. If empty, the provider's Debian 12 is used.
     pub image: String,
+    /// Size of the boot disk, in GiB.
     pub disk_gib: u32,
+    /// Whether the machine is a spot (preemptible) instance.
     pub spot: bool,
-    /// A shell script for its first start.
+    /// Shell script that runs at the machine's first boot.
     pub user_data: String,
-    /// It must prove its identity to join; on Google Cloud it also gets one of the cluster's own service accounts.
-    /// External providers do not support it. It is omitted when false, because pool names are a hash of this struct.
+    /// Whether the machine must prove its identity to join. On Google Cloud it then also gets one of the cluster's own
+    /// service accounts. External providers do not support this. The field is omitted when false, because pool names
+    /// are a hash of this struct.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub instance_identity: bool,
 }
 
-/// Equal machines of one zone: an Auto Scaling group, a scale set, a managed instance group.
+/// A pool of identical machines in one zone: an AWS Auto Scaling group, an Azure scale set or a Google managed instance
+/// group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Pool {
-    pub machine: Machine,
-    /// Without the doomed. No other instance is ended for it: the cloud does not know which are drained.
+pub struct InstancePool {
+    /// The specification of every machine in the pool.
+    pub machine: CloudMachineSpec,
+    /// Desired number of instances, not counting those to terminate. The cloud must not terminate other instances to
+    /// reach it, because it does not know which are drained.
     pub size: u32,
-    /// Ids of instances to end.
-    pub doomed: BTreeSet<String>,
+    /// IDs of the instances to terminate.
+    #[serde(rename = "doomed")]
+    pub to_terminate: BTreeSet<String>,
 }
 
+/// The desired state of a cloud load balancer: its options, listeners and targets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Balancer {
-    pub options: Options,
-    pub listeners: Vec<Listener>,
-    pub targets: Vec<Target>,
+pub struct CloudLoadBalancer {
+    /// Options that apply to the whole load balancer.
+    pub options: LoadBalancerOptions,
+    /// One listener for each port of the load balancer.
+    pub listeners: Vec<LoadBalancerListener>,
+    /// The machines that receive the load balancer's traffic.
+    pub targets: Vec<InstanceTarget>,
 }
 
-/// What Services that share a load balancer must agree on. The first three never change under one name.
+/// Load balancer options, on which all Services that share the load balancer must agree. `internal`, `application` and
+/// `address` never change for a given name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Options {
+pub struct LoadBalancerOptions {
+    /// Whether the load balancer is reachable only from within the cloud network.
     pub internal: bool,
-    /// Of HTTP.
+    /// Whether this is an application (HTTP) load balancer rather than a network one.
     pub application: bool,
-    /// One that the user has reserved; empty: any.
+    /// An IP address that the user has reserved for the load balancer. If empty, the cloud assigns one.
     pub address: String,
-    /// Traffic stays in the zone at which it arrives.
+    /// Whether traffic stays in the zone in which it arrives (no cross-zone load balancing).
     pub zonal: bool,
-    /// An internal one is reached from other regions too.
+    /// Whether an internal load balancer is also reachable from other regions.
     pub global: bool,
+    /// DNS label for the load balancer's public address on Azure; empty for none.
     pub dns_label: String,
 }
 
+/// One port of a cloud load balancer, with its allowed sources and its health check.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Listener {
-    /// `namespace/name`; empty for the API, whose machines have no proxy that knows the balancer's address.
+pub struct LoadBalancerListener {
+    /// The Service of this listener, as `namespace/name`. Empty for the API, whose machines have no proxy that knows
+    /// the load balancer's address.
     pub service: String,
-    /// `TCP` or `UDP`.
+    /// Protocol of the listener: `TCP` or `UDP`.
     pub protocol: String,
+    /// Port on which the load balancer accepts traffic.
     pub port: u16,
+    /// Port on the target machines; 0 if the Service has no node port.
     pub node_port: u16,
-    /// CIDRs of who may connect; never empty.
+    /// CIDR ranges that may connect to the listener; never empty.
     pub sources: Vec<String>,
-    /// A client stays with its node.
+    /// Whether each client is always sent to the same node (`sessionAffinity: ClientIP`).
     pub sticky: bool,
+    /// Port on the target machines that the health check connects to.
     pub health_port: u16,
-    /// Asked for by HTTP; empty: a connection is enough.
+    /// HTTP path of the health check. If empty, a successful TCP connection is enough.
     pub health_path: String,
+    /// Interval between health checks, in seconds.
     pub health_seconds: u32,
-    /// TLS ends at the balancer, with this one of the cloud's certificates.
+    /// ID of the cloud certificate with which the load balancer terminates TLS; empty for no termination.
     pub certificate: String,
+    /// Whether the load balancer sends a PROXY protocol header to the targets.
     pub proxy_protocol: bool,
-    /// 0: as the cloud has it.
+    /// Idle timeout of connections, in minutes; 0 for the cloud's default.
     pub idle_minutes: u32,
 }
 
-impl Listener {
-    /// Tells it from the others of its balancer: `tcp-443`.
+impl LoadBalancerListener {
+    /// Returns a name that is unique among the listeners of a load balancer, such as `tcp-443`.
     pub fn name(&self) -> String {
         format!("{}-{}", self.protocol.to_lowercase(), self.port)
     }
 }
 
+/// A cloud instance that a load balancer or a route sends traffic to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Target {
-    /// [`Instance::id`].
+pub struct InstanceTarget {
+    /// The provider ID of the target instance.
     pub id: String,
+    /// The private IP address of the target instance.
     pub address: String,
 }
 
+/// A cloud route that sends the traffic for one node's pod CIDR to that node's instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Route {
+pub struct PodCidrRoute {
+    /// The pod CIDR of the node.
     pub cidr: String,
-    pub target: Target,
+    /// The instance that is the route's next hop.
+    pub target: InstanceTarget,
 }
 
+/// The desired state of a cloud disk that backs a PersistentVolume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Disk {
+pub struct CloudDisk {
+    /// Availability zone of the disk.
     pub zone: String,
-    /// It only grows.
+    /// Size of the disk, in GiB. It can only grow.
     pub gib: u32,
-    /// Empty: the provider's SSD for general use.
+    /// The provider's disk type. If empty, its general-purpose SSD is used.
     pub disk_type: String,
-    /// [`Made::id`], once it may hold data: then it is not made anew when it is missing.
+    /// The cloud's ID of the disk, set once the disk may hold data. From then on a missing disk is not recreated.
     pub id: String,
-    /// The id of the only instance that has it attached; empty: none has.
+    /// ID of the only instance that the disk is attached to; empty if it is detached.
     pub instance: String,
-    /// Whichever other has it is dead, and need not agree.
+    /// Whether to force-detach the disk from any other instance, because that instance is known to be dead.
     pub force: bool,
 }
 
-/// What only the cloud knows of a resource.
+/// The values that the cloud assigns to a resource when it is created or attached.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Made {
-    /// Of a machine or disk.
+pub struct CloudResourceOutputs {
+    /// The cloud's ID of a machine or a disk.
     pub id: String,
-    /// Of a load balancer: an IP address or a host name.
+    /// The IP address or host name of a load balancer.
     pub address: String,
-    /// Of an attached disk: paths, of which one comes to be on its machine.
+    /// Candidate device paths of an attached disk, one of which appears on its machine.
     pub devices: Vec<String>,
 }
 
+/// A virtual machine of the cluster, as the cloud provider lists it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Instance {
-    /// `spec.providerID`.
+pub struct CloudInstance {
+    /// The provider ID of the instance, as in a Node's `spec.providerID`.
     pub id: String,
-    /// Of its Node, or the master's.
+    /// Name of the instance, which is also the name of its Node or master.
     pub name: String,
-    /// Empty: of none.
+    /// Name of the instance's pool; empty for a standalone machine.
     pub pool: String,
+    /// Availability zone of the instance.
     pub zone: String,
+    /// The provider's name of the instance's machine type.
     pub machine_type: String,
+    /// Private IP address of the instance; empty until one is assigned.
     pub address: String,
+    /// Public IP address of the instance; empty if it has none.
     pub public_address: String,
-    /// It is being shut down, or has been.
+    /// Whether the instance is shutting down or has shut down.
     pub stopping: bool,
-    /// It has been: nothing runs there.
+    /// Whether the instance has fully shut down, so that nothing runs on it.
     pub stopped: bool,
 }
 
-impl Instance {
-    pub fn target(&self) -> Target {
-        Target { id: self.id.clone(), address: self.address.clone() }
+impl CloudInstance {
+    /// Returns this instance as the target of a load balancer or a route.
+    pub fn target(&self) -> InstanceTarget {
+        InstanceTarget { id: self.id.clone(), address: self.address.clone() }
     }
 }
 
-/// Of a machine type.
+/// The capacity and availability of a cloud machine type.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Shape {
+pub struct MachineTypeInfo {
+    /// Number of virtual CPUs of the machine type.
     pub cores: u32,
+    /// Memory of the machine type, in MiB.
     pub memory_mib: u32,
+    /// Whether the machine type has an Arm CPU (arm64) rather than amd64.
     pub arm: bool,
-    /// How many it attaches beside its own; 0: any number.
+    /// Maximum number of disks that can be attached in addition to the boot disk; 0 for no limit.
     pub disks: u32,
-    /// Those of the region that have it.
+    /// The zones of the region in which the machine type is available.
     pub zones: BTreeSet<String>,
 }
 
-/// All that carries the cluster's id: names by the provider's word for their kind.
-pub type Inventory = BTreeMap<String, BTreeSet<String>>;
+/// The names of all cloud resources that are tagged with the cluster ID, grouped by the provider's term for their kind.
+pub type CloudInventory = BTreeMap<String, BTreeSet<String>>;
 
-/// Named for what can be done about it; the reason of Events and conditions.
+/// The category of a cloud provider error, by what can be done about it. Also used as the reason of Events and
+/// conditions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Cause {
-    /// The cloud is at work, or does not show yet what it has done.
+pub enum CloudErrorKind {
+    /// The operation is still in progress, or its result is not visible yet.
     Pending,
+    /// The provider's rate limit was exceeded.
     Throttled,
+    /// The cloud credentials are missing, invalid or expired.
     Unauthenticated,
+    /// The cloud credentials lack a required permission.
     PermissionDenied,
-    /// Also where a zone has no such machine left.
+    /// A quota was exceeded, or the zone has no capacity for the machine type.
     QuotaExceeded,
+    /// A cloud resource that the operation needs does not exist.
     NotFound,
-    /// The name is of something that does not carry the cluster's id.
+    /// A resource with this name exists but is not tagged with the cluster ID.
     NotOurs,
+    /// The request or the configuration is invalid.
     Invalid,
-    /// It may or may not have happened.
+    /// The provider is unreachable or failed. The operation may or may not have taken effect.
     #[serde(other)]
     Unavailable,
 }
 
-impl Cause {
-    pub fn because(self, message: impl std::fmt::Display) -> Problem {
-        Problem { cause: self, message: message.to_string().chars().take(700).collect() }
+impl CloudErrorKind {
+    /// Creates an error of this kind. The message is truncated to 700 characters.
+    pub fn with_message(self, message: impl std::fmt::Display) -> CloudError {
+        CloudError { cause: self, message: message.to_string().chars().take(700).collect() }
     }
 
-    fn cure(self) -> &'static str {
+    fn remedy(self) -> &'static str {
         match self {
             Self::Pending | Self::Invalid | Self::NotFound => "",
             Self::Throttled => "; hactl calls less often until that ends",
@@ -246,19 +305,23 @@ impl Cause {
             Self::PermissionDenied => "; grant that permission",
             Self::QuotaExceeded => "; ask the provider for more, or choose another type or zone",
             Self::NotOurs => "; it is left as it is: rename or remove it",
-            Self::Unavailable => "; if this lasts, check the region and the way to the provider",
+            Self::Unavailable => "; if this persists, check the region and the connection to the provider",
         }
     }
 }
 
+/// An error of a cloud operation. It is displayed with a suggested remedy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[error("{message}{}", cause.cure())]
-pub struct Problem {
-    pub cause: Cause,
+#[error("{message}{}", cause.remedy())]
+pub struct CloudError {
+    /// The category of the error.
+    pub cause: CloudErrorKind,
+    /// Description of the error, without the remedy.
     pub message: String,
 }
 
-impl Problem {
+impl CloudError {
+    /// Returns the reason for Events and conditions, such as `QuotaExceeded`.
     pub fn reason(&self) -> String {
         format!("{:?}", self.cause)
     }

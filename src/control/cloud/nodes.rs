@@ -1,7 +1,9 @@
-//! What the cloud says of a node's machine: who and where it is, that it stops, that it is gone; and the route to its pods.
+//! Syncs Nodes with their cloud instances: sets provider ID, topology labels and addresses, taints Nodes that shut
+//! down, deletes those that are gone, and manages the routes to their pods. The counterpart of Kubernetes' cloud node,
+//! node lifecycle and route controllers.
 //!
-//! **Invariant:** a machine counts as dead only when the cloud says so and its node is silent too. Credentials of another account
-//! find no instance either.
+//! **Invariant:** a machine counts as dead only when the cloud says so and its node is also unresponsive, because
+//! credentials of the wrong account would find no instance either.
 
 use std::collections::BTreeSet;
 
@@ -9,37 +11,39 @@ use objects::meta;
 use serde_json::{Value, json};
 use state::{Command, Key, Record, State};
 
-use super::journal::{self, Phase};
-use super::model::{Instance, Resource, Route, Shape};
-use super::spec::{Group, Spec};
-use super::{COMPONENT, Seen, digest, set_taint, warn};
-use crate::controllers::node::end_lost;
-use crate::json::Condition;
-use crate::{Context, emit, eviction, grants, json, placement, record};
+use super::journal::{self, CloudResourcePhase};
+use super::model::{CloudInstance, CloudResource, MachineTypeInfo, PodCidrRoute};
+use super::spec::{CloudClusterSpec, NodeGroupSpec};
+use super::{COMPONENT, ObservedCloudState, digest, set_taint, warn};
+use crate::controllers::node::node_lifecycle::delete_orphaned_pod;
+use crate::node::{fencing_lease, placement};
+use crate::object::json::ConditionSpec;
+use crate::object::{emit, json, record};
+use crate::{ReconcileContext, eviction};
 
-/// The taint with which a cloud's machine joins.
+/// The taint that a cloud machine joins with, until the cloud controller has initialized its Node.
 pub const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
 const SHUTDOWN: &str = "node.cloudprovider.kubernetes.io/shutdown";
 pub(super) const POOL: &str = "hactl.io/pool";
 const NO_NETWORK: &str = "NetworkUnavailable";
 
-/// "" for a node that is none of the cloud's.
+/// Returns a Node's `spec.providerID`, which is empty if the node is not a cloud instance.
 pub(super) fn instance_id(node: &Record) -> &str {
     emit::field(node, "spec.providerID")
 }
 
-pub(super) fn plan(root: &State, seen: &Seen, cx: &mut Context) -> Vec<Command> {
+pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<Command> {
     let mut commands = Vec::new();
-    for (key, present) in root.list("", "nodes", None) {
-        let is_silent = seen.silent.contains_key(&key.name);
-        if is_silent && seen.gone.contains(instance_id(present)) {
-            commands.push(delete(root, key, present, cx));
+    for (key, current) in state.list("", "nodes", None) {
+        let is_unresponsive = observed.unresponsive_nodes.contains_key(&key.name);
+        if is_unresponsive && observed.gone.contains(instance_id(current)) {
+            commands.push(delete(state, key, current, cx));
             continue;
         }
-        let is_its = |instance: &&Instance| ["", &instance.id].contains(&instance_id(present));
-        let Some(instance) = seen.instance(&key.name).filter(is_its) else { continue };
-        let mut node = record::parse(present);
-        if instance_id(present).is_empty() && initialize(root, seen, instance, &mut node, cx).is_none() {
+        let matches_node = |instance: &&CloudInstance| ["", &instance.id].contains(&instance_id(current));
+        let Some(instance) = observed.instance(&key.name).filter(matches_node) else { continue };
+        let mut node = record::parse(current);
+        if instance_id(current).is_empty() && initialize(state, observed, instance, &mut node, cx).is_none() {
             continue;
         }
         if node["status"]["addresses"].is_array() {
@@ -50,49 +54,67 @@ pub(super) fn plan(root: &State, seen: &Seen, cx: &mut Context) -> Vec<Command> 
                     .then(|| json!({"type": "ExternalIP", "address": instance.public_address})),
             );
         }
-        limit_disks(&mut node, seen, &instance.machine_type);
+        set_disk_limit_label(&mut node, observed, &instance.machine_type);
         set_taint(&mut node, SHUTDOWN, instance.stopping);
-        commands.extend(emit::update_spec(key, present, &mut node));
-        // No budget keeps a machine running.
-        let doomed = super::drain::guests(root, &key.name).filter(|_| instance.stopping);
+        commands.extend(emit::update_spec(key, current, &mut node));
+        // Ignore disruption budgets, because they cannot keep a stopping machine running.
+        let evicted = super::drain::evictable_pods(state, &key.name).filter(|_| instance.stopping);
         commands.extend(
-            doomed.filter_map(|(key, pod)| emit::delete_with(key, pod, cx, |pod| eviction::note_target(pod, cx))),
+            evicted.filter_map(|(key, pod)| {
+                emit::delete_with(key, pod, cx, |pod| eviction::set_disruption_target(pod, cx))
+            }),
         );
     }
     commands
 }
 
-/// The cloud's word is the fence: pods that run at most once go with the Node, without waiting for their grants to end.
-fn delete(root: &State, key: &Key, present: &Record, cx: &mut Context) -> Command {
-    let message = format!("Deleting node {} because its instance {} is gone", key.name, instance_id(present));
-    let told = emit::tell(root, &record::parse(present), (COMPONENT, "DeletingNode"), &message, cx);
-    let pods = root
+/// Deletes a Node whose instance is gone. The cloud's confirmation acts as the fence, so at-most-once pods are ended
+/// with the Node without waiting for their fencing leases to expire.
+fn delete(state: &State, key: &Key, current: &Record, cx: &mut ReconcileContext) -> Command {
+    let message = format!("Deleting node {} because its instance {} is gone", key.name, instance_id(current));
+    let event = emit::record_normal_event(state, &record::parse(current), (COMPONENT, "DeletingNode"), &message, cx);
+    let pods = state
         .on_node(&key.name)
-        .filter_map(|key| Some((key, root.get(key).filter(|pod| grants::duration(pod).is_some())?)));
-    pods.map(|(key, pod)| end_lost(key, pod, cx)).chain([told]).fold(emit::remove(key, present), emit::told)
+        .filter_map(|key| Some((key, state.get(key).filter(|pod| fencing_lease::duration(pod).is_some())?)));
+    pods.map(|(key, pod)| delete_orphaned_pod(key, pod, cx))
+        .chain([event])
+        .fold(emit::remove(key, current), emit::combine)
 }
 
-/// `None` while the taints of its group cannot be known.
-fn initialize(root: &State, seen: &Seen, instance: &Instance, node: &mut Value, cx: &Context) -> Option<()> {
+/// Sets the provider ID, labels and taints of a new cloud Node. Returns `None` while its group's taints are unknown
+/// because there is no valid spec.
+fn initialize(
+    state: &State,
+    observed: &ObservedCloudState,
+    instance: &CloudInstance,
+    node: &mut Value,
+    cx: &ReconcileContext,
+) -> Option<()> {
     json::set(node, "spec.providerID", instance.id.as_str().into());
-    locate(node, seen, &instance.zone, &instance.machine_type);
-    if let Some(journal::Effect { resource: Resource::Pool(pool), owner, .. }) = journal::get(root, &instance.pool) {
+    set_topology_labels(node, observed, &instance.zone, &instance.machine_type);
+    if let Some(journal::CloudJournalEntry { resource: CloudResource::Pool(pool), owner, .. }) =
+        journal::get(state, &instance.pool)
+    {
         json::set_entry(node, "metadata.labels", POOL, instance.pool.as_str().into());
-        enrol(node, (&owner, &Spec::of(root)?.groups.remove(&owner).unwrap_or_default()), pool.machine.spot);
+        apply_group(
+            node,
+            (&owner, &CloudClusterSpec::from_state(state)?.groups.remove(&owner).unwrap_or_default()),
+            pool.machine.spot,
+        );
     }
     if cx.settings.network.mode == "cloud" {
-        let none = Condition { kind: NO_NETWORK, status: "True", reason: "NoRouteCreated", message: "" };
+        let none = ConditionSpec { kind: NO_NETWORK, status: "True", reason: "NoRouteCreated", message: "" };
         json::set_condition(node, &none, "lastHeartbeatTime", &cx.time());
-        crate::controllers::node::sync_taints(node, cx);
+        crate::controllers::node::node_lifecycle::sync_taints(node, cx);
     }
     set_taint(node, UNINITIALIZED, false);
     Some(())
 }
 
-pub(super) fn locate(node: &mut Value, seen: &Seen, zone: &str, machine_type: &str) {
+pub(super) fn set_topology_labels(node: &mut Value, observed: &ObservedCloudState, zone: &str, machine_type: &str) {
     let labels = [
         (placement::ZONE, zone),
-        ("topology.kubernetes.io/region", &seen.cloud.region),
+        ("topology.kubernetes.io/region", &observed.cloud.region),
         ("node.kubernetes.io/instance-type", machine_type),
     ];
     for (label, value) in
@@ -102,14 +124,14 @@ pub(super) fn locate(node: &mut Value, seen: &Seen, zone: &str, machine_type: &s
     }
 }
 
-pub(super) fn limit_disks(node: &mut Value, seen: &Seen, machine_type: &str) {
-    if let Some(Ok(Shape { disks: disks @ 1.., .. })) = seen.shapes.get(machine_type) {
-        json::set_entry(node, "metadata.labels", crate::storage::DISKS_MAX, disks.to_string().into());
+pub(super) fn set_disk_limit_label(node: &mut Value, observed: &ObservedCloudState, machine_type: &str) {
+    if let Some(Ok(MachineTypeInfo { disks: disks @ 1.., .. })) = observed.machine_types.get(machine_type) {
+        json::set_entry(node, "metadata.labels", crate::storage::MAX_DISKS_LABEL, disks.to_string().into());
     }
 }
 
-/// Gives a node what those of its group have.
-pub(super) fn enrol(node: &mut Value, (name, group): (&str, &Group), spot: bool) {
+/// Adds the labels and taints of its node group to a Node.
+pub(super) fn apply_group(node: &mut Value, (name, group): (&str, &NodeGroupSpec), spot: bool) {
     let own = [("hactl.io/group", name), ("hactl.io/capacity-type", if spot { "spot" } else { "on-demand" })];
     for (label, value) in group.labels.iter().map(|(label, value)| (label.as_str(), value.as_str())).chain(own) {
         json::set_entry(node, "metadata.labels", label, value.into());
@@ -120,32 +142,39 @@ pub(super) fn enrol(node: &mut Value, (name, group): (&str, &Group), spot: bool)
     }
 }
 
-pub(super) fn routes(root: &State, seen: &Seen, cx: &mut Context) -> Vec<Command> {
+pub(super) fn reconcile_routes(
+    state: &State,
+    observed: &ObservedCloudState,
+    cx: &mut ReconcileContext,
+) -> Vec<Command> {
     if cx.settings.network.mode != "cloud" {
         return Vec::new();
     }
-    let (known, mut wanted, mut commands) = (journal::all(root, "route"), BTreeSet::new(), Vec::new());
-    for (key, present) in root.list("", "nodes", None) {
-        let cidr = emit::field(present, "spec.podCIDR");
-        if cidr.is_empty() || instance_id(present).is_empty() {
+    let (known, mut wanted, mut commands) = (journal::all(state, "route"), BTreeSet::new(), Vec::new());
+    for (key, current) in state.list("", "nodes", None) {
+        let cidr = emit::field(current, "spec.podCIDR");
+        if cidr.is_empty() || instance_id(current).is_empty() {
             continue;
         }
-        // By its range, which the next node may have: then one effect follows the other.
-        let name = format!("{}-route-{}", seen.cloud.cluster, digest(cidr));
+        // Name the route after its CIDR, which a later node may reuse. Both then share one journal entry, so their
+        // operations are ordered.
+        let name = format!("{}-route-{}", observed.cloud.cluster, digest(cidr));
         wanted.insert(name.clone());
-        let Some(instance) = seen.instance(&key.name).filter(|instance| !instance.address.is_empty()) else { continue };
-        let route = Resource::Route(Route { cidr: cidr.into(), target: instance.target() });
-        let Some(effect) = known.get(&name).filter(|effect| effect.resource == route && effect.is_wanted()) else {
-            commands.extend(journal::want(root, &name, route, cx));
+        let Some(instance) = observed.instance(&key.name).filter(|instance| !instance.address.is_empty()) else {
             continue;
         };
-        let mut node = record::parse(present);
-        commands.extend(effect.trouble().and_then(|problem| warn(root, &node, problem, cx)));
-        let (status, reason, message) = match effect.trouble() {
-            None if effect.phase == Phase::Done => {
+        let route = CloudResource::Route(PodCidrRoute { cidr: cidr.into(), target: instance.target() });
+        let Some(effect) = known.get(&name).filter(|effect| effect.resource == route && effect.is_wanted()) else {
+            commands.extend(journal::ensure(state, &name, route, cx));
+            continue;
+        };
+        let mut node = record::parse(current);
+        commands.extend(effect.failure().and_then(|problem| warn(state, &node, problem, cx)));
+        let (status, reason, message) = match effect.failure() {
+            None if effect.phase == CloudResourcePhase::Done => {
                 ("False", "RouteCreated", format!("{cidr} is routed to {}", meta::name(&node)))
             }
-            // That the cloud cannot be asked closes no node that has had its route.
+            // A cloud error does not mark a node as NetworkUnavailable once it has had its route.
             Some(problem) if json::condition_status(&node, NO_NETWORK) == "True" => {
                 ("True", "NoRouteCreated", problem.to_string())
             }
@@ -153,14 +182,18 @@ pub(super) fn routes(root: &State, seen: &Seen, cx: &mut Context) -> Vec<Command
         };
         if json::set_condition(
             &mut node,
-            &Condition { kind: NO_NETWORK, status, reason, message: &message },
+            &ConditionSpec { kind: NO_NETWORK, status, reason, message: &message },
             "lastHeartbeatTime",
             &cx.time(),
         ) {
-            commands.extend(emit::update(key, present, &node));
+            commands.extend(emit::update(key, current, &node));
         }
     }
-    commands
-        .extend(known.keys().filter(|name| !wanted.contains(*name)).filter_map(|name| journal::unwant(root, name, cx)));
+    commands.extend(
+        known
+            .keys()
+            .filter(|name| !wanted.contains(*name))
+            .filter_map(|name| journal::mark_for_deletion(state, name, cx)),
+    );
     commands
 }

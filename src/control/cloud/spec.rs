@@ -1,6 +1,7 @@
-//! Which machines the cluster shall have: `cloud.yaml` of the ConfigMap `kube-system/hactl-cloud`. docs/cloud.md tells each field.
+//! The desired machines of the cluster: `cloud.yaml` in the ConfigMap `kube-system/hactl-cloud`. `docs/cloud.md`
+//! describes each field.
 //!
-//! **Invariant:** while it is missing or wrong, no machine is asked for or drained on its account.
+//! **Invariant:** while the spec is missing or invalid, it causes no machine to be created or drained.
 
 use std::collections::BTreeMap;
 
@@ -10,34 +11,46 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use state::{Key, State};
 
-use super::model::{Cause, Problem};
-use crate::{json, network, record};
+use super::model::{CloudError, CloudErrorKind};
+use crate::network;
+use crate::object::{json, record};
 
 const FILE: &str = "cloud.yaml";
-const MACHINES_MAX: u32 = 1000;
+const MAX_GROUP_SIZE: u32 = 1000;
 
+/// The desired masters and node groups of a cloud cluster, as stored in `cloud.yaml`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct Spec {
+pub struct CloudClusterSpec {
+    /// The availability zones over which machines are spread.
     pub zones: Vec<String>,
+    /// CIDR ranges that may connect to the API's load balancer.
     pub api_from: Vec<String>,
-    pub install: Install,
-    pub masters: Masters,
-    pub groups: BTreeMap<String, Group>,
-    /// New machines must prove their identity to join. It is off in clusters from earlier versions, whose machines may
-    /// install a program that cannot.
+    /// How new machines download hactl.
+    pub install: MachineInstallSpec,
+    /// The number and type of the masters.
+    pub masters: MasterGroupSpec,
+    /// The node groups, by name.
+    pub groups: BTreeMap<String, NodeGroupSpec>,
+    /// Whether new machines must prove their instance identity to join. It is off in clusters from earlier versions,
+    /// whose machines may install a binary that does not support it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub instance_identity: bool,
+    /// Limits on the cloud resources that one namespace can cause to be created.
     #[serde(default, skip_serializing_if = "NamespaceLimits::is_default")]
     pub namespace_limits: NamespaceLimits,
 }
 
-/// The most that the Services and claims of one namespace can make the cluster buy. Nothing is removed to meet it.
+/// Limits on the load balancers and disks that the Services and claims of one namespace can cause to be created.
+/// Existing resources are never deleted to meet them.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct NamespaceLimits {
+    /// Maximum number of cloud load balancers per namespace.
     pub load_balancers: u64,
+    /// Maximum number of cloud disks per namespace.
     pub disks: u64,
+    /// Maximum total size of a namespace's cloud disks, in GiB.
     #[serde(rename = "diskGiB")]
     pub disk_gib: u64,
 }
@@ -50,62 +63,78 @@ impl Default for NamespaceLimits {
 
 impl NamespaceLimits {
     /// Returns the limits of the spec, or the defaults while there is no valid one.
-    pub(super) fn of(root: &State) -> Self {
-        Spec::of(root).map(|spec| spec.namespace_limits).unwrap_or_default()
+    pub(super) fn from_state(state: &State) -> Self {
+        CloudClusterSpec::from_state(state).map(|spec| spec.namespace_limits).unwrap_or_default()
     }
 
     fn is_default(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Returns the problem of an object that would take its namespace beyond the limit in `field`.
-    pub(super) fn exceeded(field: &str, limit: u64) -> Problem {
-        Cause::Invalid.because(format!(
+    /// Returns the error for an object that would take its namespace over the limit named `field`.
+    pub(super) fn exceeded(field: &str, limit: u64) -> CloudError {
+        CloudErrorKind::Invalid.with_message(format!(
             "the namespace would exceed its limit of {limit}, which is namespaceLimits.{field} in the ConfigMap \
              kube-system/hactl-cloud"
         ))
     }
 }
 
+/// What the user data installs on a new cloud machine: the hactl binary and an optional SSH key.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub struct Install {
+pub struct MachineInstallSpec {
+    /// URL from which new machines download the hactl binary.
     pub url: String,
+    /// SHA-256 checksum of the hactl binary, in hex.
     pub sha256: String,
+    /// SSH public key that may log in as root; empty for none.
     pub ssh_key: String,
 }
 
+/// The desired number, machine type and image of a cloud cluster's masters.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Masters {
+pub struct MasterGroupSpec {
+    /// Number of masters: 1, 3, 5 or 7.
     pub count: usize,
+    /// The provider's machine type for the masters.
     #[serde(rename = "type")]
     pub machine_type: String,
+    /// Machine image of the masters. If empty, the provider's Debian 12 is used.
     #[serde(default)]
     pub image: String,
 }
 
+/// An autoscaled group of cloud nodes with the same image, labels and taints.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub struct Group {
-    /// The first that fits and can be had.
+pub struct NodeGroupSpec {
+    /// Machine types in order of preference. The first one that fits the pending pods and is available is used.
     pub types: Vec<String>,
+    /// Machine image of the group's nodes. If empty, the provider's Debian 12 is used.
     pub image: String,
+    /// Size of each node's boot disk, in GiB; at least 30.
     #[serde(rename = "diskGiB")]
     pub disk_gib: u32,
+    /// Minimum number of nodes in the group.
     pub min: u32,
-    /// Must be said: left out by mistake, any default would end machines or cost money.
+    /// Maximum number of nodes in the group. It is required, because any default would terminate machines or cost money
+    /// if it were omitted by mistake.
     pub max: Option<u32>,
-    /// The higher grows first and shrinks last.
+    /// Scaling priority of the group. A group with a higher priority scales up first and down last.
     pub priority: i32,
+    /// Percentage of the group's machines that should be spot instances.
     pub spot_percent: u32,
+    /// Time for which a node must be idle before it is removed, in seconds.
     pub idle_seconds: u32,
+    /// Labels that are set on the group's nodes.
     pub labels: BTreeMap<String, String>,
-    /// Of the effect NoSchedule.
+    /// Keys and values of the NoSchedule taints that are set on the group's nodes.
     pub taints: BTreeMap<String, String>,
 }
 
-impl Default for Group {
+impl Default for NodeGroupSpec {
     fn default() -> Self {
         let (types, image, labels, taints) = Default::default();
         Self {
@@ -123,30 +152,34 @@ impl Default for Group {
     }
 }
 
-impl Group {
+impl NodeGroupSpec {
     pub(super) fn max(&self) -> u32 {
         self.max.unwrap_or(self.min)
     }
 }
 
+/// Returns the storage key of the ConfigMap `kube-system/hactl-cloud`.
 pub fn key() -> Key {
-    Key::new("", "configmaps", network::SYSTEM, "hactl-cloud")
+    Key::new("", "configmaps", network::SYSTEM_NAMESPACE, "hactl-cloud")
 }
 
-impl Spec {
-    /// Where there is a good one.
-    pub fn of(root: &State) -> Option<Self> {
-        Self::read(&record::parse(root.get(&key())?)).ok()
+impl CloudClusterSpec {
+    /// Returns the cluster's cloud spec, or `None` if its ConfigMap is missing or invalid.
+    pub fn from_state(state: &State) -> Option<Self> {
+        Self::from_config_map(&record::parse(state.get(&key())?)).ok()
     }
 
+    /// Parses and validates the cloud spec in a ConfigMap.
+    ///
     /// # Errors
-    /// Names the field of the ConfigMap.
-    pub fn read(map: &Value) -> Result<Self, String> {
+    /// Returns a message that names the invalid field.
+    pub fn from_config_map(map: &Value) -> Result<Self, String> {
         let spec = serde_yaml::from_str::<Self>(json::entry(map, "data", FILE).unwrap_or_default())
             .map_err(|error| error.to_string());
-        spec.and_then(|spec| spec.check().map(|()| spec)).map_err(|why| format!("{FILE}: {why}"))
+        spec.and_then(|spec| spec.validate().map(|()| spec)).map_err(|why| format!("{FILE}: {why}"))
     }
 
+    /// Returns the ConfigMap that holds this spec.
     pub fn config_map(&self) -> Value {
         json!({
             "apiVersion": "v1", "kind": "ConfigMap",
@@ -155,10 +188,10 @@ impl Spec {
         })
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), String> {
         let must = |holds: bool, what: &str| if holds { Ok(()) } else { Err(what.to_owned()) };
         let is_word = |text: &String| !text.is_empty() && names::label_value(text).is_empty();
-        let Install { url, sha256, ssh_key } = &self.install;
+        let MachineInstallSpec { url, sha256, ssh_key } = &self.install;
         must(!self.zones.is_empty() && self.zones.iter().all(is_word), "zones: name at least one")?;
         let is_range = |text: &String| text.parse::<Ipv4Net>().is_ok_and(|range| range == range.trunc());
         must(
@@ -184,8 +217,8 @@ impl Spec {
             )?;
             must(!group.types.is_empty() && group.types.iter().all(is_word), ".types: name at least one machine type")?;
             must(
-                group.max.is_some_and(|max| (group.min..=MACHINES_MAX).contains(&max)),
-                &format!(".max: must be from min to {MACHINES_MAX}"),
+                group.max.is_some_and(|max| (group.min..=MAX_GROUP_SIZE).contains(&max)),
+                &format!(".max: must be from min to {MAX_GROUP_SIZE}"),
             )?;
             must(group.spot_percent <= 100, ".spotPercent: must be from 0 to 100")?;
             must(group.disk_gib >= 30, ".diskGiB: must be at least 30")?;
@@ -199,12 +232,12 @@ impl Spec {
         Ok(())
     }
 
-    /// Of what only a new machine can have otherwise; without a group, of the masters. Where the program is fetched from is none
-    /// of it: a signed URL is renewed.
-    pub(super) fn revision(&self, group: Option<&Group>) -> String {
+    /// Returns a hash of the fields that can only be changed by replacing a machine, for a node group or (with `None`)
+    /// for the masters. The download URL is excluded, because a signed URL is renewed regularly.
+    pub(super) fn revision(&self, group: Option<&NodeGroupSpec>) -> String {
         let own = match group {
             Some(group) => json!([group.image, group.disk_gib, group.labels, group.taints]),
-            // Masters are replaced for it, since a machine's service account is set when it is made.
+            // Enabling instance identity replaces the masters, because a machine's service account is set at creation.
             None if self.instance_identity => json!([self.masters.image, self.masters.machine_type, "identity"]),
             None => json!([self.masters.image, self.masters.machine_type]),
         };

@@ -1,102 +1,121 @@
-//! How the cloud is doing, for people: a ConfigMap that `hactl cloud status` shows, and an Event on it for each problem.
+//! Publishes the cloud controller's status for operators: a ConfigMap that `hactl cloud status` shows, and an Event on
+//! it for each problem.
 
 use std::collections::BTreeSet;
 
 use serde_json::json;
 use state::{Command, Key, State};
 
-use super::groups::{self, sum};
-use super::model::{Cause, Problem};
-use super::spec::{self, Spec};
-use super::{Seen, journal, warn};
-use crate::{Context, emit, network, record};
+use super::model::{CloudError, CloudErrorKind};
+use super::node_groups::{self, sum_over_group};
+use super::spec::{self, CloudClusterSpec};
+use super::{ObservedCloudState, journal, warn};
+use crate::object::{emit, record};
+use crate::{ReconcileContext, network};
 
-/// In `kube-system`. `machines` and `problems` have a line each; `ready` says whether every minimum is reached.
-pub const STATUS: &str = "hactl-cloud-status";
-const PROBLEMS_MAX: usize = 20;
+/// Name of the cloud controller's status ConfigMap in `kube-system`. Its keys `machines` and `problems` hold one line
+/// per item, and `ready` tells whether every group has reached its minimum.
+pub const STATUS_CONFIG_MAP: &str = "hactl-cloud-status";
+const MAX_PROBLEMS: usize = 20;
 
-pub(super) fn plan(root: &State, seen: &Seen, cx: &mut Context) -> Vec<Command> {
-    if seen.listed_ms == 0 && seen.problem.is_none() {
+pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<Command> {
+    if observed.listed_ms == 0 && observed.list_error.is_none() {
         return Vec::new();
     }
-    let spec = root.get(&spec::key()).map(|map| Spec::read(&record::parse(map))).transpose();
+    let spec = state.get(&spec::key()).map(|map| CloudClusterSpec::from_config_map(&record::parse(map))).transpose();
     let mut problems = Vec::from_iter(
-        spec.as_ref().err().map(|why| Cause::Invalid.because(why)).into_iter().chain(seen.problem.clone()),
+        spec.as_ref()
+            .err()
+            .map(|why| CloudErrorKind::Invalid.with_message(why))
+            .into_iter()
+            .chain(observed.list_error.clone()),
     );
-    problems.extend(seen.shapes.values().filter_map(|shape| shape.clone().err()));
-    for (name, effect) in journal::all(root, "") {
-        let trouble = effect.trouble().or(effect
-            .avoided
+    problems.extend(observed.machine_types.values().filter_map(|shape| shape.clone().err()));
+    for (name, effect) in journal::all(state, "") {
+        let failure = effect.failure().or(effect
+            .backoff
             .as_ref()
             .filter(|(until_ms, _)| *until_ms > cx.now_ms())
             .map(|(_, why)| why));
         problems.extend(
-            trouble.map(|one| one.cause.because(format!("{} {name}: {}", effect.resource.kind(), one.message))),
+            failure.map(|one| one.cause.with_message(format!("{} {name}: {}", effect.resource.kind(), one.message))),
         );
     }
-    problems.extend(strays(root, seen));
-    let lines = spec.ok().flatten().map(|spec| machines(root, seen, &spec, &mut problems)).unwrap_or_default();
-    problems.truncate(PROBLEMS_MAX);
+    problems.extend(orphaned_machines(state, observed));
+    let lines =
+        spec.ok().flatten().map(|spec| machine_summary(state, observed, &spec, &mut problems)).unwrap_or_default();
+    problems.truncate(MAX_PROBLEMS);
     let data = json!({
         "ready": (!lines.is_empty() && lines.iter().all(|(_, is_ready)| *is_ready)).to_string(),
         "machines": Vec::from_iter(lines.into_iter().map(|(line, _)| line)).join("\n"),
-        "problems": Vec::from_iter(problems.iter().map(Problem::to_string)).join("\n"),
+        "problems": Vec::from_iter(problems.iter().map(CloudError::to_string)).join("\n"),
     });
-    let key = Key::new("", "configmaps", network::SYSTEM, STATUS);
-    let Some(present) = root.get(&key) else {
-        let map = json!({"metadata": {"namespace": key.namespace, "name": STATUS}, "data": data});
-        return Vec::from_iter(emit::create(root, "", "configmaps", map, cx));
+    let key = Key::new("", "configmaps", network::SYSTEM_NAMESPACE, STATUS_CONFIG_MAP);
+    let Some(current) = state.get(&key) else {
+        let map = json!({"metadata": {"namespace": key.namespace, "name": STATUS_CONFIG_MAP}, "data": data});
+        return Vec::from_iter(emit::create(state, "", "configmaps", map, cx));
     };
-    let mut map = record::parse(present);
+    let mut map = record::parse(current);
     map["data"] = data;
     problems
         .iter()
-        .filter_map(|problem| warn(root, &map, problem, cx))
-        .chain(emit::update(&key, present, &map))
+        .filter_map(|problem| warn(state, &map, problem, cx))
+        .chain(emit::update(&key, current, &map))
         .collect()
 }
 
-/// Machines that cost money and serve nobody.
-fn strays(root: &State, seen: &Seen) -> Vec<Problem> {
-    let pools = BTreeSet::from_iter(seen.instances.values().map(|(one, _)| &one.pool).filter(|pool| !pool.is_empty()));
-    let unknown = pools.into_iter().filter(|pool| journal::get(root, pool).is_none());
+/// Returns errors about machines that cost money but are not used: pools that the journal does not know, and masters
+/// that failed to join.
+fn orphaned_machines(state: &State, observed: &ObservedCloudState) -> Vec<CloudError> {
+    let pools =
+        BTreeSet::from_iter(observed.instances.values().map(|(one, _)| &one.pool).filter(|pool| !pool.is_empty()));
+    let unknown = pools.into_iter().filter(|pool| journal::get(state, pool).is_none());
     let unknown =
         unknown.map(|pool| format!("pool {pool} is not in the journal, as after a restore; delete it in the cloud"));
-    let machines = journal::all(root, "machine").into_iter();
+    let machines = journal::all(state, "machine").into_iter();
     let failed =
-        machines.filter(|(_, effect)| !effect.is_wanted() && effect.owner.is_empty() && !effect.made.id.is_empty());
+        machines.filter(|(_, effect)| !effect.is_wanted() && effect.owner.is_empty() && !effect.outputs.id.is_empty());
     let failed = failed.map(|(name, _)| {
-        format!("master {name} did not join, and is ended; check masters.image, install.url and install.sha256")
+        format!("master {name} did not join, and is terminated; check masters.image, install.url and install.sha256")
     });
-    unknown.chain(failed).map(|why| Cause::Invalid.because(why)).collect()
+    unknown.chain(failed).map(|why| CloudErrorKind::Invalid.with_message(why)).collect()
 }
 
-/// Each line with whether it has its minimum.
-fn machines(root: &State, seen: &Seen, spec: &Spec, problems: &mut Vec<Problem>) -> Vec<(String, bool)> {
-    let voters = seen.members.iter().filter(|member| member.voter && member.silent.is_none()).count();
+/// Returns a status line for the masters and for each node group, and whether each has reached its minimum.
+fn machine_summary(
+    state: &State,
+    observed: &ObservedCloudState,
+    spec: &CloudClusterSpec,
+    problems: &mut Vec<CloudError>,
+) -> Vec<(String, bool)> {
+    let voters = observed.members.iter().filter(|member| member.voter && member.unresponsive_for.is_none()).count();
     let mut lines = vec![(format!("masters: {voters} of {} vote", spec.masters.count), voters >= spec.masters.count)];
-    if !spec.instance_identity && seen.cloud.has_instance_identity() {
+    if !spec.instance_identity && observed.cloud.has_instance_identity() {
         lines.push(("joining: by token alone; docs/cloud.md tells how to turn on instanceIdentity".into(), true));
     }
-    let fleet = groups::fleet(root, seen);
+    let fleet = node_groups::fleet(state, observed);
     for (name, group) in &spec.groups {
-        let (ready, size) = (sum(&fleet, name, |stock| stock.ready(root)), sum(&fleet, name, |stock| stock.pool.size));
-        let outdated = match sum(&fleet, name, |stock| if stock.is_current(spec) { 0 } else { stock.pool.size }) {
-            0 => String::new(),
-            some => format!(", {some} outdated"),
-        };
+        let (ready, size) = (
+            sum_over_group(&fleet, name, |pool_state| pool_state.ready(state)),
+            sum_over_group(&fleet, name, |pool_state| pool_state.pool.size),
+        );
+        let outdated =
+            match sum_over_group(
+                &fleet,
+                name,
+                |pool_state| if pool_state.is_up_to_date(spec) { 0 } else { pool_state.pool.size },
+            ) {
+                0 => String::new(),
+                some => format!(", {some} outdated"),
+            };
         lines.push((
             format!("group {name}: {ready} of {size} ready{outdated} (min {}, max {})", group.min, group.max()),
             ready >= group.min,
         ));
-        let is_nowhere = |one: &&String| matches!(seen.shapes.get(*one), Some(Ok(shape)) if !spec.zones.iter().any(|zone| shape.zones.contains(zone)));
-        problems.extend(
-            group
-                .types
-                .iter()
-                .filter(is_nowhere)
-                .map(|one| Cause::Invalid.because(format!("groups.{name}.types: none of the zones has {one}"))),
-        );
+        let is_nowhere = |one: &&String| matches!(observed.machine_types.get(*one), Some(Ok(shape)) if !spec.zones.iter().any(|zone| shape.zones.contains(zone)));
+        problems.extend(group.types.iter().filter(is_nowhere).map(|one| {
+            CloudErrorKind::Invalid.with_message(format!("groups.{name}.types: none of the zones has {one}"))
+        }));
     }
     lines
 }

@@ -1,66 +1,75 @@
 use serde_json::json;
 
-use super::journal::Phase;
-use super::model::{Balancer, Cause, Disk, Machine, Made, Resource};
-use super::spec::Spec;
+use super::journal::CloudResourcePhase;
+use super::model::{
+    CloudDisk, CloudErrorKind, CloudLoadBalancer, CloudMachineSpec, CloudResource, CloudResourceOutputs,
+};
+use super::spec::CloudClusterSpec;
 use super::*;
-use crate::harness::{World, deployment, named, node, pod, with};
+use crate::harness::{ControlHarness, deployment, named, node, pod, with};
 
-/// A cluster in a cloud that does at once what the journal says.
-struct Sky {
-    world: World,
-    seen: Seen,
-    instances: Vec<Instance>,
+/// A simulated cluster in a fake cloud that immediately carries out every journal entry.
+struct FakeCloudCluster {
+    world: ControlHarness,
+    observed: ObservedCloudState,
+    instances: Vec<CloudInstance>,
     has_spot: bool,
-    made: u64,
+    launched: u64,
 }
 
-impl Sky {
+impl FakeCloudCluster {
     fn new(groups: Value) -> Self {
-        let cloud = Settings { provider: "aws".into(), cluster: "c".into(), ..Settings::default() };
+        let cloud = CloudSettings { provider: "aws".into(), cluster: "c".into(), ..CloudSettings::default() };
         let shape = |cores| {
-            Ok(Shape { cores, memory_mib: 8192, arm: false, disks: 2, zones: ["a", "b", "c"].map(String::from).into() })
+            Ok(MachineTypeInfo {
+                cores,
+                memory_mib: 8192,
+                arm: false,
+                disks: 2,
+                zones: ["a", "b", "c"].map(String::from).into(),
+            })
         };
-        let seen = Seen {
+        let observed = ObservedCloudState {
             cloud: cloud.clone(),
-            shapes: [("4".into(), shape(4)), ("16".into(), shape(16))].into(),
-            ..Seen::default()
+            machine_types: [("4".into(), shape(4)), ("16".into(), shape(16))].into(),
+            ..ObservedCloudState::default()
         };
-        let mut sky = Self { world: World::new(), seen, instances: Vec::new(), has_spot: true, made: 0 };
-        sky.world.settings.cloud = Some(cloud);
+        let mut cluster =
+            Self { world: ControlHarness::new(), observed, instances: Vec::new(), has_spot: true, launched: 0 };
+        cluster.world.settings.cloud = Some(cloud);
         let install = json!({"url": "https://example.com/hactl", "sha256": "0".repeat(64)});
         let spec = json!({"zones": ["a", "b", "c"], "apiFrom": ["0.0.0.0/0"], "install": install, "masters": {"count": 3, "type": "4"}, "groups": groups});
-        sky.world.create("", "configmaps", serde_json::from_value::<Spec>(spec).unwrap().config_map());
-        sky.launch("c-master-first", "", &Machine { zone: "a".into(), ..Machine::default() });
-        sky.pass(10);
-        sky
+        cluster.world.create("", "configmaps", serde_json::from_value::<CloudClusterSpec>(spec).unwrap().config_map());
+        cluster.launch("c-master-first", "", &CloudMachineSpec { zone: "a".into(), ..CloudMachineSpec::default() });
+        cluster.run_rounds(10);
+        cluster
     }
 
-    fn of(nodes: u32) -> Self {
+    fn with_nodes(nodes: u32) -> Self {
         Self::new(json!({"g": {"types": ["4"], "min": nodes, "max": nodes}}))
     }
 
-    fn respec(&mut self, path: &str, value: Value) {
-        let spec = with(json!(Spec::of(&self.world.root)), path, value);
+    fn update_spec(&mut self, path: &str, value: Value) {
+        let spec = with(json!(CloudClusterSpec::from_state(&self.world.state)), path, value);
         self.world.change(&spec::key(), "data", json!({"cloud.yaml": spec.to_string()}));
     }
 
-    fn launch(&mut self, name: &str, pool: &str, machine: &Machine) {
-        self.made += 1;
+    fn launch(&mut self, name: &str, pool: &str, machine: &CloudMachineSpec) {
+        self.launched += 1;
         let (zone, machine_type) = (machine.zone.clone(), machine.machine_type.clone());
-        self.instances.push(Instance {
+        self.instances.push(CloudInstance {
             id: name.into(),
             name: name.into(),
             pool: pool.into(),
             zone,
             machine_type,
             address: name.into(),
-            ..Instance::default()
+            ..CloudInstance::default()
         });
         if machine.image == "broken" {
         } else if pool.is_empty() {
-            self.seen.members.push(masters::Member {
-                id: self.made,
+            self.observed.members.push(masters::ObservedMaster {
+                id: self.launched,
                 name: name.into(),
                 address: format!("{name}:6443"),
                 voter: true,
@@ -77,13 +86,13 @@ impl Sky {
     }
 
     fn silence(&mut self, name: &str, seconds: u64) {
-        self.world.dead.insert(name.into());
-        self.seen.silent.insert(name.into(), Duration::from_secs(seconds));
-        self.seen
+        self.world.dead_nodes.insert(name.into());
+        self.observed.unresponsive_nodes.insert(name.into(), Duration::from_secs(seconds));
+        self.observed
             .members
             .iter_mut()
             .filter(|one| one.name == name)
-            .for_each(|one| one.silent = Some(Duration::from_secs(seconds)));
+            .for_each(|one| one.unresponsive_for = Some(Duration::from_secs(seconds)));
     }
 
     fn kill(&mut self, name: &str) {
@@ -91,52 +100,64 @@ impl Sky {
         self.silence(name, 3);
     }
 
-    fn carry_out(&mut self, name: &str, effect: &journal::Effect) -> Result<Made, Problem> {
+    fn carry_out(
+        &mut self,
+        name: &str,
+        effect: &journal::CloudJournalEntry,
+    ) -> Result<CloudResourceOutputs, CloudError> {
         match &effect.resource {
             _ if !effect.is_wanted() => self.kill(name),
-            Resource::Machine(machine) => self.launch(name, "", machine),
-            Resource::Pool(pool) => {
-                pool.doomed.iter().for_each(|id| self.kill(id));
+            CloudResource::Machine(machine) => self.launch(name, "", machine),
+            CloudResource::Pool(pool) => {
+                pool.to_terminate.iter().for_each(|id| self.kill(id));
                 while self.instances.iter().filter(|one| one.pool == name).count() < pool.size as usize {
                     if pool.machine.spot && !self.has_spot {
-                        return Err(Cause::QuotaExceeded.because("no spot capacity"));
+                        return Err(CloudErrorKind::QuotaExceeded.with_message("no spot capacity"));
                     }
-                    self.launch(&format!("n{}", self.made), name, &pool.machine);
+                    self.launch(&format!("n{}", self.launched), name, &pool.machine);
                 }
             }
             _ => {}
         }
         let address = std::net::Ipv4Addr::from(json::fnv32(name.as_bytes())).to_string();
-        Ok(Made { id: name.into(), address, devices: vec!["/dev/x".into()] })
+        Ok(CloudResourceOutputs { id: name.into(), address, devices: vec!["/dev/x".into()] })
     }
 
-    /// Rounds of 20 s.
-    fn pass(&mut self, rounds: usize) {
+    /// Runs the given number of reconcile rounds, each 20 s apart.
+    fn run_rounds(&mut self, rounds: usize) {
         for _ in 0..rounds {
             self.world.advance(Duration::from_secs(20));
-            let (mut cx, root) = (self.world.cx(), &self.world.root);
-            self.seen.silent.retain(|name, _| root.get(&Key::node(name)).is_some());
-            self.seen.take_list(root, cx.now_ms(), Vec::from_iter(self.seen.doubted(root)), self.instances.clone());
-            for row in ROWS {
-                row(&self.world.root, &self.seen, &mut cx).iter().for_each(|command| drop(self.world.apply(command)));
+            let (mut cx, state) = (self.world.cx(), &self.world.state);
+            self.observed.unresponsive_nodes.retain(|name, _| state.get(&Key::node(name)).is_some());
+            self.observed.record_instance_list(
+                state,
+                cx.now_ms(),
+                Vec::from_iter(self.observed.suspect_instance_ids(state)),
+                self.instances.clone(),
+            );
+            for reconciler in RECONCILERS {
+                reconciler(&self.world.state, &self.observed, &mut cx)
+                    .iter()
+                    .for_each(|command| drop(self.world.apply(command)));
             }
-            let dismissed = masters::dismissed(&self.world.root, &self.seen).map(|member| member.id);
-            self.seen.members.retain(|member| Some(member.id) != dismissed);
-            for (name, effect) in
-                journal::all(&self.world.root, "").into_iter().filter(|(_, effect)| effect.phase != Phase::Done)
+            let dismissed = masters::member_to_remove(&self.world.state, &self.observed).map(|member| member.id);
+            self.observed.members.retain(|member| Some(member.id) != dismissed);
+            for (name, effect) in journal::all(&self.world.state, "")
+                .into_iter()
+                .filter(|(_, effect)| effect.phase != CloudResourcePhase::Done)
             {
                 let outcome = self.carry_out(&name, &effect);
-                journal::record(&self.world.root, &name, &effect, &outcome, &cx)
+                journal::record(&self.world.state, &name, &effect, &outcome, &cx)
                     .map(|command| self.world.apply(&command));
             }
         }
     }
 
-    /// A label of each node, sorted.
+    /// Returns the sorted values of a label on all nodes.
     fn nodes(&self, label: &str) -> Vec<String> {
         let mut all = Vec::from_iter(
             self.world
-                .root
+                .state
                 .list("", "nodes", None)
                 .map(|(_, node)| node.header.labels.get(label).unwrap_or("").to_owned()),
         );
@@ -160,352 +181,372 @@ impl Sky {
     fn expose(&mut self, name: &str, port: u16, annotations: Value) -> Key {
         let service = named(name, json!({"type": "LoadBalancer", "ports": [{"port": port}]}));
         let key = self.world.create("", "services", with(service, "metadata.annotations", annotations));
-        self.pass(3);
+        self.run_rounds(3);
         key
     }
 
-    /// Of each balancer but the API's.
+    /// Returns the ports of each load balancer except the API's.
     fn ports(&self) -> Vec<Vec<u16>> {
-        let ports = |(name, effect): (String, journal::Effect)| match effect.resource {
-            Resource::Balancer(Balancer { listeners, .. }) if name != "c-api" => {
+        let ports = |(name, effect): (String, journal::CloudJournalEntry)| match effect.resource {
+            CloudResource::Balancer(CloudLoadBalancer { listeners, .. }) if name != "c-api" => {
                 Some(listeners.iter().map(|one| one.port).collect())
             }
             _ => None,
         };
-        journal::all(&self.world.root, "").into_iter().filter_map(ports).collect()
+        journal::all(&self.world.state, "").into_iter().filter_map(ports).collect()
     }
 
-    /// A claim of this name, and its pod.
-    fn store(&mut self, name: &str) -> [Key; 2] {
-        if self.world.root.list(storage::CLASSES.0, storage::CLASSES.1, None).all(|(key, _)| key.name != "disk") {
+    /// Creates a PersistentVolumeClaim and a pod that uses it, both with this name.
+    fn create_claim_and_pod(&mut self, name: &str) -> [Key; 2] {
+        if self.world.state.list(storage::CLASSES.0, storage::CLASSES.1, None).all(|(key, _)| key.name != "disk") {
             let class = json!({"metadata": {"name": "disk"}, "provisioner": objects::kinds::CLOUD_DRIVER, "volumeBindingMode": "WaitForFirstConsumer"});
             self.world.create(storage::CLASSES.0, storage::CLASSES.1, class);
         }
         let claim = json!({"storageClassName": "disk", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1500Mi"}}});
         let user = pod(name, json!({"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}]}));
-        let made = [self.world.create("", storage::CLAIMS, named(name, claim)), self.world.create("", "pods", user)];
-        self.pass(5);
-        made
+        let created = [self.world.create("", storage::CLAIMS, named(name, claim)), self.world.create("", "pods", user)];
+        self.run_rounds(5);
+        created
     }
 
-    fn disk(&self) -> Option<Disk> {
-        journal::all(&self.world.root, "")
+    fn disk(&self) -> Option<CloudDisk> {
+        journal::all(&self.world.state, "")
             .into_values()
-            .find_map(|effect| if let Resource::Disk(disk) = effect.resource { Some(disk) } else { None })
+            .find_map(|effect| if let CloudResource::Disk(disk) = effect.resource { Some(disk) } else { None })
     }
 
-    fn has_said(&self, words: &str) -> bool {
+    fn has_event(&self, words: &str) -> bool {
         self.world
-            .root
+            .state
             .list("", "events", None)
-            .any(|(_, event)| json::text(&crate::record::parse(event), "message").contains(words))
+            .any(|(_, event)| json::text(&crate::object::record::parse(event), "message").contains(words))
     }
 }
 
 #[test]
 fn groups_grow_by_priority_for_what_would_fit_and_shrink_again() {
-    let mut sky = Sky::new(
+    let mut cluster = FakeCloudCluster::new(
         json!({"first": {"types": ["4"], "max": 2, "priority": 1, "idleSeconds": 100}, "big": {"types": ["4", "16"], "max": 9, "idleSeconds": 100}}),
     );
-    let web = sky.deploy("web", 4, "2");
-    sky.deploy("huge", 3, "64");
-    sky.pass(4);
+    let web = cluster.deploy("web", 4, "2");
+    cluster.deploy("huge", 3, "64");
+    cluster.run_rounds(4);
     assert_eq!(
-        (sky.nodes("hactl.io/group"), sky.nodes(crate::placement::ZONE)),
+        (cluster.nodes("hactl.io/group"), cluster.nodes(crate::node::placement::ZONE)),
         (vec!["first".into(); 2], vec!["a".into(), "b".into()])
     );
-    assert!(sky.has_said("fits on no machine"));
-    sky.deploy("wide", 1, "10");
-    sky.pass(10);
-    assert_eq!(sky.nodes("node.kubernetes.io/instance-type"), ["16", "4", "4"]);
-    sky.world.change(&web, "spec.replicas", 0.into());
-    sky.pass(4);
-    assert_eq!(sky.names().len(), 3, "not idle for long enough");
-    sky.pass(10);
-    assert_eq!((sky.names().len(), journal::all(&sky.world.root, "pool").len()), (1, 1));
+    assert!(cluster.has_event("fits on no machine"));
+    cluster.deploy("wide", 1, "10");
+    cluster.run_rounds(10);
+    assert_eq!(cluster.nodes("node.kubernetes.io/instance-type"), ["16", "4", "4"]);
+    cluster.world.change(&web, "spec.replicas", 0.into());
+    cluster.run_rounds(4);
+    assert_eq!(cluster.names().len(), 3, "not idle for long enough");
+    cluster.run_rounds(10);
+    assert_eq!((cluster.names().len(), journal::all(&cluster.world.state, "pool").len()), (1, 1));
 }
 
 #[test]
 fn spot_machines_are_mixed_in_while_there_are_some() {
-    let mut sky = Sky::new(json!({"g": {"types": ["4"], "min": 4, "max": 6, "spotPercent": 50}}));
-    assert_eq!(sky.nodes("hactl.io/capacity-type"), ["on-demand", "on-demand", "spot", "spot"]);
-    sky.has_spot = false;
-    sky.respec("groups.g.min", 6.into());
-    sky.pass(8);
-    assert_eq!(sky.nodes("hactl.io/capacity-type")[3..], ["on-demand", "spot", "spot"]);
-    assert!(sky.has_said("no spot capacity"));
+    let mut cluster = FakeCloudCluster::new(json!({"g": {"types": ["4"], "min": 4, "max": 6, "spotPercent": 50}}));
+    assert_eq!(cluster.nodes("hactl.io/capacity-type"), ["on-demand", "on-demand", "spot", "spot"]);
+    cluster.has_spot = false;
+    cluster.update_spec("groups.g.min", 6.into());
+    cluster.run_rounds(8);
+    assert_eq!(cluster.nodes("hactl.io/capacity-type")[3..], ["on-demand", "spot", "spot"]);
+    assert!(cluster.has_event("no spot capacity"));
 }
 
 #[test]
-fn a_new_image_replaces_nodes_one_by_one_within_budgets_and_a_broken_one_none() {
-    let mut sky = Sky::of(2);
-    let old = sky.names();
-    sky.deploy("web", 2, "3");
-    sky.respec("groups.g.image", "broken".into());
-    sky.pass(4);
+fn a_new_image_replaces_nodes_within_budgets_unless_it_is_broken() {
+    let mut cluster = FakeCloudCluster::with_nodes(2);
+    let old = cluster.names();
+    cluster.deploy("web", 2, "3");
+    cluster.update_spec("groups.g.image", "broken".into());
+    cluster.run_rounds(4);
     assert_eq!(
-        Vec::from_iter(boot::awaited(&sky.world.root, &sky.seen).values().map(|one| (one.master, one.names.len()))),
+        Vec::from_iter(
+            boot::admitted_machines(&cluster.world.state, &cluster.observed)
+                .values()
+                .map(|one| (one.master, one.names.len()))
+        ),
         [(false, 1)]
     );
-    sky.pass(32);
-    assert!(sky.names() == old && sky.has_said("never joined") && boot::awaited(&sky.world.root, &sky.seen).is_empty());
+    cluster.run_rounds(32);
+    assert!(
+        cluster.names() == old
+            && cluster.has_event("never joined")
+            && boot::admitted_machines(&cluster.world.state, &cluster.observed).is_empty()
+    );
     let budget = named("web", json!({"minAvailable": 2, "selector": {"matchLabels": {"app": "web"}}}));
-    let budget = sky.world.create("policy", "poddisruptionbudgets", budget);
-    sky.respec("groups.g.image", "new".into());
-    sky.pass(10);
-    assert!(sky.names().len() == 3 && sky.has_said("allows no eviction"));
-    sky.world.change(&budget, "spec.minAvailable", 1.into());
+    let budget = cluster.world.create("policy", "poddisruptionbudgets", budget);
+    cluster.update_spec("groups.g.image", "new".into());
+    cluster.run_rounds(10);
+    assert!(cluster.names().len() == 3 && cluster.has_event("allows no eviction"));
+    cluster.world.change(&budget, "spec.minAvailable", 1.into());
     for _ in 0..16 {
-        sky.pass(1);
-        assert!((2..=3).contains(&(sky.instances.len() - 3)));
+        cluster.run_rounds(1);
+        assert!((2..=3).contains(&(cluster.instances.len() - 3)));
     }
-    assert!(sky.names().len() == 2 && sky.names().iter().all(|name| !old.contains(name)));
+    assert!(cluster.names().len() == 2 && cluster.names().iter().all(|name| !old.contains(name)));
 }
 
 #[test]
-fn neither_a_wrong_spec_nor_a_lower_maximum_ends_what_would_be_lost() {
-    let mut sky = Sky::of(2);
-    sky.world.create("", "pods", pod("bare", json!({})));
-    sky.respec("groups.g", json!({"types": ["4"], "max": 0}));
-    sky.pass(8);
-    assert!(sky.names().len() == 1 && sky.has_said("nobody would make pod default/bare again"));
-    sky.world.remove(&Key::new("", "pods", "default", "bare"));
-    sky.respec("groups.g.maks", 1.into());
-    sky.pass(8);
-    assert!(sky.names().len() == 1 && sky.has_said("groups.g: unknown field `maks`"));
+fn an_invalid_spec_or_a_lower_maximum_never_removes_unmanaged_pods() {
+    let mut cluster = FakeCloudCluster::with_nodes(2);
+    cluster.world.create("", "pods", pod("bare", json!({})));
+    cluster.update_spec("groups.g", json!({"types": ["4"], "max": 0}));
+    cluster.run_rounds(8);
+    assert!(cluster.names().len() == 1 && cluster.has_event("pod default/bare has no controller to recreate it"));
+    cluster.world.remove(&Key::new("", "pods", "default", "bare"));
+    cluster.update_spec("groups.g.maks", 1.into());
+    cluster.run_rounds(8);
+    assert!(cluster.names().len() == 1 && cluster.has_event("groups.g: unknown field `maks`"));
 }
 
 #[test]
-fn a_node_goes_only_when_the_cloud_and_its_silence_agree() {
-    let mut sky = Sky::of(2);
-    let [silent, unlisted] = <[String; 2]>::try_from(sky.names()).unwrap();
+fn a_node_is_deleted_only_when_it_is_unresponsive_and_its_instance_is_gone() {
+    let mut cluster = FakeCloudCluster::with_nodes(2);
+    let [silent, unlisted] = <[String; 2]>::try_from(cluster.names()).unwrap();
     let once = with(
         pod("once", json!({"nodeName": silent})),
         "metadata.annotations",
         json!({objects::kinds::annotations::AT_MOST_ONCE: "true"}),
     );
-    let once = sky.world.create("", "pods", once);
-    sky.silence(&silent, 3);
-    sky.instances.retain(|one| one.name != unlisted);
-    sky.pass(3);
-    assert!(sky.names().contains(&silent) && sky.names().contains(&unlisted));
-    sky.kill(&silent);
-    sky.pass(1);
-    assert!(!sky.names().contains(&silent) && sky.world.root.get(&once).is_none());
+    let once = cluster.world.create("", "pods", once);
+    cluster.silence(&silent, 3);
+    cluster.instances.retain(|one| one.name != unlisted);
+    cluster.run_rounds(3);
+    assert!(cluster.names().contains(&silent) && cluster.names().contains(&unlisted));
+    cluster.kill(&silent);
+    cluster.run_rounds(1);
+    assert!(!cluster.names().contains(&silent) && cluster.world.state.get(&once).is_none());
 }
 
 #[test]
 fn masters_are_replaced_one_at_a_time_and_keep_their_zones() {
-    let mut sky = Sky::of(0);
-    let zones = |sky: &Sky| (sky.instances.len(), BTreeSet::from_iter(sky.instances.iter().map(|one| &one.zone)).len());
-    sky.kill("c-master-first");
-    sky.pass(6);
-    assert_eq!((zones(&sky), sky.seen.members.len()), ((3, 3), 3));
-    let old = sky.seen.members.clone();
-    sky.respec("masters.image", "broken".into());
-    sky.pass(5);
-    assert_eq!(sky.seen.members, old);
-    sky.pass(30);
-    assert!(sky.has_said("did not join"));
-    sky.respec("masters.image", "new".into());
+    let mut cluster = FakeCloudCluster::with_nodes(0);
+    let zones = |cluster: &FakeCloudCluster| {
+        (cluster.instances.len(), BTreeSet::from_iter(cluster.instances.iter().map(|one| &one.zone)).len())
+    };
+    cluster.kill("c-master-first");
+    cluster.run_rounds(6);
+    assert_eq!((zones(&cluster), cluster.observed.members.len()), ((3, 3), 3));
+    let old = cluster.observed.members.clone();
+    cluster.update_spec("masters.image", "broken".into());
+    cluster.run_rounds(5);
+    assert_eq!(cluster.observed.members, old);
+    cluster.run_rounds(30);
+    assert!(cluster.has_event("did not join"));
+    cluster.update_spec("masters.image", "new".into());
     for _ in 0..50 {
-        sky.pass(1);
-        assert!((3..=4).contains(&sky.seen.members.len()));
+        cluster.run_rounds(1);
+        assert!((3..=4).contains(&cluster.observed.members.len()));
     }
-    assert!(zones(&sky) == (3, 3) && sky.seen.members.iter().all(|member| !old.contains(member)));
+    assert!(zones(&cluster) == (3, 3) && cluster.observed.members.iter().all(|member| !old.contains(member)));
 }
 
 #[test]
 fn services_share_a_balancer_and_a_typo_changes_nothing() {
-    let (mut sky, shared) = (Sky::of(1), json!({"hactl.io/load-balancer-name": "both"}));
+    let (mut cluster, shared) = (FakeCloudCluster::with_nodes(1), json!({"hactl.io/load-balancer-name": "both"}));
     let [web, mail, late] =
-        [("web", 80), ("mail", 25), ("late", 80)].map(|(name, port)| sky.expose(name, port, shared.clone()));
-    assert!(sky.has_said("has tcp-80 for default/web already"));
+        [("web", 80), ("mail", 25), ("late", 80)].map(|(name, port)| cluster.expose(name, port, shared.clone()));
+    assert!(cluster.has_event("has tcp-80 for default/web already"));
     let typo = json!({"service.beta.kubernetes.io/aws-load-balancer-intrenal": "true"});
-    sky.world.change(&web, "metadata.annotations", typo.clone());
-    sky.expose("secret", 443, typo);
-    assert!(sky.has_said("did you mean service.beta.kubernetes.io/aws-load-balancer-internal?"));
-    assert_eq!(sky.ports(), [[25, 80]]);
-    [&web, &late].into_iter().for_each(|key| sky.world.delete(key));
-    assert!(sky.world.root.get(&web).is_some());
-    sky.pass(4);
-    assert!(sky.ports() == [[25]] && sky.world.root.get(&web).is_none());
-    sky.world.delete(&mail);
-    sky.pass(4);
-    assert!(sky.ports().is_empty() && sky.world.root.get(&mail).is_none());
+    cluster.world.change(&web, "metadata.annotations", typo.clone());
+    cluster.expose("secret", 443, typo);
+    assert!(cluster.has_event("did you mean service.beta.kubernetes.io/aws-load-balancer-internal?"));
+    assert_eq!(cluster.ports(), [[25, 80]]);
+    [&web, &late].into_iter().for_each(|key| cluster.world.delete(key));
+    assert!(cluster.world.state.get(&web).is_some());
+    cluster.run_rounds(4);
+    assert!(cluster.ports() == [[25]] && cluster.world.state.get(&web).is_none());
+    cluster.world.delete(&mail);
+    cluster.run_rounds(4);
+    assert!(cluster.ports().is_empty() && cluster.world.state.get(&mail).is_none());
 }
 
 #[test]
-fn a_disk_follows_its_pod_but_not_off_a_machine_that_may_live() {
-    let mut sky = Sky::of(1);
-    let [claim, user] = sky.store("data");
-    let home = sky.names().remove(0);
-    assert_eq!(sky.disk().map(|disk| (disk.gib, disk.instance)), Some((2, home.clone())));
-    sky.world.change(&claim, "spec.resources.requests.storage", "5Gi".into());
-    sky.pass(3);
-    assert_eq!(json::text(&sky.world.object(&claim), "status.capacity.storage"), "5Gi");
-    sky.silence(&home, 60);
-    sky.world.remove(&user);
-    sky.pass(3);
-    assert!(sky.disk().unwrap().instance == home && sky.has_said("may be writing"));
-    sky.instances.iter_mut().filter(|one| one.name == home).for_each(|one| one.stopped = true);
-    sky.pass(1);
-    assert!(sky.disk().is_some_and(|disk| disk.force && disk.instance.is_empty()));
-    sky.world.delete(&claim);
-    sky.pass(6);
-    assert!(sky.disk().is_none() && sky.world.root.list("", storage::VOLUMES, None).next().is_none());
+fn a_disk_is_not_detached_from_a_machine_that_may_be_running() {
+    let mut cluster = FakeCloudCluster::with_nodes(1);
+    let [claim, user] = cluster.create_claim_and_pod("data");
+    let home = cluster.names().remove(0);
+    assert_eq!(cluster.disk().map(|disk| (disk.gib, disk.instance)), Some((2, home.clone())));
+    cluster.world.change(&claim, "spec.resources.requests.storage", "5Gi".into());
+    cluster.run_rounds(3);
+    assert_eq!(json::text(&cluster.world.object(&claim), "status.capacity.storage"), "5Gi");
+    cluster.silence(&home, 60);
+    cluster.world.remove(&user);
+    cluster.run_rounds(3);
+    assert!(cluster.disk().unwrap().instance == home && cluster.has_event("may be writing"));
+    cluster.instances.iter_mut().filter(|one| one.name == home).for_each(|one| one.stopped = true);
+    cluster.run_rounds(1);
+    assert!(cluster.disk().is_some_and(|disk| disk.force && disk.instance.is_empty()));
+    cluster.world.delete(&claim);
+    cluster.run_rounds(6);
+    assert!(cluster.disk().is_none() && cluster.world.state.list("", storage::VOLUMES, None).next().is_none());
 }
 
 #[test]
 fn a_disk_waits_for_a_terminating_pod_until_its_node_is_out_of_service() {
-    let mut sky = Sky::of(2);
-    let [_, user] = sky.store("data");
-    let home = sky.disk().unwrap().instance;
-    sky.silence(&home, 60);
-    sky.world.silence(&home, true);
-    sky.world.delete(&user);
+    let mut cluster = FakeCloudCluster::with_nodes(2);
+    let [_, user] = cluster.create_claim_and_pod("data");
+    let home = cluster.disk().unwrap().instance;
+    cluster.silence(&home, 60);
+    cluster.world.silence(&home, true);
+    cluster.world.delete(&user);
     let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]);
-    let next = sky.world.create("", "pods", pod("next", json!({"volumes": volumes})));
-    sky.pass(3);
+    let next = cluster.world.create("", "pods", pod("next", json!({"volumes": volumes})));
+    cluster.run_rounds(3);
     assert_eq!(
-        (sky.disk().unwrap().instance, &sky.world.object(&next)["spec"]["nodeName"]),
+        (cluster.disk().unwrap().instance, &cluster.world.object(&next)["spec"]["nodeName"]),
         (home.clone(), &Value::Null)
     );
-    let taint =
-        json!({"key": crate::controllers::node::OUT_OF_SERVICE, "value": "nodeshutdown", "effect": "NoExecute"});
-    sky.world.edit(&Key::node(&home), |node| json::list(node, "spec.taints").push(taint));
-    sky.pass(1);
-    assert!(sky.disk().is_some_and(|disk| disk.force && disk.instance != home));
+    let taint = json!({"key": crate::controllers::node::node_lifecycle::OUT_OF_SERVICE, "value": "nodeshutdown", "effect": "NoExecute"});
+    cluster.world.edit(&Key::node(&home), |node| json::list(node, "spec.taints").push(taint));
+    cluster.run_rounds(1);
+    assert!(cluster.disk().is_some_and(|disk| disk.force && disk.instance != home));
 }
 
 #[test]
-fn a_silent_machine_is_not_terminated_while_its_pods_serve() {
+fn an_unresponsive_machine_is_not_terminated_while_its_pods_serve() {
     for pods_unreachable in [false, true] {
-        let mut sky = Sky::of(3);
-        let name = sky.names().remove(0);
+        let mut cluster = FakeCloudCluster::with_nodes(3);
+        let name = cluster.names().remove(0);
         let spec =
             json!({"nodeName": name, "tolerations": [{"operator": "Exists"}], "terminationGracePeriodSeconds": 100});
-        let guest = sky.world.create("", "pods", pod("guest", spec));
-        sky.pass(1);
-        sky.silence(&name, 600);
-        sky.world.silence(&name, pods_unreachable);
-        let runs = |sky: &Sky| sky.instances.iter().any(|one| one.name == name);
-        sky.pass(3);
-        assert_eq!(runs(&sky), !pods_unreachable, "{name}");
+        let guest = cluster.world.create("", "pods", pod("guest", spec));
+        cluster.run_rounds(1);
+        cluster.silence(&name, 600);
+        cluster.world.silence(&name, pods_unreachable);
+        let runs = |cluster: &FakeCloudCluster| cluster.instances.iter().any(|one| one.name == name);
+        cluster.run_rounds(3);
+        assert_eq!(runs(&cluster), !pods_unreachable, "{name}");
         if !pods_unreachable {
-            sky.world.delete(&guest);
-            sky.pass(3);
-            assert!(runs(&sky), "{name} during the grace period");
-            sky.pass(5);
-            assert!(!runs(&sky), "{name} after the eviction");
+            cluster.world.delete(&guest);
+            cluster.run_rounds(3);
+            assert!(runs(&cluster), "{name} during the grace period");
+            cluster.run_rounds(5);
+            assert!(!runs(&cluster), "{name} after the eviction");
         }
     }
 }
 
 #[test]
 fn a_disk_stays_until_its_node_has_unmounted_it() {
-    let mut sky = Sky::of(1);
-    let ([_, user], home) = (sky.store("data"), Key::node(&sky.names()[0]));
-    let volume = sky.world.root.list("", storage::VOLUMES, None).next().unwrap().1.header.uid.clone();
-    sky.world.remove(&user);
+    let mut cluster = FakeCloudCluster::with_nodes(1);
+    let ([_, user], home) = (cluster.create_claim_and_pod("data"), Key::node(&cluster.names()[0]));
+    let volume = cluster.world.state.list("", storage::VOLUMES, None).next().unwrap().1.header.uid.clone();
+    cluster.world.remove(&user);
     for (in_use, instance) in [(json!([objects::kinds::disk_in_use(&volume)]), home.name.as_str()), (json!([]), "")] {
-        sky.world.put(&with(sky.world.object(&home), "status.volumesInUse", in_use), &home);
-        sky.pass(3);
-        assert_eq!(sky.disk().unwrap().instance, instance);
+        cluster.world.put(&with(cluster.world.object(&home), "status.volumesInUse", in_use), &home);
+        cluster.run_rounds(3);
+        assert_eq!(cluster.disk().unwrap().instance, instance);
     }
 }
 
 #[test]
 fn a_group_grows_for_a_disk_that_no_machine_can_attach() {
-    let mut sky = Sky::new(json!({"g": {"types": ["4"], "min": 1, "max": 2}}));
-    assert_eq!(["a", "b", "c"].map(|name| (sky.store(name), sky.names().len()).1), [1, 1, 2]);
-    assert!(sky.has_said("exceed max volume count"));
+    let mut cluster = FakeCloudCluster::new(json!({"g": {"types": ["4"], "min": 1, "max": 2}}));
+    assert_eq!(["a", "b", "c"].map(|name| (cluster.create_claim_and_pod(name), cluster.names().len()).1), [1, 1, 2]);
+    assert!(cluster.has_event("exceed max volume count"));
 }
 
 #[test]
-fn a_dead_node_is_not_made_up_for_with_user_data_that_leads_nowhere() {
-    let mut sky = Sky::of(1);
-    let (old, pool) = (sky.names(), sky.nodes(nodes::POOL));
-    sky.respec("install.url", "https://example.com/renewed".into());
-    sky.pass(4);
-    assert_eq!(sky.names(), old);
-    sky.kill(&old[0]);
-    sky.pass(4);
-    assert!(sky.names().len() == 1 && sky.nodes(nodes::POOL) != pool);
+fn a_dead_node_is_not_replaced_from_a_pool_with_stale_user_data() {
+    let mut cluster = FakeCloudCluster::with_nodes(1);
+    let (old, pool) = (cluster.names(), cluster.nodes(nodes::POOL));
+    cluster.update_spec("install.url", "https://example.com/renewed".into());
+    cluster.run_rounds(4);
+    assert_eq!(cluster.names(), old);
+    cluster.kill(&old[0]);
+    cluster.run_rounds(4);
+    assert!(cluster.names().len() == 1 && cluster.nodes(nodes::POOL) != pool);
 }
 
 #[test]
-fn a_balancer_is_public_only_where_it_would_be_with_the_controller_of_aws() {
+fn the_default_scheme_matches_the_aws_load_balancer_controller() {
     let [kind, scheme] = ["type", "scheme"].map(|last| format!("service.beta.kubernetes.io/aws-load-balancer-{last}"));
-    let said =
+    let annotation_sets =
         [json!({&kind: "nlb"}), json!({&kind: "external"}), json!({&kind: "external", scheme: "internet-facing"})];
-    let wish = |said| annotations::wish("aws", &json!({"metadata": {"annotations": said}})).unwrap().options.internal;
-    assert_eq!(said.map(wish), [false, true, false]);
+    let is_internal = |annotation_sets| {
+        annotations::parse_service("aws", &json!({"metadata": {"annotations": annotation_sets}}))
+            .unwrap()
+            .options
+            .internal
+    };
+    assert_eq!(annotation_sets.map(is_internal), [false, true, false]);
 }
 
 #[test]
-fn nobody_takes_the_address_of_another_balancer() {
-    let mut sky = Sky::of(1);
-    sky.seen.cloud.provider = "gcp".into();
-    let [web, thief] = ["web", "thief"].map(|name| sky.expose(name, 80, json!({})));
-    let address = sky.world.object(&web)["status"]["loadBalancer"]["ingress"][0]["ip"].clone();
-    [&web, &thief].into_iter().for_each(|key| sky.world.change(key, "spec.loadBalancerIP", address.clone()));
-    sky.pass(3);
-    let ready = [web, thief].map(|key| sky.world.condition(&key, "LoadBalancerReady"));
+fn a_service_cannot_take_the_address_of_another_load_balancer() {
+    let mut cluster = FakeCloudCluster::with_nodes(1);
+    cluster.observed.cloud.provider = "gcp".into();
+    let [web, thief] = ["web", "thief"].map(|name| cluster.expose(name, 80, json!({})));
+    let address = cluster.world.object(&web)["status"]["loadBalancer"]["ingress"][0]["ip"].clone();
+    [&web, &thief].into_iter().for_each(|key| cluster.world.change(key, "spec.loadBalancerIP", address.clone()));
+    cluster.run_rounds(3);
+    let ready = [web, thief].map(|key| cluster.world.condition(&key, "LoadBalancerReady"));
     assert_eq!(ready, ["True: EnsuredLoadBalancer", "False: Invalid"]);
 }
 
 #[test]
 fn turning_on_instance_identity_retires_old_tokens_and_keeps_the_nodes() {
-    let mut sky = Sky::of(1);
-    let (nodes, pool, masters) = (sky.names(), sky.nodes(nodes::POOL).remove(0), sky.seen.members.clone());
-    let requirements = |sky: &mut Sky, pool: &str| {
-        let mut seen = sky.seen.clone();
-        let instance = Instance { name: "new".into(), pool: pool.into(), ..Instance::default() };
-        seen.instances.insert("new".into(), (instance, seen.listed_ms));
-        Vec::from_iter(boot::awaited(&sky.world.root, &seen).values().map(|one| one.instance_identity))
+    let mut cluster = FakeCloudCluster::with_nodes(1);
+    let (nodes, pool, masters) =
+        (cluster.names(), cluster.nodes(nodes::POOL).remove(0), cluster.observed.members.clone());
+    let requirements = |cluster: &mut FakeCloudCluster, pool: &str| {
+        let mut observed = cluster.observed.clone();
+        let instance = CloudInstance { name: "new".into(), pool: pool.into(), ..CloudInstance::default() };
+        observed.instances.insert("new".into(), (instance, observed.listed_ms));
+        Vec::from_iter(
+            boot::admitted_machines(&cluster.world.state, &observed).values().map(|one| one.instance_identity),
+        )
     };
-    assert_eq!(requirements(&mut sky, &pool), [false]);
-    sky.respec("instanceIdentity", true.into());
-    assert!(requirements(&mut sky, &pool).is_empty());
-    sky.pass(60);
-    assert_eq!(sky.names(), nodes);
-    assert!(sky.seen.members.iter().all(|member| !masters.contains(member)), "masters get the new service account");
-    sky.kill(&nodes[0]);
-    sky.pass(4);
-    let new_pool = sky.nodes(nodes::POOL).remove(0);
-    assert_eq!(requirements(&mut sky, &new_pool), [true]);
+    assert_eq!(requirements(&mut cluster, &pool), [false]);
+    cluster.update_spec("instanceIdentity", true.into());
+    assert!(requirements(&mut cluster, &pool).is_empty());
+    cluster.run_rounds(60);
+    assert_eq!(cluster.names(), nodes);
+    assert!(
+        cluster.observed.members.iter().all(|member| !masters.contains(member)),
+        "masters get the new service account"
+    );
+    cluster.kill(&nodes[0]);
+    cluster.run_rounds(4);
+    let new_pool = cluster.nodes(nodes::POOL).remove(0);
+    assert_eq!(requirements(&mut cluster, &new_pool), [true]);
 }
 
 #[test]
 fn a_machine_without_instance_identity_is_stored_as_before_so_that_its_pool_keeps_its_name() {
-    assert!(json!(Machine::default()).get("instance_identity").is_none());
+    assert!(json!(CloudMachineSpec::default()).get("instance_identity").is_none());
 }
 
 #[test]
 fn a_namespace_gets_no_more_load_balancers_than_its_limit_and_keeps_those_it_has() {
-    let mut sky = Sky::of(1);
-    sky.respec("namespaceLimits", json!({"loadBalancers": 2}));
-    let services = ["a", "b", "c"].map(|name| sky.expose(name, 80, json!({})));
-    assert!(sky.ports().len() == 2 && sky.has_said("namespaceLimits.loadBalancers"));
-    sky.respec("namespaceLimits", json!({"loadBalancers": 1}));
-    sky.pass(3);
-    let ready = services.map(|key| sky.world.condition(&key, "LoadBalancerReady"));
+    let mut cluster = FakeCloudCluster::with_nodes(1);
+    cluster.update_spec("namespaceLimits", json!({"loadBalancers": 2}));
+    let services = ["a", "b", "c"].map(|name| cluster.expose(name, 80, json!({})));
+    assert!(cluster.ports().len() == 2 && cluster.has_event("namespaceLimits.loadBalancers"));
+    cluster.update_spec("namespaceLimits", json!({"loadBalancers": 1}));
+    cluster.run_rounds(3);
+    let ready = services.map(|key| cluster.world.condition(&key, "LoadBalancerReady"));
     assert_eq!(ready, ["True: EnsuredLoadBalancer", "True: EnsuredLoadBalancer", "False: Invalid"]);
 }
 
 #[test]
 fn a_namespace_gets_no_more_disks_than_its_limits() {
-    let mut sky = Sky::of(1);
-    sky.respec("namespaceLimits", json!({"disks": 1, "diskGiB": 5}));
-    let [[claim, _], _] = ["a", "b"].map(|name| sky.store(name));
-    assert!(journal::all(&sky.world.root, "disk").len() == 1 && sky.has_said("namespaceLimits.disks"));
+    let mut cluster = FakeCloudCluster::with_nodes(1);
+    cluster.update_spec("namespaceLimits", json!({"disks": 1, "diskGiB": 5}));
+    let [[claim, _], _] = ["a", "b"].map(|name| cluster.create_claim_and_pod(name));
+    assert!(journal::all(&cluster.world.state, "disk").len() == 1 && cluster.has_event("namespaceLimits.disks"));
     for (size, expected_gib) in [("5Gi", 5), ("6Gi", 5)] {
-        sky.world.change(&claim, "spec.resources.requests.storage", size.into());
-        sky.pass(3);
-        assert_eq!(sky.disk().unwrap().gib, expected_gib);
+        cluster.world.change(&claim, "spec.resources.requests.storage", size.into());
+        cluster.run_rounds(3);
+        assert_eq!(cluster.disk().unwrap().gib, expected_gib);
     }
-    assert!(sky.has_said("namespaceLimits.diskGiB"));
+    assert!(cluster.has_event("namespaceLimits.diskGiB"));
 }
 
 #[test]
@@ -524,7 +565,7 @@ fn a_service_cannot_send_unbounded_or_unprintable_text_to_the_provider() {
         (json!({"spec": {"ports": vec![json!({}); 251]}}), "at most 250"),
         (json!({"spec": {"loadBalancerSourceRanges": ranges}}), "at most 1000"),
     ] {
-        let why = annotations::wish("aws", &service).err().unwrap();
+        let why = annotations::parse_service("aws", &service).err().unwrap();
         assert!(why.contains(words) && why.len() < 300, "{why}");
     }
 }

@@ -1,84 +1,55 @@
-//! The table of controllers. To add one: a file here and a row in [`ALL`].
+//! The built-in controllers, grouped by area. To add one, create a file in the matching folder and add an entry to
+//! [`ALL`].
 
-pub mod benchttl;
-mod bootstrap;
-#[cfg(test)]
-mod budget_tests;
-mod certificatesigningrequest;
-mod clusterroles;
-mod cronjob;
-mod daemonset;
-mod deployment;
-mod disruption;
-mod endpoints;
-mod endpointslice;
-mod endpointslicemirroring;
-mod eventttl;
-mod fencing;
-pub(crate) mod gc;
-mod history;
-mod ingress;
-mod job;
-pub mod loadbalancer;
-mod namespace;
-mod networkpolicy;
+pub(crate) mod apps;
+pub(crate) mod auth;
+pub(crate) mod batch;
+pub mod core;
+pub mod network;
 pub mod node;
-mod nodecidr;
-mod persistentvolume;
-mod podgc;
-pub(crate) mod provision;
-mod rbacdefaults;
-mod replicaset;
-mod resourcequota;
-mod restart;
-mod startorder;
-mod statefulset;
+pub(crate) mod storage;
 #[cfg(test)]
 mod tests;
-mod workload;
-#[cfg(test)]
-mod workload_tests;
-mod zones;
 
 use state::{Key, State};
 
-use crate::Row;
+use crate::Controller;
 
-/// Every controller, in the order a new leader looks at them first.
-pub const ALL: &[Row] = &[
-    bootstrap::ROW,
-    rbacdefaults::ROW,
-    clusterroles::ROW,
-    nodecidr::ROW,
-    node::ROW,
-    replicaset::ROW,
-    deployment::ROW,
-    endpointslice::ROW,
-    endpoints::ROW,
-    endpointslicemirroring::ROW,
-    resourcequota::ROW,
-    namespace::ROW,
-    gc::ROW,
-    certificatesigningrequest::ROW,
-    podgc::ROW,
-    eventttl::ROW,
-    benchttl::ROW,
-    disruption::ROW,
-    persistentvolume::ROW,
-    loadbalancer::ROW,
-    ingress::ROW,
-    networkpolicy::ROW,
-    zones::ROW,
-    replicaset::OF_CONTROLLERS,
-    statefulset::ROW,
-    daemonset::ROW,
-    job::ROW,
-    cronjob::ROW,
-    restart::ROW,
-    fencing::ROW,
+/// All controllers, in the order in which a new leader first runs them.
+pub const ALL: &[Controller] = &[
+    core::bootstrap::CONTROLLER,
+    auth::rbac_defaults::CONTROLLER,
+    auth::cluster_role_aggregation::CONTROLLER,
+    node::node_ipam::CONTROLLER,
+    node::node_lifecycle::CONTROLLER,
+    apps::replicaset::CONTROLLER,
+    apps::deployment::CONTROLLER,
+    network::endpointslice::CONTROLLER,
+    network::endpoints::CONTROLLER,
+    network::endpointslice_mirroring::CONTROLLER,
+    core::resource_quota::CONTROLLER,
+    core::namespace::CONTROLLER,
+    core::garbage_collector::CONTROLLER,
+    auth::csr_signing::CONTROLLER,
+    core::pod_gc::CONTROLLER,
+    core::event_ttl::CONTROLLER,
+    core::bench_ttl::CONTROLLER,
+    core::disruption::CONTROLLER,
+    storage::persistent_volume::CONTROLLER,
+    network::load_balancer::CONTROLLER,
+    network::ingress::CONTROLLER,
+    network::network_policy::CONTROLLER,
+    node::eviction_limiter::CONTROLLER,
+    apps::replicaset::REPLICATION_CONTROLLER,
+    apps::statefulset::CONTROLLER,
+    apps::daemonset::CONTROLLER,
+    batch::job::CONTROLLER,
+    batch::cronjob::CONTROLLER,
+    apps::restart_on_change::CONTROLLER,
+    node::fencing::CONTROLLER,
 ];
 
-/// Every key of a resource.
-fn keys_of(root: &State, group: &str, resource: &str) -> Vec<Key> {
-    root.list(group, resource, None).map(|(key, _)| key.clone()).collect()
+/// Returns the keys of all objects of a resource.
+fn keys_of(state: &State, group: &str, resource: &str) -> Vec<Key> {
+    state.list(group, resource, None).map(|(key, _)| key.clone()).collect()
 }

@@ -1,94 +1,109 @@
-//! Evicts pods that ask for it (`hactl.io/deschedule`) from where they would not be placed today.
+//! The descheduler, which evicts pods with the annotation `hactl.io/deschedule` from nodes on which they would no
+//! longer be placed.
 //!
-//! **Invariant:** one pod of a controller at a time, only while all its pods are ready, another node is better, and its budget
-//! allows it.
+//! **Invariant:** it evicts one pod of a controller at a time, and only while all of that controller's pods are ready,
+//! another node is better, and the PodDisruptionBudget allows it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use state::{Command, Key, State};
 
-use super::node::Resident;
-use super::pod::Pod;
-use super::scores::{self, Liking};
+use super::node::PodInfo;
+use super::pod::SchedulingPod;
+use super::scores::{self, NodePreference};
 use super::{Scheduler, filters};
-use crate::{Context, emit, eviction, record};
+use crate::object::{emit, record};
+use crate::{ReconcileContext, eviction};
 
-/// In one round; another begins elsewhere.
-const LOOKED_AT_MAX: usize = 500;
-const EVICTED_MAX: usize = 10;
+/// Maximum number of pods that one descheduling round examines. Each round starts at a random node.
+const MAX_PODS_EXAMINED: usize = 500;
+const MAX_EVICTIONS: usize = 10;
 
 impl Scheduler {
-    /// One round.
-    pub fn deschedule(&mut self, root: &State, cx: &mut Context) -> Vec<Command> {
-        self.follow(root);
-        let nodes = &self.cluster.nodes;
-        let turned = nodes.iter().enumerate().cycle().skip(cx.draw() as usize % nodes.len().max(1)).take(nodes.len());
-        let willing = turned
+    /// Runs one descheduling round and returns the commands that evict pods.
+    pub fn deschedule(&mut self, state: &State, cx: &mut ReconcileContext) -> Vec<Command> {
+        self.sync_cache(state);
+        let nodes = &self.cache.nodes;
+        let rotated =
+            nodes.iter().enumerate().cycle().skip(cx.next_random() as usize % nodes.len().max(1)).take(nodes.len());
+        let opted_in = rotated
             .flat_map(|(at, node)| node.pods.iter().filter(|pod| pod.deschedule).map(move |pod| (at, pod.clone())));
-        let (willing, mut calm, mut commands) =
-            (Vec::from_iter(willing.take(LOOKED_AT_MAX)), BTreeMap::new(), Vec::new());
+        let (opted_in, mut is_stable, mut commands) =
+            (Vec::from_iter(opted_in.take(MAX_PODS_EXAMINED)), BTreeMap::new(), Vec::new());
         let mut cost = 0;
-        for (node, pod) in willing {
-            let Some(owner) = root.get(&pod.key).and_then(|present| emit::controller_of(present)) else { continue };
-            cost += super::attempt_cost(root, &pod.key) + std::mem::take(&mut self.cluster.cost);
-            if cost > super::PASS_COST_MAX {
+        for (node, pod) in opted_in {
+            let Some(owner) = state.get(&pod.key).and_then(|current| emit::controller_of(current)) else { continue };
+            cost += super::attempt_cost(state, &pod.key) + std::mem::take(&mut self.cache.cost);
+            if cost > super::MAX_PASS_COST {
                 break;
             }
             self.progress.enter(&pod.key);
-            let calm = calm.entry(owner).or_insert_with(|| {
-                emit::controlled(root, owner, "pods")
+            let is_stable = is_stable.entry(owner).or_insert_with(|| {
+                emit::controlled_by(state, owner, "pods")
                     .all(|(_, one)| emit::is_finished(one) || emit::is_ready(one) && emit::is_active(one))
             });
-            if *calm
-                && commands.len() < EVICTED_MAX
-                && let Some(eviction) = self.move_on(root, node, pod, cx)
+            if *is_stable
+                && commands.len() < MAX_EVICTIONS
+                && let Some(eviction) = self.evict_if_misplaced(state, node, pod, cx)
             {
-                *calm = false;
+                *is_stable = false;
                 commands.push(eviction);
             }
         }
-        self.cluster.forget_assumed();
+        self.cache.forget_assumed();
         self.progress.current = None;
         commands
     }
 
-    fn move_on(&mut self, root: &State, node: usize, resident: Arc<Resident>, cx: &mut Context) -> Option<Command> {
-        let present = root.get(&resident.key)?;
+    fn evict_if_misplaced(
+        &mut self,
+        state: &State,
+        node: usize,
+        pod_info: Arc<PodInfo>,
+        cx: &mut ReconcileContext,
+    ) -> Option<Command> {
+        let current = state.get(&pod_info.key)?;
         // Whether pods leave a node that is silent or restarting is for the node controller to decide.
-        root.get(&Key::node(&present.header.node))
+        state
+            .get(&Key::node(&current.header.node))
             .filter(|node| emit::is_ready(node) && emit::field(node, "restarting").is_empty())?;
-        let object = record::parse(present);
-        let pod = Pod::read(root, &mut self.cluster, (resident.clone(), present), &object["spec"]).ok()?;
-        self.cluster.count(node, &resident, -1);
-        let better = self.better(&pod, node);
-        self.cluster.count(node, &resident, 1);
+        let object = record::parse(current);
+        let pod = SchedulingPod::read(state, &mut self.cache, (pod_info.clone(), current), &object["spec"]).ok()?;
+        self.cache.count(node, &pod_info, -1);
+        let better = self.find_better_node(&pod, node);
+        self.cache.count(node, &pod_info, 1);
         let message = format!(
             "Evicted from node {}: {} suits it better",
-            self.cluster.nodes[node].name, self.cluster.nodes[better?].name
+            self.cache.nodes[node].name, self.cache.nodes[better?].name
         );
-        let charge = eviction::charge(root, &resident.key, present, cx).ok()?;
-        let evicted = emit::delete_with(&resident.key, present, cx, |pod| eviction::note_target(pod, cx))?;
-        self.cluster.assume(root, better?, resident);
-        Some(emit::told(
-            emit::told(evicted, charge),
-            emit::tell(root, &object, (pod.profile.name, "Descheduled"), &message, cx),
+        let charge = eviction::decrement_budget(state, &pod_info.key, current, cx).ok()?;
+        let evicted = emit::delete_with(&pod_info.key, current, cx, |pod| eviction::set_disruption_target(pod, cx))?;
+        self.cache.assume(state, better?, pod_info);
+        Some(emit::combine(
+            emit::combine(evicted, charge),
+            emit::record_normal_event(state, &object, (pod.profile.name, "Descheduled"), &message, cx),
         ))
     }
 
-    /// Being emptier is not enough: that changes all the time.
-    fn better(&mut self, pod: &Pod<'_>, node: usize) -> Option<usize> {
-        let mut fits = self.search(pod);
-        let (cluster, here) = (&self.cluster, (node, Liking::of(pod.spec, &self.cluster.nodes[node])));
-        match filters::objections(pod, cluster, node).next() {
-            // Whoever cordons a node drains it when it suits them.
-            Some(filters::Objection::Cordoned) => return None,
+    /// Returns a node that suits the pod better than its current one. Having more free resources is not enough, because
+    /// that changes constantly.
+    fn find_better_node(&mut self, pod: &SchedulingPod<'_>, node: usize) -> Option<usize> {
+        let mut fits = self.find_feasible_nodes(pod);
+        let (cluster, here) = (&self.cache, (node, NodePreference::compute(pod.spec, &self.cache.nodes[node])));
+        match filters::all_failures(pod, cluster, node).next() {
+            // The user who cordoned the node decides when to drain it.
+            Some(filters::FilterFailure::Cordoned) => return None,
             Some(_) => return scores::best(pod, cluster, &fits).map(|(node, _)| node),
             None => fits.insert(0, here),
         }
-        let worth = |fit: scores::Fit| {
-            (fit.1, [scores::company, scores::uncrowded, scores::apart].map(|score| score(pod, cluster, fit)))
+        let rank = |fit: scores::FeasibleNode| {
+            (
+                fit.1,
+                [scores::inter_pod_affinity, scores::topology_spread, scores::owner_spread]
+                    .map(|score| score(pod, cluster, fit)),
+            )
         };
-        scores::best(pod, cluster, &fits).filter(|best| worth(*best) > worth(here)).map(|(node, _)| node)
+        scores::best(pod, cluster, &fits).filter(|best| rank(*best) > rank(here)).map(|(node, _)| node)
     }
 }

@@ -1,4 +1,4 @@
-//! Objections in words: Kubernetes' for conditions and Events, and what would help for `hactl why`.
+//! Formats filter failures: in Kubernetes' wording for conditions and Events, and with advice for `hactl why`.
 
 use std::collections::BTreeMap;
 
@@ -7,47 +7,57 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use state::{Key, Record, State};
 
-use super::cluster::Cluster;
-use super::filters::{self, Objection};
-use super::node::{Node, Resident};
-use super::pod::Pod;
+use super::cache::SchedulerCache;
+use super::filters::{self, FilterFailure};
+use super::node::{NodeInfo, PodInfo};
+use super::pod::SchedulingPod;
 use super::scores;
-use super::topology::{Counted, Tally};
-use super::volumes::Objection::{Elsewhere, InUse, NoVolume, TooManyDisks};
-use crate::storage::Sharing;
-use crate::{json, outage, placement, record};
+use super::topology::{CountedPods, TopologyCounts};
+use super::volumes::VolumeConflict::{InUse, NoVolume, NodeAffinityMismatch, TooManyDisks};
+use crate::node::{outage, placement};
+use crate::object::{json, record};
+use crate::storage::ClaimSharing;
 
-/// The answer of `pods/why`.
+/// The response of the `pods/why` subresource, which explains why a pod is or is not scheduled.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Explanation {
+pub struct SchedulingExplanation {
+    /// A description of the pod's scheduling state, for users.
     pub summary: String,
-    /// By name; without a refusal it fits.
-    pub nodes: BTreeMap<String, Vec<Refusal>>,
+    /// The filter failures of each node, by node name. The pod fits on a node whose list is empty.
+    pub nodes: BTreeMap<String, Vec<FilterExplanation>>,
 }
 
+/// One reason why a node cannot run a pod, with advice for the user.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Refusal {
-    /// As kube-scheduler calls its plugin.
+pub struct FilterExplanation {
+    /// The name of the corresponding kube-scheduler plugin, such as `NodeResourcesFit`.
     pub filter: String,
-    /// What is the matter, and what would make the pod fit.
-    pub cure: String,
+    /// A description of the problem and of what would make the pod fit.
+    #[serde(rename = "cure")]
+    pub advice: String,
 }
 
-/// Costs a look at every pod of the cluster.
-pub fn explain(root: &State, key: &Key, present: &Record) -> Explanation {
-    let (object, mut nodes) = (record::parse(present), BTreeMap::new());
+/// Explains a pod's scheduling state and checks the pod against every node. The cost is proportional to the number of
+/// pods in the cluster.
+pub fn explain(state: &State, key: &Key, current: &Record) -> SchedulingExplanation {
+    let (object, mut nodes) = (record::parse(current), BTreeMap::new());
     let gates =
         Vec::from_iter(json::items(&object, "spec.schedulingGates").iter().map(|gate| json::text(gate, "name")));
-    let summary = if !present.header.node.is_empty() {
-        format!("It is on node {}; `hactl describe` tells how it fares there.", present.header.node)
+    let summary = if !current.header.node.is_empty() {
+        format!("It is on node {}; `hactl describe` shows its status.", current.header.node)
     } else if !gates.is_empty() {
-        format!("It waits until its spec.schedulingGates are taken out: {}.", gates.join(", "))
-    } else if scores::profile(present).is_none() {
+        format!("It waits until its spec.schedulingGates are removed: {}.", gates.join(", "))
+    } else if scores::profile(current).is_none() {
         let ours = Vec::from_iter(scores::PROFILES.iter().map(|profile| profile.name)).join(", ");
-        format!("It waits for the scheduler {}, which is none of hactl's: {ours}.", object["spec"]["schedulerName"])
+        format!("It waits for the scheduler {}, which is not one of hactl's: {ours}.", object["spec"]["schedulerName"])
     } else {
-        let mut cluster = Cluster::of(root);
-        match Pod::read(root, &mut cluster, (Resident::of(key, present).into(), present), &object["spec"]) {
+        let mut cluster = SchedulerCache::from_state(state);
+        match SchedulingPod::read(
+            state,
+            &mut cluster,
+            (PodInfo::from_record(key, current).into(), current),
+            &object["spec"],
+        ) {
             Err(why) if why.contains("scheduler's limit") => format!("No node can take it: {why}."),
             Err(why) => format!("No node can take it: {why}; `kubectl describe pvc` tells more."),
             Ok(pod) => {
@@ -55,7 +65,7 @@ pub fn explain(root: &State, key: &Key, present: &Record) -> Explanation {
                     let node = &cluster.nodes[at];
                     (
                         node.name.clone(),
-                        Vec::from_iter(filters::objections(&pod, &cluster, at).map(|one| one.refusal(&pod, node))),
+                        Vec::from_iter(filters::all_failures(&pod, &cluster, at).map(|one| one.explain(&pod, node))),
                     )
                 }));
                 let fitting = format!(
@@ -70,25 +80,25 @@ pub fn explain(root: &State, key: &Key, present: &Record) -> Explanation {
             }
         }
     };
-    let summary = match outage::explain_pod(root, key, present) {
-        Some(outage) if present.header.node.is_empty() => format!("{summary}\n{outage}"),
+    let summary = match outage::explain_pod(state, key, current) {
+        Some(outage) if current.header.node.is_empty() => format!("{summary}\n{outage}"),
         Some(outage) => outage,
         None => summary,
     };
-    Explanation { summary, nodes }
+    SchedulingExplanation { summary, nodes }
 }
 
-/// Of a pod that no node takes.
-pub fn summary(pod: &Pod<'_>, cluster: &Cluster) -> String {
+/// Returns the FailedScheduling message for a pod that fits on no node.
+pub fn summary(pod: &SchedulingPod<'_>, cluster: &SchedulerCache) -> String {
     let mut reasons = BTreeMap::<String, usize>::new();
-    // Of a DaemonSet's pod only its own: there may be one waiting for each node.
+    // For a DaemonSet pod only its target node is checked, because one such pod may be pending for each node.
     let named = placement::named_node(pod.spec)
         .and_then(|name| cluster.by_name.get(name))
         .filter(|at| cluster.nodes[**at].exists);
     let nodes = named.map_or_else(|| Vec::from_iter(cluster.existing()), |at| vec![*at]);
     for &at in &nodes {
-        let (node, first) = (&cluster.nodes[at], filters::objections(pod, cluster, at).next());
-        for reason in first.iter().flat_map(|objection| objection.reasons(pod, node)) {
+        let (node, first) = (&cluster.nodes[at], filters::all_failures(pod, cluster, at).next());
+        for reason in first.iter().flat_map(|failure| failure.reasons(pod, node)) {
             *reasons.entry(reason).or_default() += 1;
         }
     }
@@ -100,11 +110,11 @@ pub fn summary(pod: &Pod<'_>, cluster: &Cluster) -> String {
     }
 }
 
-impl Objection<'_> {
-    fn reasons(&self, pod: &Pod<'_>, node: &Node) -> Vec<String> {
+impl FilterFailure<'_> {
+    fn reasons(&self, pod: &SchedulingPod<'_>, node: &NodeInfo) -> Vec<String> {
         let reason = match self {
             Self::Resources => {
-                let short = filters::shortages(&pod.resident.request, &node.offer, &node.load);
+                let short = filters::insufficient_resources(&pod.info.request, &node.properties, &node.requested);
                 return short
                     .map(
                         |(name, ..)| {
@@ -120,11 +130,11 @@ impl Objection<'_> {
             Self::NotReady => "were not ready",
             Self::Selector => "didn't match Pod's node affinity/selector",
             Self::Port(_) => "didn't have free ports for the requested pod ports",
-            Self::Volume(_, InUse(Sharing::OnePod)) => {
+            Self::Volume(_, InUse(ClaimSharing::OnePod)) => {
                 "unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod"
             }
             Self::Volume(_, InUse(_)) => "cannot have a ReadWriteOnce claim that is in use on another node",
-            Self::Volume(_, Elsewhere) => "didn't match PersistentVolume's node affinity",
+            Self::Volume(_, NodeAffinityMismatch) => "didn't match PersistentVolume's node affinity",
             Self::Volume(_, NoVolume) => "didn't find available persistent volumes to bind",
             Self::Volume(_, TooManyDisks) => "exceed max volume count",
             Self::NoTopology(_) => "didn't match pod topology spread constraints (missing required label)",
@@ -136,25 +146,28 @@ impl Objection<'_> {
         vec![format!("node(s) {reason}")]
     }
 
-    fn refusal(&self, pod: &Pod<'_>, node: &Node) -> Refusal {
-        let (filter, cure) = match self {
+    fn explain(&self, pod: &SchedulingPod<'_>, node: &NodeInfo) -> FilterExplanation {
+        let (filter, advice) = match self {
             Self::Cordoned => ("NodeUnschedulable", "it is cordoned: `kubectl uncordon` it".into()),
             Self::Taint(taint) => {
                 let [key, value, effect] = ["key", "value", "effect"].map(|field| json::text(taint, field));
                 ("TaintToleration", format!("it has the taint {key}={value}:{effect}: tolerate that, or end its cause"))
             }
             Self::NotReady => ("NodeReady", "it is not Ready: `kubectl describe node` says why".into()),
-            Self::Selector => {
-                ("NodeAffinity", format!("the pod wants {}: ask for less, or label a node", unmet(pod.spec, node)))
-            }
+            Self::Selector => (
+                "NodeAffinity",
+                format!("the pod wants {}: ask for less, or label a node", describe_unmet_selectors(pod.spec, node)),
+            ),
             Self::Port(port) => {
                 ("NodePorts", format!("another pod has the host port {port}: choose another, or use a Service"))
             }
-            Self::Resources => ("NodeResourcesFit", format!("{}: ask for less, or make room", lacking(pod, node))),
+            Self::Resources => {
+                ("NodeResourcesFit", format!("{}: ask for less, or make room", describe_shortages(pod, node)))
+            }
             Self::Volume(claim, InUse(_)) => {
                 ("VolumeRestrictions", format!("another pod holds the claim {claim}: end that one"))
             }
-            Self::Volume(claim, Elsewhere) => (
+            Self::Volume(claim, NodeAffinityMismatch) => (
                 "VolumeBinding",
                 format!(
                     "the volume of {claim} is on another node, which `kubectl describe pv` names: make that node available, or join \
@@ -173,38 +186,46 @@ impl Objection<'_> {
             }
             Self::Skew(tally, skew) => (
                 "PodTopologySpread",
-                format!("{} would be {skew} more than elsewhere: make room there, or raise maxSkew", around(tally)),
+                format!(
+                    "{} would be {skew} more than elsewhere: make room there, or raise maxSkew",
+                    describe_matching_pods(tally)
+                ),
             ),
-            Self::Affinity(tally) => ("InterPodAffinity", format!("there are no {}: start one", around(tally))),
-            Self::AntiAffinity(tally, _) => {
-                ("InterPodAffinity", format!("there are {}: add a node, or only prefer to be apart", around(tally)))
+            Self::Affinity(tally) => {
+                ("InterPodAffinity", format!("there are no {}: start one", describe_matching_pods(tally)))
             }
+            Self::AntiAffinity(tally, _) => (
+                "InterPodAffinity",
+                format!("there are {}: add a node, or only prefer to be apart", describe_matching_pods(tally)),
+            ),
         };
-        Refusal { filter: filter.into(), cure }
+        FilterExplanation { filter: filter.into(), advice }
     }
 }
 
-fn around(tally: &Tally) -> String {
+fn describe_matching_pods(tally: &TopologyCounts) -> String {
     let which = match &tally.counted {
-        Counted::Selected(pods) | Counted::Staying(pods) => format!("with {}", pods.labels),
-        Counted::Holding(..) | Counted::Owned(..) => "that shun this one".into(),
+        CountedPods::Selected(pods) | CountedPods::SelectedActive(pods) => format!("with {}", pods.labels),
+        CountedPods::WithAffinity(..) | CountedPods::Owned(..) => "with anti-affinity to this one".into(),
     };
     format!("pods {which} in its {}", tally.topology)
 }
 
-fn lacking(pod: &Pod<'_>, node: &Node) -> String {
-    let all = filters::shortages(&pod.resident.request, &node.offer, &node.load).map(|(name, asked, free)| {
-        let [asked, free] = [asked, free.max(0)].map(|amount| match name {
-            "cpu" => Quantity::from_milli(amount.into()),
-            "memory" | "ephemeral-storage" if amount >> 20 > 0 => Quantity::from_bytes((amount >> 20 << 20).into()),
-            _ => Quantity::from_value(amount.into()),
-        });
-        format!("{name} {asked} asked for, {free} free")
-    });
+fn describe_shortages(pod: &SchedulingPod<'_>, node: &NodeInfo) -> String {
+    let all = filters::insufficient_resources(&pod.info.request, &node.properties, &node.requested).map(
+        |(name, requested, free)| {
+            let [requested, free] = [requested, free.max(0)].map(|amount| match name {
+                "cpu" => Quantity::from_milli(amount.into()),
+                "memory" | "ephemeral-storage" if amount >> 20 > 0 => Quantity::from_bytes((amount >> 20 << 20).into()),
+                _ => Quantity::from_value(amount.into()),
+            });
+            format!("{name} {requested} asked for, {free} free")
+        },
+    );
     Vec::from_iter(all).join("; ")
 }
 
-fn unmet(spec: &Value, Node { name, offer, .. }: &Node) -> String {
+fn describe_unmet_selectors(spec: &Value, NodeInfo { name, properties: offer, .. }: &NodeInfo) -> String {
     let pairs = spec["nodeSelector"]
         .as_object()
         .into_iter()
@@ -215,9 +236,10 @@ fn unmet(spec: &Value, Node { name, offer, .. }: &Node) -> String {
     let terms = json::items(required, "nodeSelectorTerms").iter().map(|term| {
         let labels = json::items(term, "matchExpressions")
             .iter()
-            .filter(|one| !placement::holds(one, offer.labels.get(json::text(one, "key"))));
-        let unmet =
-            labels.chain(json::items(term, "matchFields").iter().filter(|one| !placement::holds(one, Some(name))));
+            .filter(|one| !placement::requirement_matches(one, offer.labels.get(json::text(one, "key"))));
+        let unmet = labels.chain(
+            json::items(term, "matchFields").iter().filter(|one| !placement::requirement_matches(one, Some(name))),
+        );
         let words = unmet.map(|one| {
             format!(
                 "{} {} {}",

@@ -1,27 +1,28 @@
-//! Places pods on nodes: filters say which nodes can take a pod and why others cannot, scores which of them is best.
+//! The scheduler, which assigns pods to nodes. Filters decide which nodes can run a pod and why the others cannot, and
+//! scores select the best one. Counterpart of `pkg/scheduler`.
 //!
-//! Making pods is the controllers' work; that a bound pod never moves is a rule of `apply`.
+//! Controllers create the pods, and the state machine guarantees that a bound pod never moves.
 //!
 //! ```text
-//! events ─▶ Cluster (nodes, their pods, tallies) and Queue
-//! each pod in its turn: candidates of its sort ─▶ FILTERS ─▶ the first that fit ─▶ scores ─▶ binding, counted at once
-//!                                                    └─▶ none: preempt, and keep the room ─▶ or rest with its equals
+//! events ─▶ SchedulerCache (nodes, their pods, topology counts) and SchedulingQueue
+//! each queued pod: its cached candidate nodes ──▶ FILTERS ─▶ feasible nodes ─▶ scores ─▶ binding, assumed at once
+//!                                                    └─▶ none: preempt and nominate a node, or mark unschedulable
 //! ```
 //!
-//! **Invariant:** a binding expects the revision of the pod it was decided on, and a pass counts its own bindings, so no
-//! pass gives away more than a node has.
+//! **Invariant:** a binding has a precondition on the pod revision that was scheduled, and a pass accounts for its own
+//! bindings, so no pass overcommits a node.
 
-mod cluster;
+mod cache;
 mod deschedule;
 mod explain;
-mod fair;
+mod fair_queue;
 mod filters;
 mod node;
 mod pod;
-mod preempt;
+mod preemption;
 mod queue;
 mod scores;
-mod simulate;
+mod simulation;
 #[cfg(test)]
 mod tests;
 mod topology;
@@ -31,50 +32,56 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::Value;
-use state::{Command, Event, Expect, Key, Record, Revision, State};
+use state::{ChangeEvent, Command, Key, Precondition, Record, Revision, State};
 
-use crate::emit::{self, Notice};
-use crate::json::Condition;
-use crate::{Context, budget, json, placement, record, storage};
-use cluster::{Cluster, Tier};
-pub use explain::{Explanation, explain};
-use node::Resident;
-pub(crate) use pod::CLAIMS_MAX;
-use pod::Pod;
-use preempt::{Preemptions, Room};
-use queue::{News, Queue, Turn};
-pub use simulate::Simulation;
+use crate::node::placement;
+use crate::object::emit::{self, EventSpec};
+use crate::object::json::ConditionSpec;
+use crate::object::{json, record};
+use crate::{ReconcileContext, budget, storage};
+use cache::{CandidateNodeTier, SchedulerCache};
+pub use explain::{SchedulingExplanation, explain};
+use node::PodInfo;
+pub(crate) use pod::MAX_CLAIMS;
+use pod::SchedulingPod;
+use preemption::{PreemptionCandidate, PreemptionState};
+use queue::{ClusterEvent, QueuedPod, SchedulingQueue};
+pub use simulation::SchedulingSimulation;
 
-/// Pods written in one pass; the rest come in the next.
-const BATCH: usize = 1000;
-/// The sum of [`attempt_cost`] that one namespace may use in a pass, so that pods which arrive meanwhile get their
-/// turn.
-const PASS_COST_MAX: u64 = 8 << 20;
+/// Maximum number of pods that one scheduling pass writes. The rest wait for the next pass.
+const MAX_PODS_PER_PASS: usize = 1000;
+/// Maximum total `attempt_cost` that one namespace may use in a pass, so that pods that arrive in the meantime are not
+/// starved.
+const MAX_PASS_COST: u64 = 8 << 20;
 /// The cost of a scheduling attempt in addition to the pod's bytes.
-const ATTEMPT_COST_MIN: u64 = 2 << 10;
-/// At most this many of the pods written in one pass get an Event, which costs as much as the binding.
-const TOLD_MAX: usize = 100;
-/// Nodes that fit are compared. The search for the next pod goes on behind them.
-const COMPARED_MAX: usize = 100;
+const BASE_ATTEMPT_COST: u64 = 2 << 10;
+/// Maximum number of pods per scheduling pass that get an Event, which costs as much as the binding.
+const MAX_EVENTS_PER_PASS: usize = 100;
+/// Maximum number of feasible nodes that are scored for one pod. The search for the next pod continues after them.
+const MAX_NODES_TO_SCORE: usize = 100;
 
-/// What became of one pending pod.
+/// The scheduler's decision for one pending pod.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Decision {
-    /// Bound to this node.
+pub enum SchedulingDecision {
+    /// The pod is bound to the named node.
     Bind(String),
-    /// No node takes it now: the reasons as event and condition word them.
-    Refuse(String),
+    /// No node can run the pod now. Contains the message for its Event and its PodScheduled condition.
+    Unschedulable(String),
 }
 
-/// The answer for one pod. The commands put the binding, or the condition when it changed and what makes room, and the Event.
+/// The result of one scheduling attempt for a pod.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Placement {
+pub struct PodPlacement {
+    /// The key of the pod that the scheduler attempted to place.
     pub pod: Key,
-    pub decision: Decision,
+    /// The node that was chosen for the pod, or the reason why there is none.
+    pub decision: SchedulingDecision,
+    /// The commands that write the binding, or the changed PodScheduled condition and any preemptions, together with
+    /// the Event.
     pub commands: Vec<Command>,
 }
 
-/// Whether a change of this object can change a placement.
+/// Returns whether a change to the object at this key can affect scheduling.
 pub fn depends_on(key: &Key) -> bool {
     matches!(
         (key.group.as_str(), key.resource.as_str()),
@@ -82,30 +89,31 @@ pub fn depends_on(key: &Key) -> bool {
     )
 }
 
-/// The scheduler with what it derived from earlier roots. A fresh one decides as well, only slower.
+/// The pod scheduler, with the cache and queue that it has derived from earlier states. A new instance schedules
+/// equally well, only more slowly.
 #[derive(Debug, Default)]
 pub struct Scheduler {
-    cluster: Cluster,
-    queue: Queue,
+    cache: SchedulerCache,
+    queue: SchedulingQueue,
     revision: Option<Revision>,
-    /// Deleted nodes, whose places stay empty until all is read anew.
-    gone: usize,
-    /// Nodes on which there may be room now, where nothing has changed for other nodes.
-    freed: BTreeSet<usize>,
-    /// Whether the last pass ended before it had tried every due pod.
+    /// Number of deleted nodes, whose slots in the cache stay unused until it is rebuilt.
+    deleted_nodes: usize,
+    /// Indexes of nodes that a pod has left, where the change affects no other node.
+    freed_nodes: BTreeSet<usize>,
+    /// Whether the last pass ended before it had tried every pod in the active queue.
     has_backlog: bool,
-    progress: Progress,
+    progress: PanicTracker,
 }
 
 /// Lets the caller contain a panic: it learns which object was being processed, and starts a scheduler that excludes
 /// it.
 #[derive(Debug, Default)]
-struct Progress {
+struct PanicTracker {
     current: Option<Key>,
     excluded: BTreeSet<Key>,
 }
 
-impl Progress {
+impl PanicTracker {
     /// Notes that this object is processed next. Returns false if it is excluded.
     fn enter(&mut self, key: &Key) -> bool {
         self.current = Some(key.clone());
@@ -119,31 +127,31 @@ impl Progress {
 }
 
 /// An estimate of the work of one scheduling attempt, which grows with the bytes of the pod and its claims.
-fn attempt_cost(root: &State, key: &Key) -> u64 {
-    let Some(pod) = root.get(key) else { return 0 };
-    let claims = storage::claims_of(&key.namespace, pod).take(CLAIMS_MAX).filter_map(|claim| root.get(&claim));
-    ATTEMPT_COST_MIN + pod.stored_bytes() + claims.map(|claim| claim.stored_bytes()).sum::<u64>()
+fn attempt_cost(state: &State, key: &Key) -> u64 {
+    let Some(pod) = state.get(key) else { return 0 };
+    let claims = storage::claims_of(&key.namespace, pod).take(MAX_CLAIMS).filter_map(|claim| state.get(&claim));
+    BASE_ATTEMPT_COST + pod.stored_bytes() + claims.map(|claim| claim.stored_bytes()).sum::<u64>()
 }
 
 #[derive(Default)]
-struct Pass {
-    preemptions: Preemptions,
-    /// Why, by `pod::likeness`.
-    refused: BTreeMap<String, String>,
+struct SchedulingPass {
+    preemptions: PreemptionState,
+    /// The Unschedulable message of each equivalence class that has failed in this pass.
+    unschedulable: BTreeMap<String, String>,
     written: usize,
 }
 
-enum Verdict {
-    /// With what its claims need.
+enum AttemptResult {
+    /// The pod fits on the node with this index. The command binds the pod's claims.
     Fits(usize, Command),
-    Waits(Room, String),
-    Refused(String),
+    Nominated(PreemptionCandidate, String),
+    Unschedulable(String),
 }
 
 impl Scheduler {
     /// A fresh scheduler that ignores these pods and nodes, and the pending pods of these Namespaces.
     pub fn excluding(excluded: BTreeSet<Key>) -> Self {
-        Self { progress: Progress { current: None, excluded }, ..Self::default() }
+        Self { progress: PanicTracker { current: None, excluded }, ..Self::default() }
     }
 
     /// After a panic, the object that was being processed. The scheduler must not be used again.
@@ -156,305 +164,348 @@ impl Scheduler {
         self.has_backlog
     }
 
-    /// Places pending pods of `root`, which must contain the outcomes of all commands of the plan before. Pods that nothing changed
-    /// for since they were refused are left out.
-    pub fn plan(&mut self, root: &State, cx: &mut Context) -> Vec<Placement> {
-        self.follow(root);
-        let (mut pass, mut placements, mut open) = (Pass::default(), Vec::new(), Vec::new());
+    /// Runs one scheduling pass over the pending pods. The state must include the outcomes of all commands of the
+    /// previous pass. Unschedulable pods are skipped unless something relevant has changed.
+    pub fn schedule(&mut self, state: &State, cx: &mut ReconcileContext) -> Vec<PodPlacement> {
+        self.sync_cache(state);
+        let (mut pass, mut placements, mut to_retry) = (SchedulingPass::default(), Vec::new(), Vec::new());
         let mut bytes = 0;
-        self.cluster.cost = 0;
-        self.queue.due.begin_pass();
-        while pass.written < BATCH
-            && bytes < budget::PLAN_BYTES_MAX
-            && let Some(turn) = self.queue.due.pop()
+        self.cache.cost = 0;
+        self.queue.active.begin_pass();
+        while pass.written < MAX_PODS_PER_PASS
+            && bytes < budget::MAX_PLAN_BYTES
+            && let Some(queued) = self.queue.active.pop()
         {
-            let Some(present) = root.get(&turn.3).filter(|_| self.progress.may_schedule(&turn.3)) else { continue };
-            self.progress.enter(&turn.3);
-            let (placement, rests) = self.place(root, &turn, present, &mut pass, cx);
-            // A pod that waits for its victims is not charged for itself, because every pass must keep its room for it.
-            let is_free = !rests && placement.commands.is_empty();
-            let cost = std::mem::take(&mut self.cluster.cost) + if is_free { 0 } else { attempt_cost(root, &turn.3) };
-            self.queue.due.charge(&turn.3.namespace, cost);
+            let Some(current) = state.get(&queued.3).filter(|_| self.progress.may_schedule(&queued.3)) else {
+                continue;
+            };
+            self.progress.enter(&queued.3);
+            let (placement, is_parked) = self.schedule_one(state, &queued, current, &mut pass, cx);
+            // A pod that waits for its victims is not charged for itself, because every pass must reserve its capacity
+            // again.
+            let is_free = !is_parked && placement.commands.is_empty();
+            let cost = std::mem::take(&mut self.cache.cost) + if is_free { 0 } else { attempt_cost(state, &queued.3) };
+            self.queue.active.charge(&queued.3.namespace, cost);
             pass.written += placement.commands.len();
             bytes += placement.commands.iter().map(budget::command_bytes).sum::<u64>();
             placements.push(placement);
-            // What could not be written is decided again.
-            open.extend((!rests).then_some(turn));
+            // The pod is queued again, in case its command fails.
+            to_retry.extend((!is_parked).then_some(queued));
         }
         self.progress.current = None;
-        self.has_backlog = !self.queue.due.is_empty();
-        self.queue.due.extend(open);
-        self.cluster.forget_assumed();
+        self.has_backlog = !self.queue.active.is_empty();
+        self.queue.active.extend(to_retry);
+        self.cache.forget_assumed();
         placements
     }
 
-    /// How many pods no node takes.
+    /// Returns the number of pods that are currently unschedulable.
     pub fn unschedulable(&self) -> usize {
-        self.queue.resting()
+        self.queue.unschedulable_count()
     }
 
-    /// Catches up with the root: by its events where history reaches back, else from scratch.
-    fn follow(&mut self, root: &State) {
-        let known =
-            self.revision.filter(|revision| *revision <= root.revision() && self.gone <= self.cluster.nodes.len() / 2);
-        if let Some(Ok(events)) = known.map(|revision| root.events_after(revision)) {
-            let news = events.filter(|event| depends_on(&event.key)).map(|event| self.apply(root, event)).max();
-            self.queue.wake(news.unwrap_or_default());
-            self.wake_for_freed(root, news == Some(News::Room));
+    /// Updates the cache and queue to the given state: from its events if they are still in the history, otherwise by
+    /// rebuilding.
+    fn sync_cache(&mut self, state: &State) {
+        let known = self
+            .revision
+            .filter(|revision| *revision <= state.revision() && self.deleted_nodes <= self.cache.nodes.len() / 2);
+        if let Some(Ok(events)) = known.map(|revision| state.events_after(revision)) {
+            let cluster_event =
+                events.filter(|event| depends_on(&event.key)).map(|event| self.handle_event(state, event)).max();
+            self.queue.activate_for_event(cluster_event.unwrap_or_default());
+            self.activate_for_freed_nodes(state, cluster_event == Some(ClusterEvent::CapacityChanged));
         } else {
             *self = Self::excluding(std::mem::take(&mut self.progress.excluded));
-            self.cluster = Cluster::of_included(root, |key| self.progress.enter(key));
-            self.queue.due.extend(root.list("", "pods", None).filter_map(|(key, pod)| Turn::of(key, pod)));
+            self.cache = SchedulerCache::from_state_filtered(state, |key| self.progress.enter(key));
+            self.queue
+                .active
+                .extend(state.list("", "pods", None).filter_map(|(key, pod)| QueuedPod::from_record(key, pod)));
         }
         self.progress.current = None;
-        self.revision = Some(root.revision());
+        self.revision = Some(state.revision());
     }
 
-    /// Pods that mind no others are tried on the freed nodes alone: one pod that leaves costs no search of the cluster.
-    fn wake_for_freed(&mut self, root: &State, all_are_woken: bool) {
-        let freed = std::mem::take(&mut self.freed);
+    /// Reactivates unschedulable pods without inter-pod constraints if they fit on a freed node. Only those nodes are
+    /// checked, so a departing pod does not cause a search of the whole cluster.
+    fn activate_for_freed_nodes(&mut self, state: &State, all_are_woken: bool) {
+        let freed = std::mem::take(&mut self.freed_nodes);
         if freed.is_empty() || all_are_woken {
             return;
         }
         let mut cost = 0;
-        for (likeness, key) in self.queue.aloof() {
+        for (equivalence_class, key) in self.queue.waiting_for_capacity() {
             // The rest are tried from the queue, which is fair between namespaces.
-            if cost >= PASS_COST_MAX {
-                self.queue.wake_next(&likeness, true);
+            if cost >= MAX_PASS_COST {
+                self.queue.activate_next(&equivalence_class, true);
                 continue;
             }
-            cost += attempt_cost(root, &key);
+            cost += attempt_cost(state, &key);
             self.progress.enter(&key);
-            let Some(present) = root.get(&key) else { continue };
-            let (resident, object) = (Arc::new(Resident::of(&key, present)), record::parse(present));
-            let Ok(pod) = Pod::read(root, &mut self.cluster, (resident, present), &object["spec"]) else { continue };
-            let (cluster, preempts) = (&self.cluster, self.may_preempt(&pod));
-            let mut open = freed.iter().filter(|at| filters::against_node(pod.spec, &cluster.nodes[**at]).is_none());
-            if open.any(|at| preempts || filters::against_company(&pod, cluster, *at).is_none()) {
-                self.queue.wake_next(&likeness, true);
+            let Some(current) = state.get(&key) else { continue };
+            let (pod_info, object) = (Arc::new(PodInfo::from_record(&key, current)), record::parse(current));
+            let Ok(pod) = SchedulingPod::read(state, &mut self.cache, (pod_info, current), &object["spec"]) else {
+                continue;
+            };
+            let (cluster, preempts) = (&self.cache, self.may_preempt(&pod));
+            let mut to_retry = freed.iter().filter(|at| filters::check_node(pod.spec, &cluster.nodes[**at]).is_none());
+            if to_retry.any(|at| preempts || filters::check_against_pods(&pod, cluster, *at).is_none()) {
+                self.queue.activate_next(&equivalence_class, true);
             }
         }
     }
 
-    fn may_preempt(&self, pod: &Pod<'_>) -> bool {
-        pod.spec["preemptionPolicy"] != "Never"
-            && self.cluster.priorities.range(..pod.resident.priority).next().is_some()
+    fn may_preempt(&self, pod: &SchedulingPod<'_>) -> bool {
+        pod.spec["preemptionPolicy"] != "Never" && self.cache.priorities.range(..pod.info.priority).next().is_some()
     }
 
-    fn apply(&mut self, root: &State, event: &Event) -> News {
+    fn handle_event(&mut self, state: &State, event: &ChangeEvent) -> ClusterEvent {
         if !self.progress.enter(&event.key) {
-            return News::None;
+            return ClusterEvent::None;
         }
         match event.key.resource.as_str() {
-            "pods" => return self.pod_changed(root, event),
-            "nodes" if !self.cluster.set_node(&event.key.name, event.new.as_deref()) => return News::None,
-            "nodes" => self.gone += usize::from(event.new.is_none()),
-            "namespaces" => self.cluster.namespaces_changed(root),
+            "pods" => return self.pod_changed(state, event),
+            "nodes" if !self.cache.set_node(&event.key.name, event.new.as_deref()) => return ClusterEvent::None,
+            "nodes" => self.deleted_nodes += usize::from(event.new.is_none()),
+            "namespaces" => self.cache.namespaces_changed(state),
             _ => {}
         }
-        News::Room
+        ClusterEvent::CapacityChanged
     }
 
-    fn pod_changed(&mut self, root: &State, Event { key, old, new, .. }: &Event) -> News {
-        let [waited, waits] = [old, new].map(|pod| Turn::of(key, pod.as_ref()?));
+    fn pod_changed(&mut self, state: &State, ChangeEvent { key, old, new, .. }: &ChangeEvent) -> ClusterEvent {
+        let [waited, waits] = [old, new].map(|pod| QueuedPod::from_record(key, pod.as_ref()?));
         let [had, has] = [old, new].map(|pod| {
-            pod.as_ref().filter(|pod| cluster::occupies(pod)).map(|pod| (&pod.header.node, Resident::of(key, pod)))
+            pod.as_ref()
+                .filter(|pod| cache::occupies(pod))
+                .map(|pod| (&pod.header.node, PodInfo::from_record(key, pod)))
         });
-        // It may have had room kept for it, or have been woken for its equals.
-        let gave_way = waited.is_some()
+        // The pod may have had capacity reserved, or may have been activated on behalf of its equivalence class.
+        let released_reservation = waited.is_some()
             && waits != waited
             && (has.is_none() || old.iter().any(|old| !emit::field(old, "status.nominatedNodeName").is_empty()));
-        waited.iter().for_each(|turn| self.queue.remove(turn));
-        self.queue.due.extend(waits);
+        waited.iter().for_each(|queued| self.queue.remove(queued));
+        self.queue.active.extend(waits);
         if had == has {
-            return if gave_way { News::Room } else { News::None };
+            return if released_reservation { ClusterEvent::CapacityChanged } else { ClusterEvent::None };
         }
-        let reaches_far =
+        let affects_other_nodes =
             had.as_ref().is_some_and(|(_, pod)| !pod.affinity.is_empty() || !pod.request.claims.is_empty());
         if let Some((node, _)) = &had {
-            let node = self.cluster.place_of(node);
-            self.freed.insert(node);
-            self.cluster.remove(node, key);
+            let node = self.cache.node_index(node);
+            self.freed_nodes.insert(node);
+            self.cache.remove(node, key);
         }
         if let Some((node, pod)) = has {
-            let node = self.cluster.place_of(node);
-            self.cluster.add(root, node, pod.into());
+            let node = self.cache.node_index(node);
+            self.cache.add(state, node, pod.into());
         }
-        if reaches_far || gave_way { News::Room } else { News::Company }
+        if affects_other_nodes || released_reservation {
+            ClusterEvent::CapacityChanged
+        } else {
+            ClusterEvent::PodPlacementChanged
+        }
     }
 
-    /// With whether the pod rests from now on.
-    fn place(
+    /// Attempts to schedule one pod. Also returns whether the pod moved to the unschedulable queue.
+    fn schedule_one(
         &mut self,
-        root: &State,
-        turn: &Turn,
-        present: &Record,
-        pass: &mut Pass,
-        cx: &mut Context,
-    ) -> (Placement, bool) {
-        let (key, mut object) = (&turn.3, record::parse(present));
-        let resident = Arc::new(Resident::of(key, present));
-        let likeness =
-            (self.queue.any_rest() || !pass.refused.is_empty()).then(|| pod::likeness(&resident, &object["spec"]));
-        let verdict = match likeness.as_ref().and_then(|likeness| pass.refused.get(likeness)) {
-            Some(why) => Verdict::Refused(why.clone()),
-            None => self.judge(root, (resident.clone(), present), &object, &mut pass.preemptions),
-        };
-        let (decision, command) = self.write(root, (key, present), &mut object, &verdict, pass.written < TOLD_MAX, cx);
-        let rests = command.is_none() && matches!(verdict, Verdict::Refused(_));
-        match verdict {
-            Verdict::Fits(node, _) | Verdict::Waits(Room { node, .. }, _) => {
-                self.cluster.assume(root, node, resident);
-                likeness.iter().filter(|_| command.is_some()).for_each(|likeness| self.queue.wake_next(likeness, true));
+        state: &State,
+        queued: &QueuedPod,
+        current: &Record,
+        pass: &mut SchedulingPass,
+        cx: &mut ReconcileContext,
+    ) -> (PodPlacement, bool) {
+        let (key, mut object) = (&queued.3, record::parse(current));
+        let pod_info = Arc::new(PodInfo::from_record(key, current));
+        let equivalence_class = (self.queue.has_unschedulable() || !pass.unschedulable.is_empty())
+            .then(|| pod::equivalence_class(&pod_info, &object["spec"]));
+        let result =
+            match equivalence_class.as_ref().and_then(|equivalence_class| pass.unschedulable.get(equivalence_class)) {
+                Some(why) => AttemptResult::Unschedulable(why.clone()),
+                None => self.select_node(state, (pod_info.clone(), current), &object, &mut pass.preemptions),
+            };
+        let (decision, command) =
+            self.build_command(state, (key, current), &mut object, &result, pass.written < MAX_EVENTS_PER_PASS, cx);
+        let is_parked = command.is_none() && matches!(result, AttemptResult::Unschedulable(_));
+        match result {
+            AttemptResult::Fits(node, _) | AttemptResult::Nominated(PreemptionCandidate { node, .. }, _) => {
+                self.cache.assume(state, node, pod_info);
+                equivalence_class
+                    .iter()
+                    .filter(|_| command.is_some())
+                    .for_each(|equivalence_class| self.queue.activate_next(equivalence_class, true));
             }
-            Verdict::Refused(why) => {
-                let likeness = likeness.unwrap_or_else(|| pod::likeness(&resident, &object["spec"]));
-                let aloof =
-                    resident.affinity.is_empty() && json::items(&object, "spec.topologySpreadConstraints").is_empty();
-                match rests {
-                    true => self.queue.rest(turn.clone(), &likeness, if aloof { News::Room } else { News::Company }),
-                    false => self.queue.wake_next(&likeness, false),
+            AttemptResult::Unschedulable(why) => {
+                let equivalence_class =
+                    equivalence_class.unwrap_or_else(|| pod::equivalence_class(&pod_info, &object["spec"]));
+                let is_independent =
+                    pod_info.affinity.is_empty() && json::items(&object, "spec.topologySpreadConstraints").is_empty();
+                match is_parked {
+                    true => self.queue.add_unschedulable(
+                        queued.clone(),
+                        &equivalence_class,
+                        if is_independent { ClusterEvent::CapacityChanged } else { ClusterEvent::PodPlacementChanged },
+                    ),
+                    false => self.queue.activate_next(&equivalence_class, false),
                 }
-                pass.refused.insert(likeness, why);
+                pass.unschedulable.insert(equivalence_class, why);
             }
         }
-        (Placement { pod: key.clone(), decision, commands: Vec::from_iter(command) }, rests)
+        (PodPlacement { pod: key.clone(), decision, commands: Vec::from_iter(command) }, is_parked)
     }
 
-    fn judge(
+    fn select_node(
         &mut self,
-        root: &State,
-        pod: (Arc<Resident>, &Record),
+        state: &State,
+        pod: (Arc<PodInfo>, &Record),
         object: &Value,
-        preemptions: &mut Preemptions,
-    ) -> Verdict {
-        let pod = match Pod::read(root, &mut self.cluster, pod, &object["spec"]) {
+        preemptions: &mut PreemptionState,
+    ) -> AttemptResult {
+        let pod = match SchedulingPod::read(state, &mut self.cache, pod, &object["spec"]) {
             Ok(pod) => pod,
             Err(why) => {
-                return Verdict::Refused(format!("0/{} nodes are available: {why}.", self.cluster.existing().count()));
+                return AttemptResult::Unschedulable(format!(
+                    "0/{} nodes are available: {why}.",
+                    self.cache.existing().count()
+                ));
             }
         };
-        let nominated = self.cluster.by_name.get(json::text(object, "status.nominatedNodeName")).copied();
-        let nominated = nominated.filter(|node| filters::against_node(pod.spec, &self.cluster.nodes[*node]).is_none());
+        let nominated = self.cache.by_name.get(json::text(object, "status.nominatedNodeName")).copied();
+        let nominated = nominated.filter(|node| filters::check_node(pod.spec, &self.cache.nodes[*node]).is_none());
         let chosen =
-            nominated.filter(|node| filters::against_company(&pod, &self.cluster, *node).is_none()).or_else(|| {
-                let fits = self.search(&pod);
-                scores::best(&pod, &self.cluster, &fits).map(|(node, _)| node)
+            nominated.filter(|node| filters::check_against_pods(&pod, &self.cache, *node).is_none()).or_else(|| {
+                let fits = self.find_feasible_nodes(&pod);
+                scores::best(&pod, &self.cache, &fits).map(|(node, _)| node)
             });
         if let Some(node) = chosen {
-            return Verdict::Fits(node, volumes::bind(&pod.claims, &self.cluster, node));
+            return AttemptResult::Fits(node, volumes::bind(&pod.claims, &self.cache, node));
         }
-        let coming = nominated.and_then(|node| preemptions.room_on(root, &mut self.cluster, &pod, node));
-        if let Some((room, said)) =
-            coming.filter(|room| room.victims.is_empty()).zip(json::condition(object, "PodScheduled"))
+        let pending_preemption =
+            nominated.and_then(|node| preemptions.select_victims_on_node(state, &mut self.cache, &pod, node));
+        if let Some((preemption, recorded)) = pending_preemption
+            .filter(|preemption| preemption.victims.is_empty())
+            .zip(json::condition(object, "PodScheduled"))
         {
-            return Verdict::Waits(room, json::text(said, "message").to_owned());
+            return AttemptResult::Nominated(preemption, json::text(recorded, "message").to_owned());
         }
-        let why = explain::summary(&pod, &self.cluster);
+        let why = explain::summary(&pod, &self.cache);
         if !self.may_preempt(&pod) {
-            return Verdict::Refused(why);
+            return AttemptResult::Unschedulable(why);
         }
         let nodes = self.with_candidates(&pod, |_, tiers| tiers.iter().flat_map(|tier| tier.nodes.clone()).collect());
-        match preemptions.make_room(root, &mut self.cluster, &pod, nodes) {
-            Some(room) => Verdict::Waits(room, why),
-            None => Verdict::Refused(why),
+        match preemptions.select_candidate(state, &mut self.cache, &pod, nodes) {
+            Some(preemption) => AttemptResult::Nominated(preemption, why),
+            None => AttemptResult::Unschedulable(why),
         }
     }
 
-    fn with_candidates<T>(&mut self, pod: &Pod<'_>, work: impl FnOnce(&Cluster, &mut [Tier]) -> T) -> T {
-        let cluster = &mut self.cluster;
+    fn with_candidates<T>(
+        &mut self,
+        pod: &SchedulingPod<'_>,
+        work: impl FnOnce(&SchedulerCache, &mut [CandidateNodeTier]) -> T,
+    ) -> T {
+        let cluster = &mut self.cache;
         if let Some(name) = placement::named_node(pod.spec) {
             return work(cluster, &mut cluster.tiers(pod.spec, cluster.by_name.get(name).copied().into_iter()));
         }
-        let known = cluster.shared.candidates.remove_entry(&pod.sort);
-        let (sort, mut tiers) =
-            known.unwrap_or_else(|| (pod.sort.clone(), cluster.tiers(pod.spec, cluster.existing())));
+        let known = cluster.shared.candidates.remove_entry(&pod.node_constraints_key);
+        let (cache_key, mut tiers) =
+            known.unwrap_or_else(|| (pod.node_constraints_key.clone(), cluster.tiers(pod.spec, cluster.existing())));
         let done = work(cluster, &mut tiers);
-        cluster.shared.candidates.insert(sort, tiers);
+        cluster.shared.candidates.insert(cache_key, tiers);
         done
     }
 
-    /// Nodes that fit, those first that the pod likes best. All of them, where it looks for something that few may have.
-    fn search(&mut self, pod: &Pod<'_>) -> Vec<scores::Fit> {
-        let seeks = pod.profile.packs || pod.company.liked.iter().any(|(_, worth)| *worth > 0);
+    /// Returns feasible nodes for a pod, the most preferred first. The number is limited, unless the pod is bin-packed
+    /// or has a positive affinity that few nodes may satisfy.
+    fn find_feasible_nodes(&mut self, pod: &SchedulingPod<'_>) -> Vec<scores::FeasibleNode> {
+        let searches_all =
+            pod.profile.bin_packs || pod.inter_pod.preferred_affinity.iter().any(|(_, worth)| *worth > 0);
         self.with_candidates(pod, |cluster, tiers| {
-            let mut fits = Vec::with_capacity(COMPARED_MAX);
-            for Tier { liking, nodes, next } in tiers {
+            let mut fits = Vec::with_capacity(MAX_NODES_TO_SCORE);
+            for CandidateNodeTier { preference, nodes, next } in tiers {
                 for at in (*next..nodes.len()).chain(0..*next) {
-                    if fits.len() == COMPARED_MAX && !seeks {
+                    if fits.len() == MAX_NODES_TO_SCORE && !searches_all {
                         *next = at;
                         return fits;
                     }
                     fits.extend(
-                        filters::against_company(pod, cluster, nodes[at]).is_none().then_some((nodes[at], *liking)),
+                        filters::check_against_pods(pod, cluster, nodes[at])
+                            .is_none()
+                            .then_some((nodes[at], *preference)),
                     );
                 }
-                // So that equals take turns.
-                *next = (*next + usize::from(!pod.profile.packs)) % nodes.len();
+                // Rotate the start, so that equally good nodes take turns.
+                *next = (*next + usize::from(!pod.profile.bin_packs)) % nodes.len();
             }
             fits
         })
     }
 
-    /// No command where the pod says all this already.
-    fn write(
+    /// Converts the result of an attempt to a decision and a command. There is no command if the pod already reflects
+    /// the result.
+    fn build_command(
         &self,
-        root: &State,
-        (key, present): (&Key, &Record),
+        state: &State,
+        (key, current): (&Key, &Record),
         object: &mut Value,
-        verdict: &Verdict,
-        tells: bool,
-        cx: &mut Context,
-    ) -> (Decision, Option<Command>) {
-        let component = emit::field(present, "spec.schedulerName");
+        result: &AttemptResult,
+        records_event: bool,
+        cx: &mut ReconcileContext,
+    ) -> (SchedulingDecision, Option<Command>) {
+        let component = emit::field(current, "spec.schedulerName");
         json::remove(object, "status.nominatedNodeName");
-        let (decision, beside) = match verdict {
-            Verdict::Refused(why) => (Decision::Refuse(why.clone()), Command::default()),
-            Verdict::Fits(node, claims) => {
-                let (node, mut beside) = (&self.cluster.nodes[*node].name, claims.clone());
+        let (decision, extra) = match result {
+            AttemptResult::Unschedulable(why) => (SchedulingDecision::Unschedulable(why.clone()), Command::default()),
+            AttemptResult::Fits(node, claims) => {
+                let (node, mut extra) = (&self.cache.nodes[*node].name, claims.clone());
                 json::set(object, "spec.nodeName", node.as_str().into());
-                beside.expects.push(Expect::exists(Key::node(node)));
-                (Decision::Bind(node.clone()), beside)
+                extra.preconditions.push(Precondition::exists(Key::node(node)));
+                (SchedulingDecision::Bind(node.clone()), extra)
             }
-            Verdict::Waits(room, why) => {
-                json::set(object, "status.nominatedNodeName", self.cluster.nodes[room.node].name.as_str().into());
+            AttemptResult::Nominated(preemption, why) => {
+                json::set(object, "status.nominatedNodeName", self.cache.nodes[preemption.node].name.as_str().into());
                 // Victims beyond the budget are preempted in the next pass.
-                let victims = room.victims.iter().filter_map(|victim| preempt(root, &victim.key, present, cx));
-                let all = budget::Commands::from_iter(victims).into_iter().map(Some);
-                (Decision::Refuse(why.clone()), all.fold(Command::default(), emit::told))
+                let victims = preemption.victims.iter().filter_map(|victim| preempt(state, &victim.key, current, cx));
+                let all = budget::CommandList::from_iter(victims).into_iter().map(Some);
+                (SchedulingDecision::Unschedulable(why.clone()), all.fold(Command::default(), emit::combine))
             }
         };
         let (status, reason, message) = match &decision {
-            Decision::Bind(_) => ("True", "", ""),
-            Decision::Refuse(why) => ("False", "Unschedulable", why.as_str()),
+            SchedulingDecision::Bind(_) => ("True", "", ""),
+            SchedulingDecision::Unschedulable(why) => ("False", "Unschedulable", why.as_str()),
         };
-        json::set_condition(object, &Condition { kind: "PodScheduled", status, reason, message }, "", &cx.time());
-        let command = emit::update(key, present, object).or_else(|| (!beside.ops.is_empty()).then(Command::default));
-        let said = match &decision {
-            _ if !tells || command.is_none() => None,
-            Decision::Bind(node) => {
+        json::set_condition(object, &ConditionSpec { kind: "PodScheduled", status, reason, message }, "", &cx.time());
+        let command = emit::update(key, current, object).or_else(|| (!extra.ops.is_empty()).then(Command::default));
+        let recorded = match &decision {
+            _ if !records_event || command.is_none() => None,
+            SchedulingDecision::Bind(node) => {
                 let message = format!("Successfully assigned {}/{} to {node}", key.namespace, key.name);
-                emit::tell(root, object, (component, "Scheduled"), &message, cx)
+                emit::record_normal_event(state, object, (component, "Scheduled"), &message, cx)
             }
-            Decision::Refuse(_) => emit::notice(
-                root,
+            SchedulingDecision::Unschedulable(_) => emit::record_event(
+                state,
                 object,
-                &Notice { component, kind: "Warning", reason: "FailedScheduling", message },
+                &EventSpec { component, event_type: "Warning", reason: "FailedScheduling", message },
                 cx,
             ),
         };
-        (decision, command.map(|command| emit::told(emit::told(command, Some(beside)), said)))
+        (decision, command.map(|command| emit::combine(emit::combine(command, Some(extra)), recorded)))
     }
 }
 
-fn preempt(root: &State, victim: &Key, by: &Record, cx: &mut Context) -> Option<Command> {
-    let (present, scheduler) = (root.get(victim)?, emit::field(by, "spec.schedulerName"));
+fn preempt(state: &State, victim: &Key, by: &Record, cx: &mut ReconcileContext) -> Option<Command> {
+    let (current, scheduler) = (state.get(victim)?, emit::field(by, "spec.schedulerName"));
     let message = format!("{scheduler}: preempting to accommodate a higher priority pod");
     let why =
-        Condition { kind: "DisruptionTarget", status: "True", reason: "PreemptionByScheduler", message: &message };
-    let deleted = emit::delete_with(victim, present, cx, |pod| {
+        ConditionSpec { kind: "DisruptionTarget", status: "True", reason: "PreemptionByScheduler", message: &message };
+    let deleted = emit::delete_with(victim, current, cx, |pod| {
         json::set_condition(pod, &why, "", &cx.time());
     })?;
-    let message = format!("Preempted by pod {} on node {}", by.header.uid, present.header.node);
-    Some(emit::told(deleted, emit::tell(root, &record::parse(present), (scheduler, "Preempted"), &message, cx)))
+    let message = format!("Preempted by pod {} on node {}", by.header.uid, current.header.node);
+    Some(emit::combine(
+        deleted,
+        emit::record_normal_event(state, &record::parse(current), (scheduler, "Preempted"), &message, cx),
+    ))
 }

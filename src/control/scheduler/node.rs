@@ -1,84 +1,101 @@
-//! One node as the scheduler sees it: what it offers, and what its pods ask for.
+//! The scheduler's view of one node: its labels, taints and capacity, and the requests of its pods.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use objects::{meta, quantity};
 use serde_json::Value;
-use state::{Key, Pairs, Record};
+use state::{CompactStringMap, Key, Record};
 
-use crate::{emit, json, record};
+use crate::object::{emit, json, record};
 
-/// Pods a node takes when it does not say.
-const PODS_MAX_DEFAULT: i64 = 110;
-/// What a pod that asks for nothing counts as when loads are compared: cpu and memory.
-const ASSUMED: [i64; 2] = [100, 200 << 20];
-/// No amount counts as more: a trillion cores, a pebibyte. Sums wrap only beyond 8,000 pods, far more than a node
-/// takes.
-const AMOUNT_MAX: i64 = 1 << 50;
+/// Pod capacity of a node that reports none.
+const DEFAULT_MAX_PODS: i64 = 110;
+/// The CPU (millicores) and memory (bytes) assumed for scoring when a pod requests none.
+const DEFAULT_REQUESTS: [i64; 2] = [100, 200 << 20];
+/// Upper limit for any resource amount: about a trillion cores, or a pebibyte. Sums overflow only beyond 8,000 pods,
+/// far more than a node runs.
+const MAX_AMOUNT: i64 = 1 << 50;
 /// The largest pod affinity and anti-affinity that is evaluated, in bytes of JSON. Every other pod is checked against
 /// it.
-pub const AFFINITY_BYTES_MAX: usize = 16 << 10;
+pub const MAX_AFFINITY_BYTES: usize = 16 << 10;
 
-/// What a Node's object says.
+/// The fields of a Node object that affect scheduling.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Offer {
-    pub labels: Pairs,
+pub struct NodeProperties {
+    /// The labels of the Node.
+    pub labels: CompactStringMap,
+    /// The taints in the Node's spec.
     pub taints: Vec<Value>,
+    /// Whether the Node is cordoned.
     pub unschedulable: bool,
+    /// Whether the Node's Ready condition is true.
     pub ready: bool,
-    /// Thousandths of a core, and bytes.
+    /// The node's allocatable CPU in millicores and memory in bytes.
     pub cpu_memory: [i64; 2],
+    /// The maximum number of pods on the node.
     pub pods: i64,
-    /// Ephemeral storage and extended resources.
+    /// The node's other allocatable resources by name, such as ephemeral storage and extended resources.
     pub other: BTreeMap<String, i64>,
 }
 
-/// What one pod asks for.
+/// The resources, claims and host ports that one pod needs on its node.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Request {
+pub struct PodRequests {
+    /// The pod's requested CPU in millicores and memory in bytes.
     pub cpu_memory: [i64; 2],
+    /// The pod's other resource requests, such as ephemeral storage and extended resources.
     pub other: Vec<(String, i64)>,
+    /// The keys of the PersistentVolumeClaims that the pod uses.
     pub claims: Vec<Key>,
-    /// `TCP/0.0.0.0/80`: protocol, host address, port.
+    /// The pod's host ports, each as protocol, host address and port, such as `TCP/0.0.0.0/80`.
     pub ports: Vec<String>,
 }
 
-/// Splits an item of [`Request::ports`] into `TCP/80/` and the host address, which is empty for all addresses.
+/// Splits a host port such as `TCP/0.0.0.0/80` into `TCP/80/` and the host address, which is empty for all addresses.
 pub fn split_host_port(port: &str) -> (String, &str) {
     let mut parts = port.split('/');
     let [protocol, address, number] = [(); 3].map(|()| parts.next().unwrap_or(""));
     (format!("{protocol}/{number}/"), if address == "0.0.0.0" { "" } else { address })
 }
 
-impl Request {
-    pub fn weight(&self) -> [i64; 2] {
-        [0, 1].map(|at| if self.cpu_memory[at] == 0 { ASSUMED[at] } else { self.cpu_memory[at] })
+impl PodRequests {
+    /// Returns the pod's CPU and memory requests for scoring, with defaults in place of zero.
+    pub fn non_zero(&self) -> [i64; 2] {
+        [0, 1].map(|at| if self.cpu_memory[at] == 0 { DEFAULT_REQUESTS[at] } else { self.cpu_memory[at] })
     }
 }
 
-/// A pod as it concerns others, out of its header alone.
+/// The properties of a pod that affect the scheduling of other pods, read from its record header alone.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Resident {
+pub struct PodInfo {
+    /// The storage key of the pod.
     pub key: Key,
-    pub labels: Pairs,
-    pub request: Request,
-    /// A hash of its controller's uid.
+    /// The labels of the pod, which affinity terms and spread constraints select.
+    pub labels: CompactStringMap,
+    /// The resources, claims and host ports that the pod needs.
+    pub request: PodRequests,
+    /// A hash of the UID of the pod's controller, if it has one.
     pub owner: Option<u32>,
+    /// The pod's priority. Mirror pods get the maximum, so they are never preempted.
     pub priority: i64,
+    /// The pod's creation time in milliseconds since the Unix epoch.
     pub created_ms: i64,
+    /// Whether the pod has a deletion timestamp.
     pub terminating: bool,
+    /// Whether the pod has opted in to descheduling with `hactl.io/deschedule`.
     pub deschedule: bool,
-    /// Its pod affinity and anti-affinity, as JSON; empty for none.
+    /// The pod's pod affinity and anti-affinity as JSON; empty if it has none.
     pub affinity: String,
 }
 
-impl Resident {
-    pub fn of(key: &Key, pod: &Record) -> Self {
+impl PodInfo {
+    /// Reads a pod's scheduling properties from its record header.
+    pub fn from_record(key: &Key, pod: &Record) -> Self {
         let other = emit::field(pod, "requests.other").split(',').filter_map(|pair| pair.split_once('='));
-        let request = Request {
-            cpu_memory: ["requests.cpu", "requests.memory"].map(|name| emit::number(pod, name).clamp(0, AMOUNT_MAX)),
-            other: other.map(|(name, amount)| (name.to_owned(), quantity::value(amount).min(AMOUNT_MAX))).collect(),
+        let request = PodRequests {
+            cpu_memory: ["requests.cpu", "requests.memory"].map(|name| emit::number(pod, name).clamp(0, MAX_AMOUNT)),
+            other: other.map(|(name, amount)| (name.to_owned(), quantity::value(amount).min(MAX_AMOUNT))).collect(),
             claims: crate::storage::claims_of(&key.namespace, pod).collect(),
             ports: emit::field(pod, "host-ports").split_terminator(',').map(str::to_owned).collect(),
         };
@@ -88,19 +105,19 @@ impl Resident {
             labels: pod.header.labels.clone(),
             request,
             owner: emit::controller_of(pod).map(|uid| json::fnv32(uid.as_bytes())),
-            // Deleting a mirror makes no room.
+            // Deleting a mirror pod frees no resources.
             priority: if emit::is_mirror(pod) { i64::MAX } else { emit::number(pod, "priority") },
             created_ms: pod.header.creation_ms,
             terminating: pod.header.deletion_ms != 0,
             deschedule: emit::field(pod, "deschedule") == "true",
             // A pod beyond the limit is not scheduled; if it names its node itself, its affinity binds no other pod.
-            affinity: if affinity.len() <= AFFINITY_BYTES_MAX { affinity.to_owned() } else { String::new() },
+            affinity: if affinity.len() <= MAX_AFFINITY_BYTES { affinity.to_owned() } else { String::new() },
         }
     }
 }
 
-/// Adds to a count, and keeps none of 0.
-pub fn tally<K: Ord + Clone>(counts: &mut BTreeMap<K, i64>, key: &K, amount: i64) {
+/// Adds `amount` to a count in the map, and removes the entry when it reaches zero.
+pub fn adjust_count<K: Ord + Clone>(counts: &mut BTreeMap<K, i64>, key: &K, amount: i64) {
     match counts.get_mut(key) {
         Some(count) if count.wrapping_add(amount) == 0 => drop(counts.remove(key)),
         Some(count) => *count = count.wrapping_add(amount),
@@ -109,78 +126,87 @@ pub fn tally<K: Ord + Clone>(counts: &mut BTreeMap<K, i64>, key: &K, amount: i64
     }
 }
 
-/// What the pods of one node ask for together.
+/// The combined requests of all pods on one node.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Load {
+pub struct NodeRequestTotals {
+    /// The total CPU in millicores and memory in bytes that the node's pods request.
     pub cpu_memory: [i64; 2],
-    /// With something assumed for pods that ask for nothing.
-    pub weight: [i64; 2],
+    /// The total CPU and memory requests for scoring, with defaults for pods that request none.
+    pub non_zero: [i64; 2],
+    /// The number of pods on the node.
     pub pods: i64,
+    /// The total requests for other resources on the node, by resource name.
     pub other: BTreeMap<String, i64>,
-    /// By the two parts of [`split_host_port`], joined.
+    /// The number of pods that use each host port, keyed by the joined result of [`split_host_port`].
     pub ports: BTreeMap<String, i64>,
-    /// Pods that stay, per controller.
+    /// The number of non-terminating pods on the node per controller UID hash.
     pub owners: BTreeMap<u32, i64>,
 }
 
-impl Load {
-    pub fn count(&mut self, pod: &Resident, sign: i64) {
+impl NodeRequestTotals {
+    /// Adds (`sign` 1) or subtracts (-1) a pod's requests.
+    pub fn count(&mut self, pod: &PodInfo, sign: i64) {
         for at in 0..2 {
             self.cpu_memory[at] = self.cpu_memory[at].wrapping_add(sign * pod.request.cpu_memory[at]);
-            self.weight[at] = self.weight[at].wrapping_add(sign * pod.request.weight()[at]);
+            self.non_zero[at] = self.non_zero[at].wrapping_add(sign * pod.request.non_zero()[at]);
         }
         self.pods += sign;
-        pod.request.other.iter().for_each(|(resource, amount)| tally(&mut self.other, resource, sign * amount));
+        pod.request.other.iter().for_each(|(resource, amount)| adjust_count(&mut self.other, resource, sign * amount));
         for (prefix, address) in pod.request.ports.iter().map(|port| split_host_port(port)) {
-            tally(&mut self.ports, &(prefix + address), sign);
+            adjust_count(&mut self.ports, &(prefix + address), sign);
         }
-        pod.owner.iter().filter(|_| !pod.terminating).for_each(|owner| tally(&mut self.owners, owner, sign));
+        pod.owner.iter().filter(|_| !pod.terminating).for_each(|owner| adjust_count(&mut self.owners, owner, sign));
     }
 }
 
+/// The scheduler's cached information about one node and its pods.
 #[derive(Clone, Debug, Default)]
-pub struct Node {
+pub struct NodeInfo {
+    /// The name of the Node.
     pub name: String,
-    /// Else its object is gone, and only pods remember it.
+    /// Whether the Node object exists. If not, the entry remains only because pods refer or referred to it.
     pub exists: bool,
-    pub offer: Offer,
-    /// Bytes by [`image_id`].
+    /// The node's labels, taints, readiness and allocatable resources.
+    pub properties: NodeProperties,
+    /// The size in bytes of each image on the node, by [`image_id`].
     pub images: BTreeMap<u32, i64>,
-    pub load: Load,
-    pub pods: Vec<Arc<Resident>>,
+    /// The combined requests of the pods on the node.
+    pub requested: NodeRequestTotals,
+    /// The pods that are bound to or assumed on the node.
+    pub pods: Vec<Arc<PodInfo>>,
 }
 
-/// The same however the default registry and tag are spelled.
+/// Hashes an image name, ignoring the default registry and the default tag.
 pub fn image_id(name: &str) -> u32 {
     json::fnv32(
         name.trim_start_matches("docker.io/").trim_start_matches("library/").trim_end_matches(":latest").as_bytes(),
     )
 }
 
-impl Node {
-    /// Returns whether that changes which pods it takes.
-    pub fn read(&mut self, present: Option<&Record>) -> bool {
-        let node = present.map(record::parse).unwrap_or_default();
+impl NodeInfo {
+    /// Updates the entry from a Node record, and returns whether the change can affect which pods the node accepts.
+    pub fn update(&mut self, current: Option<&Record>) -> bool {
+        let node = current.map(record::parse).unwrap_or_default();
         let amounts = BTreeMap::from_iter(
             ["capacity", "allocatable"].into_iter().flat_map(|list| meta::strings(&node, &["status", list])),
         );
-        let amount = |name: &str, unit: fn(&str) -> i64| amounts.get(name).map(|amount| unit(amount).min(AMOUNT_MAX));
-        let offer = Offer {
-            labels: present.map(|node| node.header.labels.clone()).unwrap_or_default(),
+        let amount = |name: &str, unit: fn(&str) -> i64| amounts.get(name).map(|amount| unit(amount).min(MAX_AMOUNT));
+        let properties = NodeProperties {
+            labels: current.map(|node| node.header.labels.clone()).unwrap_or_default(),
             taints: json::items(&node, "spec.taints").to_vec(),
             unschedulable: json::flag(&node, "spec.unschedulable"),
             ready: json::condition_status(&node, "Ready") == "True",
             cpu_memory: [amount("cpu", quantity::milli).unwrap_or(0), amount("memory", quantity::value).unwrap_or(0)],
-            pods: amount("pods", quantity::value).unwrap_or(PODS_MAX_DEFAULT),
+            pods: amount("pods", quantity::value).unwrap_or(DEFAULT_MAX_PODS),
             other: amounts.keys().filter_map(|name| Some((name.clone(), amount(name, quantity::value)?))).collect(),
         };
         let images = json::items(&node, "status.images").iter().flat_map(|image| {
-            let bytes = json::count(image, "sizeBytes").clamp(0, AMOUNT_MAX);
+            let bytes = json::count(image, "sizeBytes").clamp(0, MAX_AMOUNT);
             json::items(image, "names").iter().filter_map(move |name| Some((image_id(name.as_str()?), bytes)))
         });
         self.images = images.collect();
-        let changed = offer != self.offer || self.exists != present.is_some();
-        (self.offer, self.exists) = (offer, present.is_some());
+        let changed = properties != self.properties || self.exists != current.is_some();
+        (self.properties, self.exists) = (properties, current.is_some());
         changed
     }
 }

@@ -1,5 +1,5 @@
-//! The pods that wait for a node. Those that were refused rest with their equals, of which a change wakes one: the next is tried
-//! only when that one fares otherwise than before.
+//! The scheduling queue. Unschedulable pods are grouped by equivalence class, and a cluster event reactivates one pod
+//! per class. The next pod of the class is tried only if the result for that one has changed.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,97 +7,122 @@ use std::sync::Arc;
 
 use state::{Key, Record};
 
-use super::fair::FairQueue;
-use crate::emit;
+use super::fair_queue::FairPodQueue;
+use crate::object::emit;
 
-/// Of more equals than this, one says for all why they wait now.
-const RETOLD_MAX: usize = 100;
+/// In an equivalence class of this size or more, only one pod has its Unschedulable message refreshed.
+const MAX_STATUS_UPDATES: usize = 100;
 
-/// The highest priority first; of one priority those for which room is being made, then the oldest.
+/// A pending pod in the scheduling queue. Pods sort by descending priority, then nominated pods first, then by creation
+/// time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Turn(Reverse<i64>, bool, i64, pub Key);
+pub struct QueuedPod(Reverse<i64>, bool, i64, pub Key);
 
-impl Turn {
-    /// The part of the order that comes before fairness between namespaces.
+impl QueuedPod {
+    /// Returns the part of the sort order that takes precedence over fairness between namespaces: priority and
+    /// nomination.
     pub fn precedence(&self) -> (Reverse<i64>, bool) {
         (self.0, self.1)
     }
 
-    /// `None` unless the pod waits for a node, for this scheduler, and for nothing else before.
-    pub fn of(key: &Key, pod: &Record) -> Option<Self> {
+    /// Returns the queue entry for a pod, or `None` unless it is unbound, active, ungated and assigned to this
+    /// scheduler.
+    pub fn from_record(key: &Key, pod: &Record) -> Option<Self> {
         let waits =
             pod.header.node.is_empty() && emit::is_active(pod) && emit::field(pod, "scheduling-gates").is_empty();
         (waits && super::scores::profile(pod).is_some()).then(|| {
-            let plain = emit::field(pod, "status.nominatedNodeName").is_empty();
-            Self(Reverse(emit::number(pod, "priority")), plain, pod.header.creation_ms, key.clone())
+            let not_nominated = emit::field(pod, "status.nominatedNodeName").is_empty();
+            Self(Reverse(emit::number(pod, "priority")), not_nominated, pod.header.creation_ms, key.clone())
         })
     }
 }
 
-/// What has happened that may let refused pods in.
+/// A kind of change in the cluster that may make unschedulable pods schedulable, ordered from least to most
+/// significant.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum News {
+pub enum ClusterEvent {
+    /// Nothing that affects scheduling has changed.
     #[default]
     None,
-    /// A pod came to a node, or left one and concerned no other.
-    Company,
-    /// Anything else.
-    Room,
+    /// A pod was bound to a node, or a pod without affinity terms or claims left one.
+    PodPlacementChanged,
+    /// Any other relevant change, such as to a node, a namespace, a volume or a reservation.
+    CapacityChanged,
 }
 
+/// The pods that wait for a node, split into active and unschedulable pods.
 #[derive(Debug, Default)]
-pub struct Queue {
-    pub due: FairQueue,
-    /// By `pod::likeness`, with the least that wakes them.
-    resting: BTreeMap<Arc<str>, (News, BTreeSet<Turn>)>,
-    likenesses: BTreeMap<Key, Arc<str>>,
+pub struct SchedulingQueue {
+    /// The pods that await a scheduling attempt.
+    pub active: FairPodQueue,
+    /// Unschedulable pods by equivalence class, with the least significant event that reactivates the class.
+    unschedulable: BTreeMap<Arc<str>, (ClusterEvent, BTreeSet<QueuedPod>)>,
+    class_by_pod: BTreeMap<Key, Arc<str>>,
 }
 
-impl Queue {
-    pub fn remove(&mut self, turn: &Turn) {
-        self.due.remove(turn);
-        if let Some(likeness) = self.likenesses.remove(&turn.3)
-            && let Some((_, equals)) = self.resting.get_mut(&likeness)
-            && equals.remove(turn)
-            && equals.is_empty()
+impl SchedulingQueue {
+    /// Removes a pod from both the active and the unschedulable queue.
+    pub fn remove(&mut self, queued: &QueuedPod) {
+        self.active.remove(queued);
+        if let Some(equivalence_class) = self.class_by_pod.remove(&queued.3)
+            && let Some((_, class_pods)) = self.unschedulable.get_mut(&equivalence_class)
+            && class_pods.remove(queued)
+            && class_pods.is_empty()
         {
-            self.resting.remove(&likeness);
+            self.unschedulable.remove(&equivalence_class);
         }
     }
 
-    pub fn rest(&mut self, turn: Turn, likeness: &str, until: News) {
-        let equals = self.resting.entry(likeness.into());
-        self.likenesses.insert(turn.3.clone(), equals.key().clone());
-        equals.or_insert((until, BTreeSet::new())).1.insert(turn);
+    /// Adds a pod to its equivalence class in the unschedulable queue. A new class waits for an event at least as
+    /// significant as `until`.
+    pub fn add_unschedulable(&mut self, queued: QueuedPod, equivalence_class: &str, until: ClusterEvent) {
+        let class_pods = self.unschedulable.entry(equivalence_class.into());
+        self.class_by_pod.insert(queued.3.clone(), class_pods.key().clone());
+        class_pods.or_insert((until, BTreeSet::new())).1.insert(queued);
     }
 
-    pub fn any_rest(&self) -> bool {
-        !self.resting.is_empty()
+    /// Returns whether the unschedulable queue has any pods.
+    pub fn has_unschedulable(&self) -> bool {
+        !self.unschedulable.is_empty()
     }
 
-    pub fn resting(&self) -> usize {
-        self.likenesses.len()
+    /// Returns the number of pods in the unschedulable queue.
+    pub fn unschedulable_count(&self) -> usize {
+        self.class_by_pod.len()
     }
 
-    pub fn wake(&mut self, news: News) {
-        let woken = self.resting.iter().take_while(|_| news != News::None).filter(|(_, (until, _))| *until <= news);
-        for likeness in Vec::from_iter(woken.map(|(likeness, _)| likeness.clone())) {
-            self.wake_next(&likeness, true);
+    /// Activates the first pod of each equivalence class that waits for this event.
+    pub fn activate_for_event(&mut self, cluster_event: ClusterEvent) {
+        let woken = self
+            .unschedulable
+            .iter()
+            .take_while(|_| cluster_event != ClusterEvent::None)
+            .filter(|(_, (until, _))| *until <= cluster_event);
+        for equivalence_class in Vec::from_iter(woken.map(|(equivalence_class, _)| equivalence_class.clone())) {
+            self.activate_next(&equivalence_class, true);
         }
     }
 
-    /// The first of all equals that only [`News::Room`] wakes.
-    pub fn aloof(&self) -> Vec<(Arc<str>, Key)> {
-        let all = self.resting.iter().filter(|(_, (until, _))| *until == News::Room);
-        all.filter_map(|(likeness, (_, equals))| Some((likeness.clone(), equals.first()?.3.clone()))).collect()
+    /// Returns the first pod of each unschedulable class that has no inter-pod constraints and so waits only for
+    /// capacity.
+    pub fn waiting_for_capacity(&self) -> Vec<(Arc<str>, Key)> {
+        let all = self.unschedulable.iter().filter(|(_, (until, _))| *until == ClusterEvent::CapacityChanged);
+        all.filter_map(|(equivalence_class, (_, class_pods))| {
+            Some((equivalence_class.clone(), class_pods.first()?.3.clone()))
+        })
+        .collect()
     }
 
-    /// Without `has_chance` only so that it is told a new reason.
-    pub fn wake_next(&mut self, likeness: &str, has_chance: bool) {
-        let equals = self.resting.get(likeness).filter(|(_, equals)| has_chance || equals.len() < RETOLD_MAX);
-        if let Some(next) = equals.and_then(|(_, equals)| equals.first().cloned()) {
+    /// Moves the first pod of an equivalence class to the active queue. If `has_chance` is false, this only refreshes
+    /// its message, and is skipped for large classes.
+    pub fn activate_next(&mut self, equivalence_class: &str, has_chance: bool) {
+        let class_pods = self
+            .unschedulable
+            .get(equivalence_class)
+            .filter(|(_, class_pods)| has_chance || class_pods.len() < MAX_STATUS_UPDATES);
+        if let Some(next) = class_pods.and_then(|(_, class_pods)| class_pods.first().cloned()) {
             self.remove(&next);
-            self.due.insert(next);
+            self.active.insert(next);
         }
     }
 }

@@ -1,85 +1,100 @@
-//! Which of the nodes that fit is best: the sum of weighted scores from 0 to 100. To add one: a function and a row in each profile.
+//! Scheduler scores, which rank feasible nodes by a weighted sum of values from 0 to 100. To add one, write a function
+//! and add it to each profile.
 
 use serde_json::Value;
 use state::Record;
 
-use super::cluster::Cluster;
-use super::node::Node;
-use super::pod::Pod;
-use super::topology::Counted;
-use crate::{emit, json, placement};
+use super::cache::SchedulerCache;
+use super::node::NodeInfo;
+use super::pod::SchedulingPod;
+use super::topology::CountedPods;
+use crate::node::placement;
+use crate::object::{emit, json};
 
-/// Images below the first are as good as pulled, those above the second count no more. As in Kubernetes.
-const IMAGE_BYTES: (i64, i64) = (23 << 20, 1000 << 20);
+/// The range of image bytes on a node over which the image locality score rises from 0 to 100, as in Kubernetes.
+const IMAGE_LOCALITY_BYTES: (i64, i64) = (23 << 20, 1000 << 20);
 
-/// What a pod thinks of a node whatever runs there; more is better.
+/// How much a pod prefers a node by `PreferNoSchedule` taints and preferred node affinity, regardless of other pods.
+/// Higher is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Liking {
+pub struct NodePreference {
     taints: i64,
     affinity: i64,
 }
 
-impl Liking {
-    pub fn of(spec: &Value, node: &Node) -> Self {
+impl NodePreference {
+    /// Computes a pod spec's preference for a node.
+    pub fn compute(spec: &Value, node: &NodeInfo) -> Self {
         let preferred = json::items(&spec["affinity"]["nodeAffinity"], placement::PREFERRED).iter();
-        let met = preferred.filter(|one| placement::term_selects(&one["preference"], &node.name, &node.offer.labels));
-        let taints = placement::untolerated(spec, &node.offer.taints, &["PreferNoSchedule"]).map(|_| -1).sum();
+        let met =
+            preferred.filter(|one| placement::term_selects(&one["preference"], &node.name, &node.properties.labels));
+        let taints = placement::untolerated(spec, &node.properties.taints, &["PreferNoSchedule"]).map(|_| -1).sum();
         Self { taints, affinity: met.map(|one| json::count(one, "weight")).sum() }
     }
 }
 
-/// A node that fits.
-pub type Fit = (usize, Liking);
+/// A node that has passed all filters for a pod: its cache index and the pod's preference for it.
+pub type FeasibleNode = (usize, NodePreference);
 
-type Score = fn(&Pod<'_>, &Cluster, Fit) -> i64;
+type ScoreFn = fn(&SchedulingPod<'_>, &SchedulerCache, FeasibleNode) -> i64;
 
 #[derive(Clone, Copy)]
-enum Scale {
-    /// From 0 to 100 by itself.
+enum ScoreNormalization {
+    /// The score is already in the range 0 to 100.
     Percent,
-    /// The worst of the nodes gets 0, the best 100.
+    /// The score is normalized so that the worst node gets 0 and the best 100.
     Relative,
 }
 
-use Scale::{Percent, Relative};
+use ScoreNormalization::{Percent, Relative};
 
-pub struct Profile {
-    /// `spec.schedulerName`.
+/// A named set of scoring rules, which a pod selects with `spec.schedulerName`.
+pub struct SchedulerProfile {
+    /// The `spec.schedulerName` that selects this profile.
     pub name: &'static str,
-    /// It fills the same nodes as long as they fit.
-    pub packs: bool,
-    /// With their weights, beside [`WISHES`].
-    scores: &'static [(i64, Scale, Score)],
+    /// Whether the profile bin-packs, filling the same nodes for as long as pods fit.
+    pub bin_packs: bool,
+    /// The profile's scores with their weights, applied in addition to `PREFERENCE_SCORES`.
+    scores: &'static [(i64, ScoreNormalization, ScoreFn)],
 }
 
-/// What the pod asks for in so many words weighs more than what a profile thinks good.
-const WISHES: &[(i64, Scale, Score)] = &[
+/// The scores for a pod's explicit preferences, which all profiles apply and which outweigh their own scores.
+const PREFERENCE_SCORES: &[(i64, ScoreNormalization, ScoreFn)] = &[
     (6, Relative, |_, _, (_, liking)| liking.taints),
     (5, Relative, |_, _, (_, liking)| liking.affinity),
-    (5, Relative, company),
-    (2, Relative, uncrowded),
+    (5, Relative, inter_pod_affinity),
+    (2, Relative, topology_spread),
 ];
 
-pub const PROFILES: &[Profile] = &[
-    Profile {
+/// The built-in scheduler profiles. The first is the default.
+pub const PROFILES: &[SchedulerProfile] = &[
+    SchedulerProfile {
         name: "default-scheduler",
-        packs: false,
-        scores: &[(1, Percent, free), (2, Relative, apart), (1, Percent, images)],
+        bin_packs: false,
+        scores: &[(1, Percent, least_allocated), (2, Relative, owner_spread), (1, Percent, image_locality)],
     },
-    Profile { name: "hactl-pack", packs: true, scores: &[(-2, Relative, free), (1, Percent, images)] },
-    Profile { name: "hactl-warm", packs: false, scores: &[(1, Percent, free), (3, Relative, images)] },
+    SchedulerProfile {
+        name: "hactl-pack",
+        bin_packs: true,
+        scores: &[(-2, Relative, least_allocated), (1, Percent, image_locality)],
+    },
+    SchedulerProfile {
+        name: "hactl-warm",
+        bin_packs: false,
+        scores: &[(1, Percent, least_allocated), (3, Relative, image_locality)],
+    },
 ];
 
-/// `None`: the pod is another scheduler's.
-pub fn profile(pod: &Record) -> Option<&'static Profile> {
+/// Returns the profile that a pod selects, or `None` if the pod belongs to another scheduler.
+pub fn profile(pod: &Record) -> Option<&'static SchedulerProfile> {
     let name = emit::field(pod, "spec.schedulerName");
     PROFILES.iter().find(|profile| name.is_empty() || profile.name == name)
 }
 
-/// Of equals the first.
-pub fn best(pod: &Pod<'_>, cluster: &Cluster, fits: &[Fit]) -> Option<Fit> {
+/// Returns the feasible node with the highest total score, or the first of several with the same score.
+pub fn best(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, fits: &[FeasibleNode]) -> Option<FeasibleNode> {
     let (mut totals, mut scores) = (vec![0; fits.len()], Vec::with_capacity(fits.len()));
-    for (weight, scale, score) in WISHES.iter().chain(pod.profile.scores) {
+    for (weight, scale, score) in PREFERENCE_SCORES.iter().chain(pod.profile.scores) {
         scores.clear();
         scores.extend(fits.iter().map(|fit| score(pod, cluster, *fit)));
         let (least, most) = match scale {
@@ -96,44 +111,49 @@ pub fn best(pod: &Pod<'_>, cluster: &Cluster, fits: &[Fit]) -> Option<Fit> {
     fits.iter().zip(totals).min_by_key(|(_, total)| -total).map(|(fit, _)| *fit)
 }
 
-/// The share of cpu and memory that stays free.
-fn free(pod: &Pod<'_>, cluster: &Cluster, (node, _): Fit) -> i64 {
-    let (Node { offer, load, .. }, asked) = (&cluster.nodes[node], pod.resident.request.weight());
+/// Scores a node by the percentage of its CPU and memory that would remain free.
+fn least_allocated(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
+    let (NodeInfo { properties, requested: load, .. }, requested) = (&cluster.nodes[node], pod.info.request.non_zero());
     (0..2)
-        .map(|at| (offer.cpu_memory[at] - load.weight[at] - asked[at]).max(0) * 100 / offer.cpu_memory[at].max(1))
+        .map(|at| {
+            (properties.cpu_memory[at] - load.non_zero[at] - requested[at]).max(0) * 100
+                / properties.cpu_memory[at].max(1)
+        })
         .sum::<i64>()
         / 2
 }
 
-/// Few pods of the same controller, unless the pod says how it spreads.
-pub fn apart(pod: &Pod<'_>, cluster: &Cluster, (node, _): Fit) -> i64 {
-    let stated = pod
-        .company
-        .crowds
-        .first()
-        .is_some_and(|tally| matches!(cluster.shared.tallies[*tally].counted, Counted::Staying(_)));
-    -pod.resident.owner.filter(|_| !stated).and_then(|owner| cluster.nodes[node].load.owners.get(&owner)).unwrap_or(&0)
+/// Scores a node higher if it has fewer pods of the same controller, unless the pod has its own soft spread
+/// constraints.
+pub fn owner_spread(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
+    let stated =
+        pod.inter_pod.preferred_spread.first().is_some_and(|tally| {
+            matches!(cluster.shared.topology_counts[*tally].counted, CountedPods::SelectedActive(_))
+        });
+    -pod.info.owner.filter(|_| !stated).and_then(|owner| cluster.nodes[node].requested.owners.get(&owner)).unwrap_or(&0)
 }
 
-pub fn uncrowded(pod: &Pod<'_>, cluster: &Cluster, (node, _): Fit) -> i64 {
-    let crowds = pod.company.crowds.iter().map(|tally| &cluster.shared.tallies[*tally]);
+/// Scores a node higher if its topology domains have fewer pods that match the pod's soft spread constraints.
+pub fn topology_spread(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
+    let crowds = pod.inter_pod.preferred_spread.iter().map(|tally| &cluster.shared.topology_counts[*tally]);
     let around = crowds.map(|tally| match tally.counted {
-        Counted::Owned(..) => tally.around(node).unwrap_or(tally.least()),
-        _ => tally.around(node).unwrap_or(tally.most() + 1),
+        CountedPods::Owned(..) => tally.in_domain_of(node).unwrap_or(tally.min_count()),
+        _ => tally.in_domain_of(node).unwrap_or(tally.max_count() + 1),
     });
     -around.sum::<i64>()
 }
 
-pub fn company(pod: &Pod<'_>, cluster: &Cluster, (node, _): Fit) -> i64 {
-    pod.company
-        .liked
+/// Scores a node by the weighted number of pods in its domains that match preferred affinity and anti-affinity terms.
+pub fn inter_pod_affinity(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
+    pod.inter_pod
+        .preferred_affinity
         .iter()
-        .map(|(tally, worth)| worth * cluster.shared.tallies[*tally].around(node).unwrap_or(0))
+        .map(|(tally, weight)| weight * cluster.shared.topology_counts[*tally].in_domain_of(node).unwrap_or(0))
         .sum()
 }
 
-fn images(pod: &Pod<'_>, cluster: &Cluster, (node, _): Fit) -> i64 {
-    let ((least, most), there) = (IMAGE_BYTES, &cluster.nodes[node].images);
+fn image_locality(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
+    let ((least, most), there) = (IMAGE_LOCALITY_BYTES, &cluster.nodes[node].images);
     let bytes = pod.images.iter().filter_map(|image| there.get(image)).fold(0, |sum, bytes| most.min(sum + bytes));
     (bytes - least).max(0) * 100 / (most - least)
 }

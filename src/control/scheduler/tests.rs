@@ -2,23 +2,23 @@ use serde_json::{Value, json};
 use state::Key;
 
 use super::*;
-use crate::harness::{World, deployment, named, node, pick, pod, with};
-use crate::placement::{REQUIRED, ZONE};
+use crate::harness::{ControlHarness, deployment, named, node, pick, pod, with};
+use crate::node::placement::{REQUIRED, ZONE};
 
 const HOST: &str = "kubernetes.io/hostname";
 
-/// Places one pod on these nodes; the node, or the reason.
+/// Schedules one pod on the given nodes, and returns the chosen node or the Unschedulable message.
 fn placed(nodes: Vec<Value>, spec: Value) -> String {
-    let mut world = World::new();
+    let mut world = ControlHarness::new();
     for node in nodes {
         world.create("", "nodes", node);
     }
     world.settle();
     world.create("", "pods", pod("it", spec));
     let mut cx = world.cx();
-    match &Scheduler::default().plan(&world.root, &mut cx)[..] {
-        [Placement { decision: Decision::Bind(node), .. }] => node.clone(),
-        [Placement { decision: Decision::Refuse(reason), .. }] => reason.clone(),
+    match &Scheduler::default().schedule(&world.state, &mut cx)[..] {
+        [PodPlacement { decision: SchedulingDecision::Bind(node), .. }] => node.clone(),
+        [PodPlacement { decision: SchedulingDecision::Unschedulable(reason), .. }] => reason.clone(),
         other => panic!("{other:?}"),
     }
 }
@@ -78,32 +78,32 @@ fn filters_and_their_reasons() {
 
 #[test]
 fn one_pass_counts_its_own_bindings() {
-    let mut world = World::with_nodes(2);
+    let mut world = ControlHarness::with_nodes(2);
     let spec = container(json!({ "ports": [{ "containerPort": 80, "hostPort": 80 }] }));
     for name in ["p1", "p2", "p3"] {
         world.create("", "pods", pod(name, spec.clone()));
     }
     let mut cx = world.cx();
-    let decisions: Vec<Decision> =
-        Scheduler::default().plan(&world.root, &mut cx).into_iter().map(|p| p.decision).collect();
-    let bound = decisions.iter().filter(|decision| matches!(decision, Decision::Bind(_))).count();
+    let decisions: Vec<SchedulingDecision> =
+        Scheduler::default().schedule(&world.state, &mut cx).into_iter().map(|p| p.decision).collect();
+    let bound = decisions.iter().filter(|decision| matches!(decision, SchedulingDecision::Bind(_))).count();
     assert_eq!(bound, 2, "{decisions:?}");
-    assert!(decisions.contains(&Decision::Refuse(
+    assert!(decisions.contains(&SchedulingDecision::Unschedulable(
         "0/2 nodes are available: 2 node(s) didn't have free ports for the requested pod ports.".into()
     )));
 }
 
 #[test]
 fn a_binding_happens_with_its_event_or_not_at_all() {
-    let mut world = World::with_nodes(1);
+    let mut world = ControlHarness::with_nodes(1);
     for name in ["p1", "p2"] {
         world.create("", "pods", pod(name, json!({})));
     }
     let mut cx = world.cx();
-    for placement in Scheduler::default().plan(&world.root, &mut cx) {
+    for placement in Scheduler::default().schedule(&world.state, &mut cx) {
         let [command] = placement.commands.as_slice() else { panic!("{} has several commands", placement.pod) };
         let resources = command.ops.iter().map(|op| match &op.kind {
-            Some(state::op::Kind::Put(put)) => put.key.resource.as_str(),
+            Some(state::op::OpKind::Put(put)) => put.key.resource.as_str(),
             _ => "",
         });
         assert_eq!(resources.collect::<Vec<_>>(), ["pods", "events"]);
@@ -111,40 +111,42 @@ fn a_binding_happens_with_its_event_or_not_at_all() {
 }
 
 #[test]
-fn a_refused_pod_is_told_once_and_placed_when_room_comes() {
-    let mut world = World::new();
+fn an_unschedulable_pod_gets_one_event_and_is_bound_when_a_node_joins() {
+    let mut world = ControlHarness::new();
     let key = world.create("", "pods", pod("it", json!({})));
     world.settle();
     let condition = json::condition(&world.object(&key), "PodScheduled").cloned().expect("there");
     assert_eq!(json::text(&condition, "reason"), "Unschedulable");
-    let said = |world: &World| world.said("it").iter().filter(|(reason, _)| reason == "FailedScheduling").count();
-    assert_eq!(said(&world), 1);
-    world.assert_nothing_to_plan();
+    let expected = |world: &ControlHarness| {
+        world.events_about("it").iter().filter(|(reason, _)| reason == "FailedScheduling").count()
+    };
+    assert_eq!(expected(&world), 1);
+    world.assert_converged();
     world.create("", "nodes", node("a"));
     world.settle();
     assert_eq!(json::text(&world.object(&key), "spec.nodeName"), "a");
     assert_eq!(json::condition_status(&world.object(&key), "PodScheduled"), "True");
-    assert!(world.said("it").iter().any(|(_, message)| message == "Successfully assigned default/it to a"));
+    assert!(world.events_about("it").iter().any(|(_, message)| message == "Successfully assigned default/it to a"));
 }
 
 #[test]
-fn a_pod_that_leaves_wakes_only_those_that_fit_in_its_place() {
-    let (mut world, mut scheduler) = (World::with_nodes(1), Scheduler::default());
+fn a_removed_pod_reactivates_only_pods_that_fit_on_its_node() {
+    let (mut world, mut scheduler) = (ControlHarness::with_nodes(1), Scheduler::default());
     for (name, cpu) in [("a", "4"), ("b", "3"), ("huge", "9")] {
         world.create("", "pods", pod(name, container(json!({"resources": {"requests": {"cpu": cpu}}}))));
     }
     world.settle();
     let mut cx = world.cx();
-    assert_eq!(scheduler.plan(&world.root, &mut cx).len(), 2);
+    assert_eq!(scheduler.schedule(&world.state, &mut cx).len(), 2);
     world.remove(&Key::new("", "pods", "default", "a"));
-    assert_eq!(Vec::from_iter(scheduler.plan(&world.root, &mut cx).into_iter().map(|one| one.pod.name)), ["b"]);
+    assert_eq!(Vec::from_iter(scheduler.schedule(&world.state, &mut cx).into_iter().map(|one| one.pod.name)), ["b"]);
 }
 
 #[test]
 fn pods_of_one_owner_spread() {
-    let mut world = World::with_nodes(3);
+    let mut world = ControlHarness::with_nodes(3);
     world.create("apps", "deployments", deployment("web", 9));
-    world.settle_quietly();
+    world.settle_and_verify();
     for i in 1..=3 {
         let name = format!("node-{i}");
         let on = world.pods().iter().filter(|(_, pod)| pod.header.node == name).count();
@@ -153,8 +155,8 @@ fn pods_of_one_owner_spread() {
 }
 
 #[test]
-fn the_pod_that_matters_most_is_placed_first() {
-    let mut world = World::new();
+fn the_highest_priority_pod_is_scheduled_first() {
+    let mut world = ControlHarness::new();
     world.create("", "nodes", with(node("a"), "status.allocatable.pods", "1".into()));
     let class = json!({ "metadata": { "name": "high" }, "value": 10 });
     world.create("scheduling.k8s.io", "priorityclasses", class);
@@ -162,15 +164,15 @@ fn the_pod_that_matters_most_is_placed_first() {
     world.now = world.now.checked_add(std::time::Duration::from_secs(5)).expect("a time");
     let high = world.create("", "pods", pod("b-high", json!({ "priorityClassName": "high" })));
     world.settle();
-    let node_of = |key: &Key| world.root.get(key).expect("there").header.node.clone();
+    let node_of = |key: &Key| world.state.get(key).expect("there").header.node.clone();
     assert_eq!((node_of(&low), node_of(&high)), (String::new(), "a".into()));
 }
 
-/// Nodes `n0`, `n1`, … in these zones, with room for so many pods.
-fn zoned(zones: &str, room: usize) -> World {
-    let mut world = World::new();
+/// Returns a cluster with nodes `n0`, `n1`, … in the given zones, each with the given pod capacity.
+fn zoned(zones: &str, capacity: usize) -> ControlHarness {
+    let mut world = ControlHarness::new();
     for (at, zone) in zones.char_indices() {
-        let mut node = with(node(&format!("n{at}")), "status.allocatable.pods", room.to_string().into());
+        let mut node = with(node(&format!("n{at}")), "status.allocatable.pods", capacity.to_string().into());
         node["metadata"]["labels"][ZONE] = zone.to_string().into();
         world.create("", "nodes", node);
     }
@@ -196,7 +198,7 @@ fn spread(app: &str, topology: &str) -> Value {
     json!({"topologySpreadConstraints": [constraint]})
 }
 
-fn deploy(world: &mut World, name: &str, replicas: i64, spec: Value) -> Key {
+fn deploy(world: &mut ControlHarness, name: &str, replicas: i64, spec: Value) -> Key {
     let key = world.create(
         "apps",
         "deployments",
@@ -206,17 +208,17 @@ fn deploy(world: &mut World, name: &str, replicas: i64, spec: Value) -> Key {
     key
 }
 
-/// Of the pods of `app`, sorted; `-` for one that waits.
-fn zones_of(world: &World, app: &str) -> String {
+/// Returns the sorted zones of the pods of `app`, with `-` for each unscheduled pod.
+fn zones_of(world: &ControlHarness, app: &str) -> String {
     let pods = world.pods().into_iter().filter(|(_, pod)| pod.header.labels.get("app") == Some(app));
-    let zone = |pod: &Record| world.root.get(&Key::node(&pod.header.node))?.header.labels.get(ZONE);
+    let zone = |pod: &Record| world.state.get(&Key::node(&pod.header.node))?.header.labels.get(ZONE);
     let mut zones = Vec::from_iter(pods.map(|(_, pod)| zone(&pod).unwrap_or("-")));
     zones.sort_unstable();
     zones.concat()
 }
 
 #[test]
-fn pods_keep_apart_together_and_spread() {
+fn affinity_anti_affinity_and_spread_constraints_are_honored() {
     let preferred = |kind: &str, field: &str, term: Value| json!({"affinity": {kind: {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, field: term}]}}});
     let in_b = json!({"matchExpressions": [{"key": ZONE, "operator": "In", "values": ["b"]}]});
     for (replicas, spec, zones) in [
@@ -240,7 +242,7 @@ fn pods_keep_apart_together_and_spread() {
 }
 
 #[test]
-fn a_pod_is_placed_when_its_company_comes_or_its_gate_opens() {
+fn a_pod_is_scheduled_when_its_affinity_is_met_or_its_gate_is_removed() {
     let mut world = zoned("ab", 9);
     deploy(&mut world, "web", 3, near("db", ZONE));
     let db = world.create(
@@ -258,7 +260,7 @@ fn a_pod_is_placed_when_its_company_comes_or_its_gate_opens() {
 }
 
 #[test]
-fn preemption_takes_one_pod_spares_budgets_and_keeps_the_room() {
+fn preemption_evicts_one_pod_respects_budgets_and_reserves_the_node() {
     for (guarded, other, node) in [("a", "b", "n1"), ("b", "a", "n0")] {
         let mut world = zoned("ab", 2);
         for zone in ["a", "b"] {
@@ -269,12 +271,12 @@ fn preemption_takes_one_pod_spares_budgets_and_keeps_the_room() {
             "poddisruptionbudgets",
             named("all", json!({"minAvailable": 2, "selector": {"matchLabels": {"app": guarded}}})),
         );
-        world.dead.insert(node.into());
+        world.dead_nodes.insert(node.into());
         let high = world.create("", "pods", pod("high", json!({"priorityClassName": "high"})));
         world.settle();
         assert_eq!(world.object(&high)["status"]["nominatedNodeName"], node);
-        world.assert_nothing_to_plan();
-        world.dead.clear();
+        world.assert_converged();
+        world.dead_nodes.clear();
         world.settle();
         assert_eq!(
             [guarded, other, "high"].map(|app| zones_of(&world, app)),
@@ -284,7 +286,7 @@ fn preemption_takes_one_pod_spares_budgets_and_keeps_the_room() {
 }
 
 #[test]
-fn only_pods_that_ask_are_descheduled_and_within_their_budget() {
+fn only_opted_in_pods_are_descheduled_and_within_their_budget() {
     let mut world = zoned("ab", 20);
     world.change(&Key::node("n1"), "spec.unschedulable", true.into());
     deploy(&mut world, "stays", 4, json!({}));
@@ -299,7 +301,7 @@ fn only_pods_that_ask_are_descheduled_and_within_their_budget() {
     for (least, evicted, zones) in [(4, 0, "aaaa"), (3, 1, "aaab"), (3, 1, "aabb"), (3, 0, "aabb")] {
         world.change(&budget, "spec.minAvailable", least.into());
         let mut cx = world.cx();
-        let commands = Scheduler::default().deschedule(&world.root, &mut cx);
+        let commands = Scheduler::default().deschedule(&world.state, &mut cx);
         commands.iter().for_each(|command| drop(world.apply(command)));
         world.settle();
         assert_eq!(
@@ -321,12 +323,12 @@ fn no_pod_is_descheduled_because_its_node_restarts() {
         node["metadata"]["annotations"] = json!({taint: cx.time()});
         node["spec"]["taints"] = json!([{"key": taint, "effect": "NoSchedule"}]);
         world.put(&node, &key);
-        assert_eq!(Scheduler::default().deschedule(&world.root, &mut cx).len(), evicted, "{taint}");
+        assert_eq!(Scheduler::default().deschedule(&world.state, &mut cx).len(), evicted, "{taint}");
     }
 }
 
 #[test]
-fn every_refusal_says_what_would_help() {
+fn every_filter_failure_has_advice() {
     let mut world = zoned("abc", 9);
     let port = container(json!({"ports": [{"containerPort": 80, "hostPort": 80}]}));
     let claim = json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]});
@@ -340,7 +342,7 @@ fn every_refusal_says_what_would_help() {
     world.change(&Key::node("n1"), "spec.unschedulable", true.into());
     world.change(&Key::node("n2"), "spec.taints", json!([{"key": "k", "value": "v", "effect": "NoSchedule"}]));
     let wants = |name: &str| container(json!({"resources": {"limits": {name: "5"}}}));
-    for (spec, node, said) in [
+    for (spec, node, expected) in [
         (json!({}), "n1", "NodeUnschedulable: it is cordoned"),
         (json!({}), "n2", "TaintToleration: it has the taint k=v:NoSchedule"),
         (json!({"nodeSelector": {"disk": "ssd"}}), "n0", "NodeAffinity: the pod wants disk=ssd"),
@@ -358,15 +360,18 @@ fn every_refusal_says_what_would_help() {
         (apart("db", HOST), "n0", "InterPodAffinity: there are pods with app=db"),
     ] {
         let key = world.create("", "pods", pod("it", spec));
-        let all = &explain(&world.root, &key, world.root.get(&key).expect("there")).nodes[node];
-        assert!(all.iter().any(|one| format!("{}: {}", one.filter, one.cure).starts_with(said)), "{said}: {all:?}");
+        let all = &explain(&world.state, &key, world.state.get(&key).expect("there")).nodes[node];
+        assert!(
+            all.iter().any(|one| format!("{}: {}", one.filter, one.advice).starts_with(expected)),
+            "{expected}: {all:?}"
+        );
         world.remove(&key);
     }
 }
 
 proptest::proptest! {
     #![proptest_config(proptest::test_runner::Config::with_cases(48))]
-    /// `explain` reads all anew, so it judges what the scheduler has derived from events.
+    /// `explain` rebuilds its cache from the state, so it checks the cache that the scheduler has derived from events.
     #[test]
     fn no_pod_waits_that_would_fit_and_no_node_is_overfilled(steps in proptest::collection::vec(0..usize::MAX, 60)) {
         let mut world = zoned("aabc", 3);
@@ -383,9 +388,9 @@ proptest::proptest! {
                 }
             }
             world.settle();
-            assert!(world.root.on_node(&node.name).count() <= 3);
+            assert!(world.state.on_node(&node.name).count() <= 3);
             for (key, pod) in world.pods() {
-                assert!(explain(&world.root, &key, &pod).nodes.values().all(|all| !all.is_empty()), "{key} at step {at}");
+                assert!(explain(&world.state, &key, &pod).nodes.values().all(|all| !all.is_empty()), "{key} at step {at}");
             }
         }
     }
@@ -401,19 +406,19 @@ fn a_pod_beyond_a_limit_is_unschedulable_with_the_field_and_the_limit() {
 
 #[test]
 fn a_flood_of_older_pods_does_not_come_before_another_namespace() {
-    let mut world = World::with_nodes(1);
+    let mut world = ControlHarness::with_nodes(1);
     world.create("", "namespaces", json!({ "metadata": { "name": "other" } }));
     world.settle();
     (0..20).for_each(|number| drop(world.create("", "pods", pod(&format!("flood-{number}"), json!({})))));
     world.now = world.now.checked_add(std::time::Duration::from_secs(5)).expect("a time");
     let other = world.create("", "pods", with(pod("it", json!({})), "metadata.namespace", "other".into()));
     let mut cx = world.cx();
-    assert_eq!(Scheduler::default().plan(&world.root, &mut cx)[1].pod, other);
+    assert_eq!(Scheduler::default().schedule(&world.state, &mut cx)[1].pod, other);
 }
 
 #[test]
 fn a_namespace_that_has_used_up_its_budget_continues_in_the_next_pass() {
-    let mut world = World::new();
+    let mut world = ControlHarness::new();
     for number in 0..10 {
         world.create("", "pods", pod(&format!("large-{number}"), json!({})));
     }
@@ -422,17 +427,17 @@ fn a_namespace_that_has_used_up_its_budget_continues_in_the_next_pass() {
         world.put(&with(world.object(&key), "spec.hostname", "x".repeat(1 << 20).into()), &key);
     }
     let (mut scheduler, mut cx) = (Scheduler::default(), world.cx());
-    assert_eq!((scheduler.plan(&world.root, &mut cx).len(), scheduler.has_backlog()), (8, true));
-    assert_eq!((scheduler.plan(&world.root, &mut cx).len(), scheduler.has_backlog()), (2, false));
+    assert_eq!((scheduler.schedule(&world.state, &mut cx).len(), scheduler.has_backlog()), (8, true));
+    assert_eq!((scheduler.schedule(&world.state, &mut cx).len(), scheduler.has_backlog()), (2, false));
 }
 
 #[test]
 fn excluded_pods_and_namespaces_are_not_tried() {
-    let mut world = World::with_nodes(1);
+    let mut world = ControlHarness::with_nodes(1);
     let [first, second] = ["a", "b"].map(|name| world.create("", "pods", pod(name, json!({}))));
     let mut cx = world.cx();
     let mut tried = |excluded: Key| {
-        let placements = Scheduler::excluding([excluded].into()).plan(&world.root, &mut cx);
+        let placements = Scheduler::excluding([excluded].into()).schedule(&world.state, &mut cx);
         Vec::from_iter(placements.into_iter().map(|placement| placement.pod))
     };
     assert_eq!(tried(first), [second]);
@@ -442,11 +447,13 @@ fn excluded_pods_and_namespaces_are_not_tried() {
 #[test]
 fn the_load_of_a_node_survives_any_number_of_the_largest_requests() {
     let request =
-        node::Request { cpu_memory: [1 << 50; 2], other: vec![("a/b".into(), 1 << 50)], ..Default::default() };
-    let (pod, mut load) = (Resident { request, ..Resident::default() }, node::Load::default());
+        node::PodRequests { cpu_memory: [1 << 50; 2], other: vec![("a/b".into(), 1 << 50)], ..Default::default() };
+    let (pod, mut load) = (PodInfo { request, ..PodInfo::default() }, node::NodeRequestTotals::default());
     for sign in [1, -1] {
         (0..10_000).for_each(|_| load.count(&pod, sign));
-        assert!(filters::shortages(&pod.request, &node::Offer::default(), &load).next().is_some());
+        assert!(
+            filters::insufficient_resources(&pod.request, &node::NodeProperties::default(), &load).next().is_some()
+        );
     }
-    assert_eq!(load, node::Load::default());
+    assert_eq!(load, node::NodeRequestTotals::default());
 }

@@ -1,5 +1,5 @@
-//! How many pods of some sort each domain of a topology holds: what affinity, anti-affinity and spread are decided by. A tally is
-//! made when a pod first needs it, shared by all that need the same, and kept current pod by pod.
+//! Counts matching pods per topology domain, for affinity, anti-affinity and spread constraints. The counts are built
+//! when a pod first needs them, shared by all pods with the same constraint, and updated incrementally.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,92 +8,101 @@ use objects::selector::LabelSelector;
 use serde_json::Value;
 use state::State;
 
-use super::node::{Resident, tally};
-use crate::placement::{PREFERRED, REQUIRED};
-use crate::{emit, json};
+use super::node::{PodInfo, adjust_count};
+use crate::node::placement::{PREFERRED, REQUIRED};
+use crate::object::{emit, json};
 
-/// Pods by namespace and labels.
+/// Selects pods by namespace and labels.
 #[derive(Clone, Debug)]
-pub struct Selection {
+pub struct NamespacedPodSelector {
+    /// The namespaces in which pods are selected.
     pub namespaces: BTreeSet<String>,
+    /// The selector that a pod's labels must match.
     pub labels: LabelSelector,
 }
 
-impl Selection {
-    pub fn has(&self, pod: &Resident) -> bool {
+impl NamespacedPodSelector {
+    /// Returns whether the pod is in one of the namespaces and matches the labels.
+    pub fn matches(&self, pod: &PodInfo) -> bool {
         self.namespaces.contains(&pod.key.namespace) && emit::matches(&self.labels, &pod.labels)
     }
 }
 
-/// A PodAffinityTerm.
+/// A parsed PodAffinityTerm, for affinity or anti-affinity.
 #[derive(Debug)]
-pub struct Term {
-    pub pods: Selection,
+pub struct AffinityTerm {
+    /// The pods that the affinity term refers to.
+    pub pods: NamespacedPodSelector,
+    /// The term's `topologyKey`: the node label that defines its domains.
     pub topology: String,
-    pub repels: bool,
-    /// `None`: it is required.
+    /// Whether the term is an anti-affinity term.
+    pub is_anti_affinity: bool,
+    /// The weight of a preferred term; `None` for a required term.
     pub weight: Option<i64>,
 }
 
-/// Of [`Resident::affinity`].
-pub fn terms(root: &State, namespace: &str, affinity: &str) -> Arc<[Term]> {
-    let term = |term: &Value, repels, weight| {
+/// Parses a pod's affinity JSON into terms, resolving their namespace selectors against the state.
+pub fn parse_terms(state: &State, namespace: &str, affinity: &str) -> Arc<[AffinityTerm]> {
+    let term = |term: &Value, is_anti_affinity, weight| {
         let mut namespaces = BTreeSet::from_iter(
             json::items(term, "namespaces").iter().filter_map(|one| Some(one.as_str()?.to_owned())),
         );
-        match term.get("namespaceSelector").map(LabelSelector::of) {
+        match term.get("namespaceSelector").map(LabelSelector::from_stored) {
             Some(selector) => namespaces.extend(
-                emit::selected(root, ("", "namespaces"), "", &selector).iter().map(|(key, _)| key.name.clone()),
+                emit::selected(state, ("", "namespaces"), "", &selector).iter().map(|(key, _)| key.name.clone()),
             ),
             None if namespaces.is_empty() => drop(namespaces.insert(namespace.to_owned())),
             None => {}
         }
-        let pods = Selection { namespaces, labels: LabelSelector::of(&term["labelSelector"]) };
-        Term { pods, topology: json::text(term, "topologyKey").into(), repels, weight }
+        let pods = NamespacedPodSelector { namespaces, labels: LabelSelector::from_stored(&term["labelSelector"]) };
+        AffinityTerm { pods, topology: json::text(term, "topologyKey").into(), is_anti_affinity, weight }
     };
     let (both, mut all) = (serde_json::from_str::<[Value; 2]>(affinity).unwrap_or_default(), Vec::new());
-    for (kind, repels) in both.iter().zip([false, true]) {
-        all.extend(json::items(kind, REQUIRED).iter().map(|one| term(one, repels, None)));
+    for (kind, is_anti_affinity) in both.iter().zip([false, true]) {
+        all.extend(json::items(kind, REQUIRED).iter().map(|one| term(one, is_anti_affinity, None)));
         all.extend(
             json::items(kind, PREFERRED)
                 .iter()
-                .map(|one| term(&one["podAffinityTerm"], repels, Some(json::count(one, "weight")))),
+                .map(|one| term(&one["podAffinityTerm"], is_anti_affinity, Some(json::count(one, "weight")))),
         );
     }
     all.into()
 }
 
-/// Which pods a tally counts.
+/// Specifies which pods are counted per topology domain.
 #[derive(Clone, Debug)]
-pub enum Counted {
-    Selected(Selection),
-    /// And are not being deleted.
-    Staying(Selection),
-    /// Those of a namespace with this [`Resident::affinity`].
-    Holding(String, String),
-    /// Those that stay of a controller: its uid, and [`Resident::owner`].
+pub enum CountedPods {
+    /// The pods that match the selector, including terminating ones.
+    Selected(NamespacedPodSelector),
+    /// The pods that match the selector and are not terminating.
+    SelectedActive(NamespacedPodSelector),
+    /// The pods in this namespace that have exactly this affinity JSON.
+    WithAffinity(String, String),
+    /// The non-terminating pods of one controller, given by its UID and the hash of that UID.
     Owned(String, u32),
 }
 
-impl Counted {
-    fn has(&self, pod: &Resident) -> bool {
+impl CountedPods {
+    fn matches(&self, pod: &PodInfo) -> bool {
         match self {
-            Self::Selected(pods) => pods.has(pod),
-            Self::Staying(pods) => !pod.terminating && pods.has(pod),
-            Self::Holding(namespace, affinity) => *affinity == pod.affinity && *namespace == pod.key.namespace,
+            Self::Selected(pods) => pods.matches(pod),
+            Self::SelectedActive(pods) => !pod.terminating && pods.matches(pod),
+            Self::WithAffinity(namespace, affinity) => *affinity == pod.affinity && *namespace == pod.key.namespace,
             Self::Owned(_, owner) => !pod.terminating && pod.owner == Some(*owner),
         }
     }
 }
 
-/// The domain of each node that takes part, numbered from 0.
+/// Maps each eligible node to its topology domain. Domains are numbered from 0.
 #[derive(Debug)]
-pub struct Domains {
+pub struct TopologyDomains {
     of_node: Vec<Option<u32>>,
+    /// The number of distinct topology domains.
     pub count: usize,
 }
 
-impl Domains {
+impl TopologyDomains {
+    /// Numbers the domains from each node's topology label value, which is `None` for an ineligible node.
     pub fn new<'a>(values: impl Iterator<Item = Option<&'a str>>) -> Self {
         let mut numbers = BTreeMap::new();
         let mut number = |value| {
@@ -103,51 +112,60 @@ impl Domains {
         Self { of_node: values.map(|value| value.map(&mut number)).collect(), count: numbers.len() }
     }
 
-    fn of(&self, node: usize) -> Option<usize> {
+    fn domain_of(&self, node: usize) -> Option<usize> {
         Some((*self.of_node.get(node)?)? as usize)
     }
 }
 
+/// The number of matching pods in each domain of one topology, such as in each zone.
 #[derive(Debug)]
-pub struct Tally {
-    pub counted: Counted,
+pub struct TopologyCounts {
+    /// The pods that are counted per domain.
+    pub counted: CountedPods,
+    /// The node label key that defines the topology domains.
     pub topology: String,
-    pub domains: Arc<Domains>,
+    /// The mapping from nodes to topology domains.
+    pub domains: Arc<TopologyDomains>,
     counts: Vec<i64>,
-    /// How many domains have each count.
+    /// The number of domains that have each pod count, for finding the minimum and maximum quickly.
     levels: BTreeMap<i64, i64>,
 }
 
-impl Tally {
-    pub fn new(counted: Counted, topology: &str, domains: Arc<Domains>) -> Self {
+impl TopologyCounts {
+    /// Creates pod counts that are zero in every domain.
+    pub fn new(counted: CountedPods, topology: &str, domains: Arc<TopologyDomains>) -> Self {
         let (counts, levels) = (vec![0; domains.count], [(0, domains.count as i64)].into());
         Self { counted, topology: topology.into(), domains, counts, levels }
     }
 
-    pub fn count(&mut self, node: usize, pod: &Resident, sign: i64) {
-        if self.counted.has(pod) {
+    /// Adds (`sign` 1) or subtracts (-1) a pod in its node's domain, if it is one of the counted pods.
+    pub fn count(&mut self, node: usize, pod: &PodInfo, sign: i64) {
+        if self.counted.matches(pod) {
             self.add(node, sign);
         }
     }
 
+    /// Adds a number of pods to the node's domain. Does nothing if the node has no domain.
     pub fn add(&mut self, node: usize, pods: i64) {
-        if let Some(count) = self.domains.of(node).map(|domain| &mut self.counts[domain]) {
-            tally(&mut self.levels, count, -1);
+        if let Some(count) = self.domains.domain_of(node).map(|domain| &mut self.counts[domain]) {
+            adjust_count(&mut self.levels, count, -1);
             *count += pods;
-            tally(&mut self.levels, count, 1);
+            adjust_count(&mut self.levels, count, 1);
         }
     }
 
-    /// In the node's domain; `None` where it has none.
-    pub fn around(&self, node: usize) -> Option<i64> {
-        Some(self.counts[self.domains.of(node)?])
+    /// Returns the number of matching pods in the node's domain, or `None` if the node has no domain.
+    pub fn in_domain_of(&self, node: usize) -> Option<i64> {
+        Some(self.counts[self.domains.domain_of(node)?])
     }
 
-    pub fn least(&self) -> i64 {
+    /// Returns the lowest pod count of any domain.
+    pub fn min_count(&self) -> i64 {
         self.levels.keys().next().copied().unwrap_or(0)
     }
 
-    pub fn most(&self) -> i64 {
+    /// Returns the highest pod count of any domain.
+    pub fn max_count(&self) -> i64 {
         self.levels.keys().next_back().copied().unwrap_or(0)
     }
 }

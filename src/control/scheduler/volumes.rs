@@ -1,115 +1,141 @@
-//! What a pod's claims say of its node: where their volumes are or can be made, and who holds them.
+//! Volume constraints for scheduling: on which nodes a pod's volumes exist or can be provisioned, and which pods hold
+//! its claims.
 
 use std::collections::BTreeSet;
 
 use objects::kinds::CLOUD_DRIVER;
 use objects::meta;
 use serde_json::Value;
-use state::{Command, Expect, Key, Record, State};
+use state::{Command, Key, Precondition, Record, State};
 
-use super::cluster::Cluster;
-use super::node::Node;
-use crate::storage::{self, Offer, SELECTED_NODE, Sharing};
-use crate::{emit, json, placement, record};
+use super::cache::SchedulerCache;
+use super::node::NodeInfo;
+use crate::node::placement;
+use crate::object::{emit, json, record};
+use crate::storage::{self, CandidateVolume, ClaimSharing, SELECTED_NODE};
 
-/// One claim of a pod that is being placed.
-pub struct Claim<'a> {
+/// A PersistentVolumeClaim of a pod that is being scheduled, with the volumes that could satisfy it.
+pub struct SchedulingClaim<'a> {
     key: Key,
-    present: &'a Record,
+    current: &'a Record,
     object: Value,
-    /// Its volume, or those it could have.
-    offers: Vec<Offer<'a>>,
+    /// The claim's bound volume, or the volumes that could be bound to it.
+    candidates: Vec<CandidateVolume<'a>>,
     is_bound: bool,
-    /// The StorageClass that would make one.
-    maker: Option<Value>,
+    /// The StorageClass that would provision a volume for the claim, if any.
+    provisioning_class: Option<Value>,
 }
 
+/// The reason why a PersistentVolumeClaim cannot be used on a node.
 #[derive(Clone, Copy)]
-pub enum Objection {
-    InUse(Sharing),
-    Elsewhere,
+pub enum VolumeConflict {
+    /// Another pod uses the claim, and its access mode forbids sharing with this pod.
+    InUse(ClaimSharing),
+    /// The node affinity of the claim's bound volume does not match the node.
+    NodeAffinityMismatch,
+    /// No volume for the claim is available or can be provisioned on the node.
     NoVolume,
+    /// The node would exceed its limit of attached disks.
     TooManyDisks,
 }
 
-impl<'a> Claim<'a> {
+impl<'a> SchedulingClaim<'a> {
+    /// Reads a claim and finds its bound volume or candidate volumes.
+    ///
     /// # Errors
-    /// Why no node takes a pod with this claim now.
-    pub fn read(root: &'a State, key: &Key, is_used: bool) -> Result<Self, String> {
-        let present = root.get(key).ok_or_else(|| format!("persistentvolumeclaim {:?} not found", key.name))?;
-        if present.header.deletion_ms != 0 {
+    /// Returns the reason why a pod with this claim cannot be scheduled on any node now.
+    pub fn read(state: &'a State, key: &Key, is_used: bool) -> Result<Self, String> {
+        let current = state.get(key).ok_or_else(|| format!("persistentvolumeclaim {:?} not found", key.name))?;
+        if current.header.deletion_ms != 0 {
             return Err(format!("persistentvolumeclaim {:?} is being deleted", key.name));
         }
-        let object = record::parse(present);
-        let bound = storage::volume_of(present).and_then(|key| {
-            let record = root.get(&key)?;
-            Some(Offer { key: root.by_uid(&record.header.uid)?, record, volume: record::parse(record) })
+        let object = record::parse(current);
+        let bound = storage::volume_of(current).and_then(|key| {
+            let record = state.get(&key)?;
+            Some(CandidateVolume { key: state.by_uid(&record.header.uid)?, record, volume: record::parse(record) })
         });
         let is_bound = bound.is_some();
-        let offers = match bound {
+        let candidates = match bound {
             Some(bound) => vec![bound],
-            None if !storage::waits_for_consumer(root, &object) => {
+            None if !storage::waits_for_consumer(state, &object) => {
                 return Err("pod has unbound immediate PersistentVolumeClaims".to_owned());
             }
             // Another pod has just chosen its volume, or its node.
             None if is_used || !meta::annotation(&object, SELECTED_NODE).is_empty() => {
                 return Err(format!("persistentvolumeclaim {:?} is being bound", key.name));
             }
-            None => storage::offers(root, key, &object),
+            None => storage::candidate_volumes(state, key, &object),
         };
-        let maker = storage::maker(root, &object).ok().filter(|_| !offers.iter().any(Offer::is_reserved));
-        Ok(Self { key: key.clone(), present, object, offers, is_bound, maker })
+        let provisioning_class = storage::provisioning_class(state, &object)
+            .ok()
+            .filter(|_| !candidates.iter().any(CandidateVolume::is_reserved));
+        Ok(Self { key: key.clone(), current, object, candidates, is_bound, provisioning_class })
     }
 }
 
-/// The volume of each claim on this node; `None`: one is to be made.
+/// Selects a volume for each claim on a node. `None` means that a volume must be provisioned.
 ///
 /// # Errors
-/// Which claim is against the node, and why.
+/// Returns the name of the first claim that cannot be used on the node, and the reason.
 pub fn choose<'a>(
-    claims: &'a [Claim<'a>],
-    cluster: &Cluster,
+    claims: &'a [SchedulingClaim<'a>],
+    cluster: &SchedulerCache,
     node: usize,
-) -> Result<Vec<Option<&'a Offer<'a>>>, (&'a str, Objection)> {
-    let (node, mut chosen) = (&cluster.nodes[node], Vec::<Option<&Offer<'_>>>::new());
+) -> Result<Vec<Option<&'a CandidateVolume<'a>>>, (&'a str, VolumeConflict)> {
+    let (node, mut chosen) = (&cluster.nodes[node], Vec::<Option<&CandidateVolume<'_>>>::new());
     for claim in claims {
-        let sharing = Sharing::of(&claim.object);
-        if !cluster.users(&claim.key).all(|holder| sharing.allows(holder, &node.name)) {
-            return Err((&claim.key.name, Objection::InUse(sharing)));
+        let sharing = ClaimSharing::from_claim(&claim.object);
+        if !cluster.nodes_using_claim(&claim.key).all(|holder| sharing.allows(holder, &node.name)) {
+            return Err((&claim.key.name, VolumeConflict::InUse(sharing)));
         }
-        let mut free = claim.offers.iter().filter(|offer| chosen.iter().flatten().all(|other| other.key != offer.key));
-        let found = free.find(|offer| {
-            placement::selects(json::at(&offer.volume, "spec.nodeAffinity.required"), &node.name, &node.offer.labels)
+        let mut free =
+            claim.candidates.iter().filter(|candidate| chosen.iter().flatten().all(|other| other.key != candidate.key));
+        let found = free.find(|candidate| {
+            placement::selects(
+                json::at(&candidate.volume, "spec.nodeAffinity.required"),
+                &node.name,
+                &node.properties.labels,
+            )
         });
-        if found.is_none() && !claim.maker.as_ref().is_some_and(|class| storage::makes_on(class, &node.offer.labels)) {
-            return Err((&claim.key.name, if claim.is_bound { Objection::Elsewhere } else { Objection::NoVolume }));
+        if found.is_none()
+            && !claim
+                .provisioning_class
+                .as_ref()
+                .is_some_and(|class| storage::can_provision_on(class, &node.properties.labels))
+        {
+            return Err((
+                &claim.key.name,
+                if claim.is_bound { VolumeConflict::NodeAffinityMismatch } else { VolumeConflict::NoVolume },
+            ));
         }
         let driver = found.map_or_else(
-            || claim.maker.as_ref().map(|class| &class["provisioner"]),
-            |offer| Some(&offer.volume["spec"]["csi"]["driver"]),
+            || claim.provisioning_class.as_ref().map(|class| &class["provisioner"]),
+            |candidate| Some(&candidate.volume["spec"]["csi"]["driver"]),
         );
-        if driver.is_some_and(|driver| driver == CLOUD_DRIVER) && !takes_disks(node, claims) {
-            return Err((&claim.key.name, Objection::TooManyDisks));
+        if driver.is_some_and(|driver| driver == CLOUD_DRIVER) && !is_within_disk_limit(node, claims) {
+            return Err((&claim.key.name, VolumeConflict::TooManyDisks));
         }
         chosen.push(found);
     }
     Ok(chosen)
 }
 
-/// Every claim counts as one: in a cloud nearly all are.
-fn takes_disks(node: &Node, claims: &[Claim<'_>]) -> bool {
+/// Returns whether the node stays within its disk limit with these claims. Every claim counts as a disk, as nearly all
+/// are in a cloud.
+fn is_within_disk_limit(node: &NodeInfo, claims: &[SchedulingClaim<'_>]) -> bool {
     let all = node.pods.iter().flat_map(|pod| &pod.request.claims).chain(claims.iter().map(|claim| &claim.key));
-    let most = node.offer.labels.get(storage::DISKS_MAX).and_then(|most| most.parse::<usize>().ok());
+    let most = node.properties.labels.get(storage::MAX_DISKS_LABEL).and_then(|most| most.parse::<usize>().ok());
     most.is_none_or(|most| BTreeSet::from_iter(all).len() <= most)
 }
 
-/// What goes with the binding of a pod for those of its claims that waited for it; it holds only while all are as they were seen.
-pub fn bind(claims: &[Claim<'_>], cluster: &Cluster, node: usize) -> Command {
+/// Returns the operations that accompany a pod's binding for its unbound claims, with the precondition that no claim
+/// has changed.
+pub fn bind(claims: &[SchedulingClaim<'_>], cluster: &SchedulerCache, node: usize) -> Command {
     let mut all = Command::default();
-    for (claim, offer) in claims.iter().zip(choose(claims, cluster, node).unwrap_or_default()) {
-        all.expects.push(Expect::revision(claim.key.clone(), claim.present.revision));
-        let more = match offer {
-            Some(offer) => offer.take(&claim.object).filter(|_| !claim.is_bound),
+    for (claim, candidate) in claims.iter().zip(choose(claims, cluster, node).unwrap_or_default()) {
+        all.preconditions.push(Precondition::revision(claim.key.clone(), claim.current.revision));
+        let more = match candidate {
+            Some(candidate) => candidate.bind_to(&claim.object).filter(|_| !claim.is_bound),
             None => {
                 let mut object = claim.object.clone();
                 json::set_entry(
@@ -118,10 +144,10 @@ pub fn bind(claims: &[Claim<'_>], cluster: &Cluster, node: usize) -> Command {
                     SELECTED_NODE,
                     cluster.nodes[node].name.as_str().into(),
                 );
-                emit::update(&claim.key, claim.present, &object)
+                emit::update(&claim.key, claim.current, &object)
             }
         };
-        all = emit::told(all, more);
+        all = emit::combine(all, more);
     }
     all
 }

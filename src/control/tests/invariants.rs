@@ -1,64 +1,65 @@
-//! Every law fails on what breaks it, on nothing else, and not on what keeps it: a law that never failed proves nothing.
+//! Checks that each invariant fails for a state that violates it, that no other invariant fails there, and that it
+//! holds for a valid state. An invariant that has never failed proves nothing.
 //!
-//! Some bad states `apply` refuses to make. They are made of stored rows, whose objects nobody judges.
+//! The state machine rejects some invalid states. Those are restored from edited storage rows, which are not validated.
 
 use std::sync::Arc;
 
-use control::invariants::{Violation, check, check_event, check_quiescent};
-use control::record;
+use control::invariants::{InvariantViolation, check, check_event, check_quiescent};
+use control::object::record;
 use objects::Kinds;
 use serde_json::{Value, json};
-use state::{Command, EntryId, Event, Key, Op, Record, Restore, State, codec};
+use state::{ChangeEvent, Command, CommandOp, Key, RaftEntryId, Record, State, StateRestorer, codec};
 
-type Object = (&'static str, &'static str, Value);
-type Rows = Vec<(Vec<u8>, Vec<u8>)>;
+type TestObject = (&'static str, &'static str, Value);
+type StorageRows = Vec<(Vec<u8>, Vec<u8>)>;
 
-fn put((group, resource, object): &Object) -> state::Put {
+fn put((group, resource, object): &TestObject) -> state::PutOp {
     let kind = Kinds::builtin().by_resource(group, resource).expect("a kind");
     record::put(kind, object).expect("complete")
 }
 
-fn apply(state: &mut State, op: Op) {
-    let entry = EntryId { term: 1, index: state.applied().index + 1 };
+fn apply(state: &mut State, op: CommandOp) {
+    let entry = RaftEntryId { term: 1, index: state.applied().index + 1 };
     let outcome = state.apply(entry, &Command { ops: vec![op], ..Command::default() }).outcome;
-    assert_eq!(outcome.refusal, None);
+    assert_eq!(outcome.rejection, None);
 }
 
-/// A namespace, a node, and these.
-fn with(objects: &[Object]) -> State {
+/// Returns a state with a namespace, a node and the given objects.
+fn with(objects: &[TestObject]) -> State {
     let mut state = State::default();
     for object in [&("", "namespaces", named("default", json!({}))), &("", "nodes", named("n1", json!({})))] {
-        apply(&mut state, Op::put(put(object)));
+        apply(&mut state, CommandOp::put(put(object)));
     }
     for object in objects {
-        apply(&mut state, Op::put(put(object)));
+        apply(&mut state, CommandOp::put(put(object)));
     }
     state
 }
 
 fn without(mut state: State, key: Key) -> State {
-    apply(&mut state, Op::delete(key));
+    apply(&mut state, CommandOp::delete(key));
     state
 }
 
-fn restore(rows: &Rows) -> Result<State, String> {
-    let mut restore = Restore::new();
-    rows.iter().try_for_each(|(key, value)| restore.row(key, value)).map_err(|error| error.to_string())?;
+fn restore(rows: &StorageRows) -> Result<State, String> {
+    let mut restore = StateRestorer::new();
+    rows.iter().try_for_each(|(key, value)| restore.add_row(key, value)).map_err(|error| error.to_string())?;
     restore.finish().map_err(|error| error.to_string())
 }
 
-/// The state whose rows are these after a change, with the hash that they then have.
-fn altered(state: &State, alter: impl FnOnce(&mut Rows)) -> State {
+/// Edits the storage rows of a state and restores a new state from them, with a corrected hash.
+fn altered(state: &State, alter: impl FnOnce(&mut StorageRows)) -> State {
     let mut rows = codec::dump(state);
     alter(&mut rows);
-    let refused = restore(&rows).expect_err("other objects have another hash");
-    let hash = refused.split_once("have the hash ").and_then(|(_, rest)| rest.get(..32)).expect(&refused);
+    let error = restore(&rows).expect_err("other objects have another hash");
+    let hash = error.split_once("have the hash ").and_then(|(_, rest)| rest.get(..32)).expect(&error);
     let hash = u128::from_str_radix(hash, 16).expect("hexadecimal");
     replace(&mut rows[0].1, &state.hash().to_be_bytes(), &hash.to_be_bytes());
     restore(&rows).expect("rows of a state")
 }
 
-/// Writes `new` over every `old`, which is as long.
+/// Replaces every occurrence of `old` with `new`, which must have the same length.
 fn replace(bytes: &mut [u8], old: &[u8], new: &[u8]) {
     assert_eq!(old.len(), new.len());
     for at in 0..=bytes.len().saturating_sub(old.len()) {
@@ -68,12 +69,12 @@ fn replace(bytes: &mut [u8], old: &[u8], new: &[u8]) {
     }
 }
 
-/// Writes one text over another in all rows.
+/// Replaces a text in all storage rows of a state.
 fn reworded(state: &State, old: &str, new: &str) -> State {
     altered(state, |rows| rows.iter_mut().for_each(|(_, value)| replace(value, old.as_bytes(), new.as_bytes())))
 }
 
-/// An object whose uid is `uid-NAME`, with `more` in its metadata; the rest is put beside it.
+/// Builds an object with the UID `uid-NAME`, the extra metadata in `more`, and the top-level fields in `rest`.
 fn object(name: &str, namespace: &str, more: Value, rest: Value) -> Value {
     let mut object = rest;
     object["metadata"] =
@@ -91,11 +92,11 @@ fn named(name: &str, rest: Value) -> Value {
     object(name, "", json!({}), rest)
 }
 
-fn config(name: &str, more: Value) -> Object {
+fn config(name: &str, more: Value) -> TestObject {
     ("", "configmaps", object(name, "default", more, json!({"data": {"k": "v"}})))
 }
 
-fn service(name: &str, ip: &str) -> Object {
+fn service(name: &str, ip: &str) -> TestObject {
     let spec = json!({"type": "ClusterIP", "clusterIP": ip, "clusterIPs": [ip], "ports": [{"port": 80}]});
     ("", "services", object(name, "default", json!({}), json!({ "spec": spec })))
 }
@@ -106,7 +107,7 @@ fn owned_by(name: &str) -> Value {
     ]})
 }
 
-fn pod(name: &str, more: Value, node: &str, phase: &str) -> Object {
+fn pod(name: &str, more: Value, node: &str, phase: &str) -> TestObject {
     let mut pod = json!({"spec": {"containers": []}, "status": {"phase": phase}});
     if !node.is_empty() {
         pod["spec"]["nodeName"] = node.into();
@@ -114,23 +115,23 @@ fn pod(name: &str, more: Value, node: &str, phase: &str) -> Object {
     ("", "pods", object(name, "default", more, pod))
 }
 
-fn set(replicas: u64) -> Object {
+fn set(replicas: u64) -> TestObject {
     let spec = json!({"replicas": replicas, "selector": {"matchLabels": {"app": "a"}}});
     ("apps", "replicasets", object("set", "default", json!({}), json!({ "spec": spec })))
 }
 
-fn deployment(more: Value, spec: Value, status: Value) -> Object {
+fn deployment(more: Value, spec: Value, status: Value) -> TestObject {
     ("apps", "deployments", object("web", "default", more, json!({"spec": spec, "status": status})))
 }
 
-fn laws(found: Vec<Violation>) -> Vec<&'static str> {
-    let mut laws: Vec<&str> = found.into_iter().map(|violation| violation.law).collect();
-    laws.dedup();
-    laws
+fn violated(found: Vec<InvariantViolation>) -> Vec<&'static str> {
+    let mut names: Vec<&str> = found.into_iter().map(|violation| violation.invariant).collect();
+    names.dedup();
+    names
 }
 
 #[test]
-fn each_law_of_every_state_fails_on_what_breaks_it() {
+fn each_state_invariant_detects_its_violation() {
     let two_maps = with(&[config("aa", json!({})), config("bb", json!({}))]);
     let two_services = with(&[service("aa", "10.96.0.7"), service("bb", "10.96.0.8")]);
     let younger = altered(&two_maps, |rows| {
@@ -141,22 +142,22 @@ fn each_law_of_every_state_fails_on_what_breaks_it() {
     let table = [
         ("one object per uid", reworded(&two_maps, "uid-bb", "uid-aa"), two_maps.clone()),
         ("one object per uid", with(&[config("aa", json!({"uid": ""}))]), two_maps.clone()),
-        ("a claim has one holder", reworded(&two_services, "10.96.0.8", "10.96.0.7"), two_services.clone()),
-        ("a record says its own revision", younger, two_maps.clone()),
+        ("an allocation has one holder", reworded(&two_services, "10.96.0.8", "10.96.0.7"), two_services.clone()),
+        ("a record's revisions are in range", younger, two_maps.clone()),
         (
             "an object's namespace exists",
             without(two_maps.clone(), Key::namespace("default")),
             without(with(&[]), Key::namespace("default")),
         ),
     ];
-    for (law, bad, good) in table {
-        assert_eq!(laws(check(&bad)), [law]);
-        assert_eq!(laws(check(&good)), [""; 0], "{law}");
+    for (invariant, bad, good) in table {
+        assert_eq!(violated(check(&bad)), [invariant]);
+        assert_eq!(violated(check(&good)), [""; 0], "{invariant}");
     }
 }
 
 #[test]
-fn each_law_of_a_quiet_state_fails_on_what_breaks_it() {
+fn each_quiescent_invariant_detects_its_violation() {
     let (mine, gone) =
         (|| owned_by("set"), json!({"deletionTimestamp": "2026-01-02T03:04:05Z", "finalizers": ["a/b"]}));
     let both = |mut one: Value, other: &Value| {
@@ -190,22 +191,22 @@ fn each_law_of_a_quiet_state_fails_on_what_breaks_it() {
         (template, of(two(), counts(2, 2, 1, 2)), of(two(), counts(2, 2, 2, 2))),
         (template, of(two(), counts(2, 2, 2, 1)), of(paused, counts(2, 2, 2, 1))),
     ];
-    for (row, (law, bad, good)) in table.into_iter().enumerate() {
-        assert_eq!(laws(check_quiescent(&bad)), [law], "row {row}");
-        assert_eq!(laws(check(&bad)), [""; 0], "row {row}: it may be so while there is something to plan");
-        assert_eq!(laws(check_quiescent(&good)), [""; 0], "row {row}: {law}");
+    for (row, (invariant, bad, good)) in table.into_iter().enumerate() {
+        assert_eq!(violated(check_quiescent(&bad)), [invariant], "row {row}");
+        assert_eq!(violated(check(&bad)), [""; 0], "row {row}: this is allowed until controllers converge");
+        assert_eq!(violated(check_quiescent(&good)), [""; 0], "row {row}: {invariant}");
     }
 }
 
 #[test]
-fn each_law_of_a_change_fails_on_what_breaks_it() {
+fn each_change_invariant_detects_its_violation() {
     let kept = || config("aa", json!({}));
     let renewed = || config("aa", json!({"uid": "uid-other"}));
     let doomed = || config("aa", json!({"deletionTimestamp": "2026-01-02T03:04:05Z", "finalizers": ["a/b"]}));
     let bare = |node: &str, phase: &str| pod("aa", json!({}), node, phase);
     let moved = |node: &str| pod("aa", json!({"uid": "uid-other"}), node, "Pending");
-    type Change = (Option<Object>, Option<Object>);
-    let table: [(&str, Change, Change); 6] = [
+    type ObjectChange = (Option<TestObject>, Option<TestObject>);
+    let table: [(&str, ObjectChange, ObjectChange); 6] = [
         (
             "a bound pod never moves",
             (Some(bare("n1", "Pending")), Some(bare("n2", "Pending"))),
@@ -227,19 +228,19 @@ fn each_law_of_a_change_fails_on_what_breaks_it() {
             (Some(bare("n1", "Succeeded")), Some(bare("n1", "Running"))),
             (Some(bare("n1", "Running")), Some(bare("n1", "Succeeded"))),
         ),
-        ("a deletion is never taken back", (Some(doomed()), Some(kept())), (Some(kept()), Some(doomed()))),
+        ("a deletion is never undone", (Some(doomed()), Some(kept())), (Some(kept()), Some(doomed()))),
     ];
-    for (row, (law, bad, good)) in table.into_iter().enumerate() {
-        assert_eq!(laws(check_event(&event(bad))), [law], "row {row}");
-        assert_eq!(laws(check_event(&event(good))), [""; 0], "row {row}: {law}");
+    for (row, (invariant, bad, good)) in table.into_iter().enumerate() {
+        assert_eq!(violated(check_event(&event(bad))), [invariant], "row {row}");
+        assert_eq!(violated(check_event(&event(good))), [""; 0], "row {row}: {invariant}");
     }
 }
 
-fn event((old, new): (Option<Object>, Option<Object>)) -> Event {
+fn event((old, new): (Option<TestObject>, Option<TestObject>)) -> ChangeEvent {
     let key = old.iter().chain(&new).next().map(|object| put(object).key).expect("a change of something");
-    let version = |object: &Object| {
-        let state::Put { header, body, split, managed_fields, .. } = put(object);
+    let version = |object: &TestObject| {
+        let state::PutOp { header, body, split, managed_fields, .. } = put(object);
         Arc::new(Record { header, body, split, managed_fields, created: 1, revision: 1 })
     };
-    Event { revision: 2, key, old: old.as_ref().map(version), new: new.as_ref().map(version) }
+    ChangeEvent { revision: 2, key, old: old.as_ref().map(version), new: new.as_ref().map(version) }
 }

@@ -1,18 +1,18 @@
-//! What an object costs in memory, over the bytes it is encoded in: the state is loaded as `apply` loads it, under an
-//! allocator that counts. History is compacted away first: it has bounds of its own.
+//! Measures the memory that an object takes relative to its encoded size. Objects are applied to a state under a
+//! counting allocator. History is compacted first, because it has its own limits.
 //!
 //! `HACTL_OBJECTS=100000 cargo test -p control --test memory -- --nocapture` prints the figures for as many objects.
 
 use objects::{Kind, Kinds};
 use serde_json::{Value, json};
-use state::{Command, Compact, EntryId, Op, State, op};
+use state::{Command, CommandOp, CompactOp, RaftEntryId, State, op};
 
 #[path = "../../../tests/support/counting.rs"]
 mod counting;
 
-/// More bytes of memory than this many times the encoded ones would break a promise.
-const RATIO_MAX: f64 = 2.5;
-/// A running pod of a Deployment, as kubelet and scheduler leave it.
+/// The maximum permitted ratio of an object's memory to its encoded size.
+const MAX_RATIO: f64 = 2.5;
+/// Returns a running pod of a Deployment, with the fields that the scheduler and kubelet set.
 fn pod(i: usize) -> Value {
     let (app, node, uid) = (format!("app-{}", i / 10), format!("node-{}", i % 100), objects::meta::uuid(i as u64, 7));
     let condition = |kind: &str| json!({"type": kind, "status": "True", "lastTransitionTime": "2026-01-02T03:04:05Z"});
@@ -49,7 +49,7 @@ fn pod(i: usize) -> Value {
     })
 }
 
-/// About a kilobyte in one value.
+/// Returns a ConfigMap of about one kilobyte, with a single value.
 fn config_map(i: usize) -> Value {
     json!({
         "metadata": {
@@ -60,17 +60,17 @@ fn config_map(i: usize) -> Value {
     })
 }
 
-fn put(kind: &Kind, object: &Value) -> Op {
-    Op::put(control::record::put(kind, object).expect("complete"))
+fn put(kind: &Kind, object: &Value) -> CommandOp {
+    CommandOp::put(control::object::record::put(kind, object).expect("complete"))
 }
 
-fn apply(state: &mut State, ops: Vec<Op>) {
-    let entry = EntryId { term: 1, index: state.applied().index + 1 };
+fn apply(state: &mut State, ops: Vec<CommandOp>) {
+    let entry = RaftEntryId { term: 1, index: state.applied().index + 1 };
     let outcome = state.apply(entry, &Command { ops, ..Command::default() }).outcome;
-    assert_eq!(outcome.refusal, None);
+    assert_eq!(outcome.rejection, None);
 }
 
-/// Bytes of memory per byte of what the objects are encoded in.
+/// Returns the bytes of memory used per encoded byte, for `count` objects.
 fn ratio(resource: &str, count: usize, make: fn(usize) -> Value) -> f64 {
     let kinds = Kinds::builtin();
     let kind = |resource| kinds.by_resource("", resource).expect("a kind");
@@ -82,11 +82,11 @@ fn ratio(resource: &str, count: usize, make: fn(usize) -> Value) -> f64 {
     let before = counting::in_use();
     let mut encoded = 0;
     for first in (0..count).step_by(100) {
-        // In an order in which names do not come sorted.
-        let ops: Vec<Op> = (first..first + 100).map(|i| put(kind(resource), &make(i * 7919 % count))).collect();
+        // Insert in an order in which the names are not sorted.
+        let ops: Vec<CommandOp> = (first..first + 100).map(|i| put(kind(resource), &make(i * 7919 % count))).collect();
         apply(&mut state, ops);
         let revision = state.revision();
-        apply(&mut state, vec![Op { kind: Some(op::Kind::Compact(Compact { revision })) }]);
+        apply(&mut state, vec![CommandOp { kind: Some(op::OpKind::Compact(CompactOp { revision })) }]);
     }
     for (_, record) in state.list("", resource, None) {
         encoded += record.body.len() + record.managed_fields.len();
@@ -107,6 +107,6 @@ fn an_object_takes_at_most_two_and_a_half_times_its_bytes() {
     let count = std::env::var("HACTL_OBJECTS").ok().and_then(|text| text.parse().ok()).unwrap_or(10_000);
     for (resource, make) in [("pods", pod as fn(usize) -> Value), ("configmaps", config_map)] {
         let ratio = ratio(resource, count, make);
-        assert!(ratio <= RATIO_MAX, "{resource}: {ratio:.2}");
+        assert!(ratio <= MAX_RATIO, "{resource}: {ratio:.2}");
     }
 }

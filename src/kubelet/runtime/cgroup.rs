@@ -1,16 +1,17 @@
-//! What the kernel counts for a container, read from its control group: no question to the engine.
+//! Reads a container's resource usage directly from its cgroup, without a call to Docker.
 //!
-//! It also sets `memory.oom.group`, for which Docker has no option. Both versions of control groups, and both ways in which Docker names a container's group. Not here: whether it runs.
+//! It also sets `memory.oom.group`, for which Docker has no option. It supports cgroup v1 and v2, and Docker's cgroupfs
+//! and systemd drivers.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use super::Usage;
+use super::ContainerStats;
 
 const ROOT: &str = "/sys/fs/cgroup";
-/// Docker's own numbers for ids: 64 hexadecimal digits.
+/// Length of a Docker container ID, in hexadecimal digits.
 const ID_LENGTH: usize = 64;
 
 /// The search for a container's group below a custom `cgroup-parent` goes this many levels deep.
@@ -70,41 +71,41 @@ pub fn pids(id: &str) -> Option<Vec<i32>> {
     Some(list.lines().filter_map(|pid| pid.parse().ok()).collect())
 }
 
-/// `None` where the group is not seen from here, or is gone.
-pub fn usage(id: &str) -> Option<Usage> {
+/// Returns a container's resource usage, or `None` if its cgroup is gone or not visible to this process.
+pub fn usage(id: &str) -> Option<ContainerStats> {
     usage_below(Path::new(ROOT), id)
 }
 
-fn usage_below(root: &Path, id: &str) -> Option<Usage> {
+fn usage_below(root: &Path, id: &str) -> Option<ContainerStats> {
     if id.len() != ID_LENGTH || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
     }
-    default_groups(id).iter().find_map(|name| unified(&root.join(name)).or_else(|| split(root, name)))
+    default_groups(id).iter().find_map(|name| usage_v2(&root.join(name)).or_else(|| usage_v1(root, name)))
 }
 
-/// Version 2: one tree.
-fn unified(group: &Path) -> Option<Usage> {
+/// Reads a container's usage from cgroup v2, which has one hierarchy.
+fn usage_v2(group: &Path) -> Option<ContainerStats> {
     let micros = entry(&read(group, "cpu.stat")?, "usage_usec")?;
     let memory = number(&read(group, "memory.current")?)?;
     let idle = entry(&read(group, "memory.stat")?, "inactive_file").unwrap_or(0);
-    Some(Usage {
+    Some(ContainerStats {
         cpu: Duration::from_micros(micros),
         memory_bytes: memory.saturating_sub(idle),
         processes: processes(group),
     })
 }
 
-/// Version 1: a tree for each controller.
-fn split(root: &Path, name: &str) -> Option<Usage> {
+/// Reads a container's usage from cgroup v1, which has one hierarchy per controller.
+fn usage_v1(root: &Path, name: &str) -> Option<ContainerStats> {
     let group = |controller: &str| -> PathBuf { root.join(controller).join(name) };
     let nanos = number(&read(&group("cpuacct"), "cpuacct.usage")?)?;
     let memory = number(&read(&group("memory"), "memory.usage_in_bytes")?)?;
     let idle = entry(&read(&group("memory"), "memory.stat")?, "total_inactive_file").unwrap_or(0);
     let processes = processes(&group("pids"));
-    Some(Usage { cpu: Duration::from_nanos(nanos), memory_bytes: memory.saturating_sub(idle), processes })
+    Some(ContainerStats { cpu: Duration::from_nanos(nanos), memory_bytes: memory.saturating_sub(idle), processes })
 }
 
-/// 0 where the kernel does not count them.
+/// Returns the number of tasks in a cgroup, or 0 if the kernel does not count them.
 fn processes(group: &Path) -> u64 {
     read(group, "pids.current").and_then(|text| number(&text)).unwrap_or(0)
 }
@@ -117,7 +118,7 @@ fn number(text: &str) -> Option<u64> {
     text.trim().parse().ok()
 }
 
-/// Of lines `name number`.
+/// Returns the value for `name` from lines of the form `name number`.
 fn entry(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| number(line.strip_prefix(name)?.strip_prefix(' ')?))
 }
@@ -142,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn both_versions_and_both_drivers() {
+    fn usage_is_read_for_both_cgroup_versions_and_drivers() {
         let dir = tempfile::tempdir().expect("a directory");
         let write = |file: String, text: &str| {
             let path = dir.path().join(file);
@@ -159,8 +160,14 @@ mod tests {
         write(format!("memory/{name}/memory.usage_in_bytes"), "900\n");
         write(format!("memory/{name}/memory.stat"), "inactive_file 1\ntotal_inactive_file 1000\n");
         let found = |id: &str| usage_below(dir.path(), id);
-        assert_eq!(found(&id("a")), Some(Usage { cpu: Duration::from_millis(2500), memory_bytes: 4000, processes: 0 }));
-        assert_eq!(found(&id("b")), Some(Usage { cpu: Duration::from_millis(1500), memory_bytes: 0, processes: 0 }));
+        assert_eq!(
+            found(&id("a")),
+            Some(ContainerStats { cpu: Duration::from_millis(2500), memory_bytes: 4000, processes: 0 })
+        );
+        assert_eq!(
+            found(&id("b")),
+            Some(ContainerStats { cpu: Duration::from_millis(1500), memory_bytes: 0, processes: 0 })
+        );
         assert_eq!(found(&id("c")), None);
         assert_eq!(found("../../etc"), None, "no id");
     }

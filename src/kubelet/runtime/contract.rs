@@ -1,15 +1,15 @@
-//! What every runtime must do, run against the hollow one and against Docker.
+//! Contract tests that every container runtime must pass, run against the hollow runtime and Docker.
 
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
 
-use super::docker::Docker;
-use super::hollow::Hollow;
+use super::docker::DockerRuntime;
+use super::hollow::HollowRuntime;
 use super::*;
-use crate::images;
+use crate::image::builtin;
 
-/// A subnet that parallel tests do not share, in a range for documentation and tests.
+/// Derives a subnet from `of`, so that parallel tests do not share one. It lies in the range reserved for benchmarks.
 pub fn subnet(of: &str) -> ipnet::Ipv4Net {
     let digest = ring::digest::digest(&ring::digest::SHA256, of.as_bytes());
     let (a, b) = (digest.as_ref()[0], digest.as_ref()[1]);
@@ -23,7 +23,7 @@ fn labels(pod: &str, container: &str) -> BTreeMap<String, String> {
         .collect()
 }
 
-async fn until(runtime: &dyn Runtime, id: &str, state: State) -> Container {
+async fn until(runtime: &dyn ContainerRuntime, id: &str, state: RuntimeContainerState) -> RuntimeContainer {
     let mut events = runtime.events().await.expect("events");
     loop {
         let all = runtime.list(None).await.expect("a list");
@@ -35,12 +35,12 @@ async fn until(runtime: &dyn Runtime, id: &str, state: State) -> Container {
     }
 }
 
-async fn contract(runtime: &dyn Runtime, hash: &str) {
+async fn contract(runtime: &dyn ContainerRuntime, hash: &str) {
     assert_eq!(runtime.list(None).await.expect("a list"), []);
     let sample = "hactl.local/sample:1";
-    for image in [images::sandbox(), sample.to_owned()] {
-        images::load(runtime, &image).await.expect("loaded");
-        images::load(runtime, &image).await.expect("loaded again");
+    for image in [builtin::sandbox(), sample.to_owned()] {
+        builtin::load(runtime, &image).await.expect("loaded");
+        builtin::load(runtime, &image).await.expect("loaded again");
         let found = runtime.image(&image).await.expect("an answer").expect("it is there");
         assert!(runtime.images().await.expect("all").iter().any(|one| one.id == found.id && one.tags.contains(&image)));
     }
@@ -51,76 +51,79 @@ async fn contract(runtime: &dyn Runtime, hash: &str) {
     runtime.ensure_bridge(&bridge).await.expect("a bridge");
     runtime.ensure_bridge(&bridge).await.expect("the same bridge");
     let address = Ipv4Addr::from(u32::from(bridge.subnet.network()) + 5);
-    let sandbox = Spec {
+    let sandbox = ContainerConfig {
         name: format!("{hash}_sandbox"),
-        image: images::sandbox(),
+        image: builtin::sandbox(),
         labels: labels("pod-a", label::SANDBOX),
         hostname: "pod-a".to_owned(),
-        network: Network::Bridge { name: bridge.name.clone(), address },
-        ..Spec::default()
+        network: ContainerNetworkMode::Bridge { name: bridge.name.clone(), address },
+        ..ContainerConfig::default()
     };
     let id = runtime.create(&sandbox).await.expect("created");
     assert!(matches!(runtime.create(&sandbox).await, Err(Error::Conflict(_))), "a name is taken once");
-    let app = Spec {
+    let app = ContainerConfig {
         name: format!("{hash}_app"),
         image: sample.to_owned(),
         labels: labels("pod-a", "app"),
-        network: Network::Of(id.clone()),
-        resources: Resources { memory: Some(64 << 20), cpu_shares: Some(100), cpu_quota: None },
-        ..Spec::default()
+        network: ContainerNetworkMode::Container(id.clone()),
+        resources: CgroupResources { memory: Some(64 << 20), cpu_shares: Some(100), cpu_quota: None },
+        ..ContainerConfig::default()
     };
     let app_id = runtime.create(&app).await.expect("created");
     assert!(runtime.start(&app_id).await.is_err(), "no network before the sandbox runs");
-    let files = runtime.files(&app_id, "/sample").await.expect("files").try_collect::<Vec<_>>().await.expect("a tar");
+    let files =
+        runtime.archive_path(&app_id, "/sample").await.expect("files").try_collect::<Vec<_>>().await.expect("a tar");
     let mut files = tar::Archive::new(std::io::Cursor::new(files.concat()));
     let file = files.entries().expect("entries").next().expect("one").expect("a file");
     assert_eq!(file.path().expect("a path").as_os_str(), "sample");
-    assert!(matches!(runtime.files("none", "/sample").await, Err(Error::NotFound(_))));
+    assert!(matches!(runtime.archive_path("none", "/sample").await, Err(Error::NotFound(_))));
     runtime.remove(&app_id).await.expect("removed");
     let events = runtime.events().await.expect("events");
     runtime.start(&id).await.expect("started");
     runtime.start(&id).await.expect("started once more");
-    // What happened just before may be told again.
-    let told = events.filter(|event| futures::future::ready(event.action == "start"));
-    let event = tokio::time::timeout(Duration::from_secs(10), Box::pin(told).next()).await;
+    // Events from just before the subscription may be replayed.
+    let reported = events.filter(|event| futures::future::ready(event.action == "start"));
+    let event = tokio::time::timeout(Duration::from_secs(10), Box::pin(reported).next()).await;
     assert_eq!(event.expect("an event in time").expect("an event").pod_uid, "pod-a");
     let app_id = runtime.create(&app).await.expect("created anew");
     runtime.start(&app_id).await.expect("started");
-    let seen = until(runtime, &app_id, State::Running).await;
+    let seen = until(runtime, &app_id, RuntimeContainerState::Running).await;
     assert_eq!((seen.label(label::CONTAINER), seen.attempt()), ("app", 0));
     assert!(seen.started.is_some() && seen.finished.is_none());
     let used = runtime.usage(&[id.clone(), app_id.clone()]).await.expect("counted");
     assert!(used.len() == 2 && used.values().all(|used| used.memory_bytes > 0 && used.processes > 0), "{used:?}");
-    let more = Resources { memory: Some(128 << 20), cpu_shares: Some(200), cpu_quota: Some(50_000) };
+    let more = CgroupResources { memory: Some(128 << 20), cpu_shares: Some(200), cpu_quota: Some(50_000) };
     runtime.update(&app_id, more).await.expect("resized");
-    assert_eq!(until(runtime, &app_id, State::Running).await.started, seen.started, "in place");
+    assert_eq!(until(runtime, &app_id, RuntimeContainerState::Running).await.started, seen.started, "in place");
     assert!(matches!(runtime.update("none", more).await, Err(Error::NotFound(_))));
     assert!(matches!(runtime.volume_path("hactl-no-such-volume").await, Err(Error::NotFound(_))));
 
     assert!(runtime.layer_size(&app_id).await.expect("counted").is_some());
     assert!(runtime.storage(&app_id).await.expect("located").volumes.is_empty());
 
-    let second = Spec { name: format!("{hash}_second"), labels: labels("pod-b", label::SANDBOX), ..sandbox.clone() };
+    let second =
+        ContainerConfig { name: format!("{hash}_second"), labels: labels("pod-b", label::SANDBOX), ..sandbox.clone() };
     let second_id = runtime.create(&second).await.expect("created");
     let refused = runtime.start(&second_id).await.expect_err("an address is used once");
     assert!(refused.to_string().contains("Address already in use"), "{refused}");
     assert!(!runtime.free_address(&bridge.name, address).await.expect("an answer"), "its holder runs");
     runtime.remove(&second_id).await.expect("removed");
 
-    let missing = Spec { image: "hactl.local/none:1".to_owned(), name: format!("{hash}_missing"), ..app.clone() };
+    let missing =
+        ContainerConfig { image: "hactl.local/none:1".to_owned(), name: format!("{hash}_missing"), ..app.clone() };
     assert!(matches!(runtime.create(&missing).await, Err(Error::NotFound(_))));
     runtime.remove_image("hactl.local/none:1").await.expect("nothing to remove");
     assert_eq!(runtime.list(Some("pod-a")).await.expect("a list").len(), 2);
     assert_eq!(runtime.list(Some("pod-b")).await.expect("a list").len(), 0);
 
     runtime.signal(&app_id, "SIGTERM").await.expect("signalled");
-    let ended = until(runtime, &app_id, State::Exited).await;
+    let ended = until(runtime, &app_id, RuntimeContainerState::Exited).await;
     assert_eq!(ended.exit_code, 0);
     assert!(runtime.layer_size(&app_id).await.expect("counted").is_some(), "what it wrote is still there");
     assert_eq!(runtime.usage(std::slice::from_ref(&app_id)).await.expect("counted").len(), 0, "it has ended");
     runtime.signal(&app_id, "SIGTERM").await.expect("nothing to signal");
     runtime.signal(&id, "SIGKILL").await.expect("killed");
-    assert_eq!(until(runtime, &id, State::Exited).await.exit_code, 137);
+    assert_eq!(until(runtime, &id, RuntimeContainerState::Exited).await.exit_code, 137);
     for id in [&app_id, &id, &app_id] {
         runtime.remove(id).await.expect("removed");
     }
@@ -139,46 +142,46 @@ async fn contract(runtime: &dyn Runtime, hash: &str) {
 }
 
 #[tokio::test]
-async fn hollow() {
-    contract(&Hollow::new("c", "n"), "00000001").await;
+async fn hollow_runtime_meets_the_contract() {
+    contract(&HollowRuntime::new("c", "n"), "00000001").await;
 }
 
 #[tokio::test]
-async fn docker() {
+async fn docker_runtime_meets_the_contract() {
     let cluster = uuid::Uuid::new_v4().to_string();
-    let docker = Docker::new("", &cluster, "contract");
-    contract(&docker, &crate::podspec::short_hash(&cluster, "contract")).await;
-    let logs = docker.logs("hactl-no-such-container", &LogQuery::default()).await;
+    let docker = DockerRuntime::new("", &cluster, "contract");
+    contract(&docker, &crate::spec::podspec::short_hash(&cluster, "contract")).await;
+    let logs = docker.logs("hactl-no-such-container", &ContainerLogQuery::default()).await;
     let first = logs.expect("a stream").next().await;
     assert!(matches!(first, Some(Err(Error::NotFound(_)))), "{first:?}");
 }
 
 #[tokio::test]
-async fn an_engine_that_is_down_is_named_with_its_cure() {
-    let docker = Docker::new("unix:///nonexistent/docker.sock", "c", "n");
-    let Err(Error::Down(text)) = docker.list(None).await else { panic!("an engine where none is") };
+async fn unavailable_docker_error_names_the_socket_and_the_fix() {
+    let docker = DockerRuntime::new("unix:///nonexistent/docker.sock", "c", "n");
+    let Err(Error::Unavailable(text)) = docker.list(None).await else { panic!("an engine where none is") };
     assert!(text.contains("/nonexistent/docker.sock") && text.contains("systemctl start docker"), "{text}");
 }
 
 #[tokio::test]
-async fn a_pod_network_that_overlaps_is_refused_with_its_cure() {
+async fn overlapping_pod_network_is_rejected_with_advice() {
     let clusters = [uuid::Uuid::new_v4().to_string(), uuid::Uuid::new_v4().to_string()];
-    let engines = clusters.each_ref().map(|cluster| Docker::new("", cluster, "n"));
-    let hashes = clusters.each_ref().map(|cluster| crate::podspec::short_hash(cluster, "n"));
+    let engines = clusters.each_ref().map(|cluster| DockerRuntime::new("", cluster, "n"));
+    let hashes = clusters.each_ref().map(|cluster| crate::spec::podspec::short_hash(cluster, "n"));
     let shared = subnet(&clusters[0]);
     let bridge = |at: usize| crate::network::bridge(&clusters[at], &hashes[at], shared);
     engines[0].ensure_bridge(&bridge(0)).await.expect("the first");
     let refused = engines[1].ensure_bridge(&bridge(1)).await;
-    let foreign = engines[1].ensure_bridge(&Bridge { name: bridge(0).name, ..bridge(1) }).await;
-    for engine in &engines {
-        engine.remove_networks().await.expect("removed");
+    let foreign = engines[1].ensure_bridge(&PodBridgeConfig { name: bridge(0).name, ..bridge(1) }).await;
+    for runtime in &engines {
+        runtime.remove_networks().await.expect("removed");
     }
-    let Err(Error::Refused(text)) = refused else { panic!("{refused:?}") };
+    let Err(Error::Rejected(text)) = refused else { panic!("{refused:?}") };
     assert!(text.contains("overlaps") && text.contains("--cluster-cidr"), "{text}");
     assert!(matches!(foreign, Err(Error::Conflict(_))), "a network of another cluster is left alone: {foreign:?}");
 }
 
-/// Processes in the container's control group.
+/// Counts the processes in the container's cgroup.
 fn processes(id: &str) -> usize {
     let all = std::fs::read_dir("/proc").expect("/proc").flatten();
     let groups = all.filter_map(|entry| std::fs::read_to_string(entry.path().join("cgroup")).ok());
@@ -186,12 +189,17 @@ fn processes(id: &str) -> usize {
 }
 
 #[tokio::test]
-async fn a_command_that_times_out_is_ended() {
+async fn exec_that_times_out_is_killed() {
     let cluster = uuid::Uuid::new_v4().to_string();
-    let docker = Docker::new("", &cluster, "n");
-    images::load(&docker, &images::sandbox()).await.expect("loaded");
-    let name = format!("{}_probed", crate::podspec::short_hash(&cluster, "n"));
-    let spec = Spec { name, image: images::sandbox(), labels: labels("p", label::SANDBOX), ..Spec::default() };
+    let docker = DockerRuntime::new("", &cluster, "n");
+    builtin::load(&docker, &builtin::sandbox()).await.expect("loaded");
+    let name = format!("{}_probed", crate::spec::podspec::short_hash(&cluster, "n"));
+    let spec = ContainerConfig {
+        name,
+        image: builtin::sandbox(),
+        labels: labels("p", label::SANDBOX),
+        ..ContainerConfig::default()
+    };
     let id = docker.create(&spec).await.expect("created");
     docker.start(&id).await.expect("started");
     let refused = docker.exec(&id, &["/pause".to_owned()], Duration::from_secs(1)).await;
@@ -203,21 +211,26 @@ async fn a_command_that_times_out_is_ended() {
     let ended = tokio::time::timeout(Duration::from_secs(20), ended).await;
     let alive = docker.list(None).await.expect("a list").first().map(|container| container.state);
     docker.remove(&id).await.expect("removed");
-    assert!(matches!(&refused, Err(Error::Refused(text)) if text.contains("timed out")), "{refused:?}");
+    assert!(matches!(&refused, Err(Error::Rejected(text)) if text.contains("timed out")), "{refused:?}");
     assert!(ended.is_ok(), "the command runs on");
-    assert_eq!(alive, Some(State::Running), "its container is left alone");
+    assert_eq!(alive, Some(RuntimeContainerState::Running), "its container is left alone");
 }
 
 #[tokio::test]
-async fn a_command_whose_streams_are_dropped_runs_until_it_is_ended() {
+async fn exec_keeps_running_without_its_streams_until_killed() {
     let cluster = uuid::Uuid::new_v4().to_string();
-    let docker = Docker::new("", &cluster, "n");
-    images::load(&docker, &images::sandbox()).await.expect("loaded");
-    let name = format!("{}_spoken_to", crate::podspec::short_hash(&cluster, "n"));
-    let spec = Spec { name, image: images::sandbox(), labels: labels("p", label::SANDBOX), ..Spec::default() };
+    let docker = DockerRuntime::new("", &cluster, "n");
+    builtin::load(&docker, &builtin::sandbox()).await.expect("loaded");
+    let name = format!("{}_spoken_to", crate::spec::podspec::short_hash(&cluster, "n"));
+    let spec = ContainerConfig {
+        name,
+        image: builtin::sandbox(),
+        labels: labels("p", label::SANDBOX),
+        ..ContainerConfig::default()
+    };
     let id = docker.create(&spec).await.expect("created");
     docker.start(&id).await.expect("started");
-    let stdio = Stdio { stdin: true, stdout: true, ..Stdio::default() };
+    let stdio = ContainerStdio { stdin: true, stdout: true, ..ContainerStdio::default() };
     let exec = docker.create_exec(&id, &["/pause".to_owned()], stdio).await.expect("prepared");
     drop(docker.start_exec(&exec, stdio).await.expect("started"));
     let until = |count: usize| {
@@ -230,10 +243,10 @@ async fn a_command_whose_streams_are_dropped_runs_until_it_is_ended() {
         tokio::time::timeout(Duration::from_secs(20), reached)
     };
     let ran = until(2).await;
-    docker.end_exec(&id, &exec).await.expect("ended");
+    docker.kill_exec(&id, &exec).await.expect("ended");
     let ended = until(1).await;
     let code = tokio::time::timeout(Duration::from_secs(20), docker.wait_exec(&exec)).await;
-    docker.end_exec(&id, &exec).await.expect("nothing to end");
+    docker.kill_exec(&id, &exec).await.expect("nothing to end");
     docker.remove(&id).await.expect("removed");
     assert!(ran.is_ok(), "it runs on without its streams");
     assert!(ended.is_ok(), "and no longer once it was ended");

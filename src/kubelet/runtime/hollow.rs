@@ -1,8 +1,9 @@
-//! A container engine in memory: keeps every rule that the kubelet relies on and runs nothing.
+//! An in-memory container runtime for tests and hollow nodes. It follows every rule that the kubelet relies on, but
+//! runs no processes.
 //!
-//! For tests and for clusters of pretended nodes. Containers run until signalled; `end` lets a test make one exit. Of commands,
-//! `cat` repeats its input, `true` ends at once and `false` fails; every port repeats what it is sent, one of them on the pod's
-//! loopback alone. An init container that is to end does so at once, unless it runs `cat`.
+//! Containers run until they are signalled or a test calls `exit_container`. The command `cat` echoes its input, `true`
+//! succeeds at once and `false` fails. Every port echoes what it receives, and one port is reachable only on the pod's
+//! loopback interface. An init container exits at once unless it runs `cat`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,81 +17,85 @@ use jiff::Timestamp;
 use tokio::sync::{broadcast, watch};
 
 use super::{
-    Attached, Bridge, Container, Credentials, Error, Event, Exec, Image, Info, LogQuery, Network, Pipe, Progress,
-    Resources, Result, Role, Runtime, Spec, State, Stdio, Terminal, Usage, Written, label,
+    AttachedStreams, CgroupResources, ContainerConfig, ContainerEvent, ContainerLogQuery, ContainerNetworkMode,
+    ContainerRole, ContainerRuntime, ContainerRuntimeInfo, ContainerStats, ContainerStdio, Error, ExecResult,
+    PodBridgeConfig, PodConnection, ProcessOutputChunk, PullProgressCallback, RegistryCredentials, Result,
+    RuntimeContainer, RuntimeContainerState, RuntimeImage, TerminalTarget, label,
 };
 
-/// What is on its way back.
-const ECHO_BYTES_MAX: usize = 64 * 1024;
-/// The port that only the pod itself reaches.
+/// Buffer size of the echo streams, in bytes.
+const ECHO_BUFFER_BYTES: usize = 64 * 1024;
+/// The port of a hollow pod that is reachable only on its loopback interface.
 pub const PRIVATE_PORT: u16 = 1;
 
-struct Held {
-    container: Container,
-    network: Network,
+struct HollowContainer {
+    container: RuntimeContainer,
+    network: ContainerNetworkMode,
     command: Vec<String>,
 }
 
-impl Held {
-    /// How it ends by itself; nothing for what runs on.
-    fn end(&self) -> Option<i32> {
+impl HollowContainer {
+    /// Returns the exit code if the container exits right after its start, or `None` if it keeps running.
+    fn immediate_exit_code(&self) -> Option<i32> {
         let ends = match self.command.first().map(String::as_str) {
             Some("true" | "false") => true,
-            _ => self.container.role() == Role::Init && !repeats(&self.command),
+            _ => self.container.role() == ContainerRole::Init && !is_echo_command(&self.command),
         };
         ends.then(|| code(&self.command))
     }
 }
 
 #[derive(Default)]
-struct Inside {
-    made: u64,
-    containers: BTreeMap<String, Held>,
-    images: BTreeMap<String, Image>,
-    bridges: BTreeMap<String, Bridge>,
-    /// Images that a registry would have.
+struct HollowRuntimeState {
+    last_id: u64,
+    containers: BTreeMap<String, HollowContainer>,
+    images: BTreeMap<String, RuntimeImage>,
+    bridges: BTreeMap<String, PodBridgeConfig>,
+    /// Images that the simulated registry offers.
     registry: Vec<String>,
-    /// Commands that were not waited for yet, by id.
+    /// Commands of the exec sessions that have not been waited for yet, by ID.
     execs: BTreeMap<String, Vec<String>>,
     /// Listing the containers of the pod with this uid panics, with the lock held.
     #[cfg(test)]
     panicking_pod: Option<String>,
 }
 
-impl Inside {
+impl HollowRuntimeState {
     /// Finds an image by name or id.
-    fn image(&self, name: &str) -> Option<Image> {
+    fn image(&self, name: &str) -> Option<RuntimeImage> {
         self.images.get(name).or_else(|| self.images.values().find(|image| image.id == name)).cloned()
     }
 }
 
-pub struct Hollow {
+/// A fake container runtime that keeps its containers in memory and runs no processes.
+pub struct HollowRuntime {
     cluster_id: String,
     node_uid: String,
-    inside: Mutex<Inside>,
-    events: broadcast::Sender<Event>,
+    state: Mutex<HollowRuntimeState>,
+    events: broadcast::Sender<ContainerEvent>,
     hangs: watch::Sender<bool>,
-    begun: tokio::time::Instant,
+    created_at: tokio::time::Instant,
 }
 
-impl Hollow {
-    pub fn new(cluster_id: &str, node_uid: &str) -> Hollow {
-        Hollow {
+impl HollowRuntime {
+    /// Creates an empty runtime whose containers are labelled with this cluster and node.
+    pub fn new(cluster_id: &str, node_uid: &str) -> HollowRuntime {
+        HollowRuntime {
             cluster_id: cluster_id.to_owned(),
             node_uid: node_uid.to_owned(),
-            inside: Mutex::new(Inside::default()),
+            state: Mutex::new(HollowRuntimeState::default()),
             events: broadcast::channel(256).0,
             hangs: watch::channel(false).0,
-            begun: tokio::time::Instant::now(),
+            created_at: tokio::time::Instant::now(),
         }
     }
 
-    /// Lets `pull` find this image; `*`: any.
+    /// Adds an image to the simulated registry. `*` makes every image available.
     pub fn publish(&self, image: &str) {
         self.lock().registry.push(image.to_owned());
     }
 
-    /// Lets no question be answered until told otherwise, as an engine does whose disk hangs.
+    /// Makes listings, container starts and health checks block while `hangs` is true, like a runtime whose disk hangs.
     pub fn hang(&self, hangs: bool) {
         self.hangs.send_replace(hangs);
     }
@@ -101,135 +106,136 @@ impl Hollow {
         self.lock().panicking_pod = pod_uid.map(str::to_owned);
     }
 
-    async fn answers(&self) {
-        // The sender lives as long as this does.
+    async fn wait_until_responsive(&self) {
+        // The sender lives as long as `self`.
         let _ = self.hangs.subscribe().wait_for(|hangs| !hangs).await;
     }
 
-    /// Makes a container exit by itself.
-    pub fn end(&self, id: &str, code: i32) {
+    /// Makes a running container exit with this code.
+    pub fn exit_container(&self, id: &str, code: i32) {
         let event = {
-            let mut inside = self.lock();
-            let Some(held) = inside.containers.get_mut(id).filter(|held| held.container.state == State::Running) else {
+            let mut state = self.lock();
+            let Some(entry) =
+                state.containers.get_mut(id).filter(|entry| entry.container.state == RuntimeContainerState::Running)
+            else {
                 return;
             };
-            held.container.state = State::Exited;
-            held.container.exit_code = code;
-            held.container.finished = Some(Timestamp::now());
-            event(&held.container, "die")
+            entry.container.state = RuntimeContainerState::Exited;
+            entry.container.exit_code = code;
+            entry.container.finished = Some(Timestamp::now());
+            event(&entry.container, "die")
         };
-        // Nobody may be listening.
+        // Sending fails only if there is no subscriber.
         let _ = self.events.send(event);
     }
 
-    /// What truly runs, whether the engine answers or not.
-    pub fn all_running(&self) -> Vec<Container> {
+    /// Returns the running containers, even while the runtime hangs.
+    pub fn all_running(&self) -> Vec<RuntimeContainer> {
         self.lock()
             .containers
             .values()
-            .map(|held| &held.container)
-            .filter(|one| one.state == State::Running)
+            .map(|entry| &entry.container)
+            .filter(|one| one.state == RuntimeContainerState::Running)
             .cloned()
             .collect()
     }
 
-    /// Commands that have not ended.
+    /// Returns the number of exec sessions that have not been waited for or killed.
     pub fn execs(&self) -> usize {
         self.lock().execs.len()
     }
 
-    /// # Errors
-    /// When it is not there, or does not run.
+    /// Checks that a container exists and is running.
     fn running(&self, id: &str) -> Result<()> {
         match self.lock().containers.get(id) {
-            Some(held) if held.container.state == State::Running => Ok(()),
+            Some(entry) if entry.container.state == RuntimeContainerState::Running => Ok(()),
             Some(_) => Err(Error::Conflict(format!("container {id} is not running"))),
             None => Err(Error::NotFound(format!("No such container: {id}"))),
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Inside> {
-        self.inside.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    fn lock(&self) -> std::sync::MutexGuard<'_, HollowRuntimeState> {
+        self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 }
 
-fn event(container: &Container, action: &str) -> Event {
-    Event { pod_uid: container.label(label::POD_UID).to_owned(), action: action.to_owned() }
+fn event(container: &RuntimeContainer, action: &str) -> ContainerEvent {
+    ContainerEvent { pod_uid: container.label(label::POD_UID).to_owned(), action: action.to_owned() }
 }
 
-/// Every program ends well but this one.
+/// Returns a command's exit code: 1 for `false`, otherwise 0.
 fn code(command: &[String]) -> i32 {
     i32::from(command.first().is_some_and(|program| program == "false"))
 }
 
-/// The one program that writes: what it reads.
-fn repeats(command: &[String]) -> bool {
+/// Returns whether the command is `cat`, the only one that produces output.
+fn is_echo_command(command: &[String]) -> bool {
     command.first().is_some_and(|program| program == "cat")
 }
 
-fn echo() -> Attached {
-    let (near, far) = tokio::io::duplex(ECHO_BYTES_MAX);
+fn echo() -> AttachedStreams {
+    let (near, far) = tokio::io::duplex(ECHO_BUFFER_BYTES);
     let output = tokio_util::io::ReaderStream::new(far)
-        .map(|read| read.map(Written::Stdout).map_err(|error| Error::Refused(error.to_string())));
-    Attached { input: Box::pin(near), output: output.boxed() }
+        .map(|read| read.map(ProcessOutputChunk::Stdout).map_err(|error| Error::Rejected(error.to_string())));
+    AttachedStreams { input: Box::pin(near), output: output.boxed() }
 }
 
 #[async_trait]
-impl Runtime for Hollow {
-    async fn info(&self) -> Result<Info> {
-        self.answers().await;
-        Ok(Info {
+impl ContainerRuntime for HollowRuntime {
+    async fn info(&self) -> Result<ContainerRuntimeInfo> {
+        self.wait_until_responsive().await;
+        Ok(ContainerRuntimeInfo {
             version: "0".to_owned(),
             api_version: "0".to_owned(),
             os_image: "hollow".to_owned(),
             kernel: "hollow".to_owned(),
             root_dir: "/".to_owned(),
-            ..Info::default()
+            ..ContainerRuntimeInfo::default()
         })
     }
 
     async fn ping(&self) -> Result<()> {
-        self.answers().await;
+        self.wait_until_responsive().await;
         Ok(())
     }
 
-    async fn list(&self, pod_uid: Option<&str>) -> Result<Vec<Container>> {
-        self.answers().await;
-        let inside = self.lock();
+    async fn list(&self, pod_uid: Option<&str>) -> Result<Vec<RuntimeContainer>> {
+        self.wait_until_responsive().await;
+        let state = self.lock();
         #[cfg(test)]
-        assert!(pod_uid.is_none() || pod_uid != inside.panicking_pod.as_deref(), "an injected panic");
-        let all = inside.containers.values().map(|held| &held.container);
+        assert!(pod_uid.is_none() || pod_uid != state.panicking_pod.as_deref(), "an injected panic");
+        let all = state.containers.values().map(|entry| &entry.container);
         Ok(all.filter(|c| pod_uid.is_none_or(|uid| c.label(label::POD_UID) == uid)).cloned().collect())
     }
 
-    async fn create(&self, spec: &Spec) -> Result<String> {
-        self.answers().await;
-        let mut inside = self.lock();
-        if inside.containers.values().any(|held| held.container.name == spec.name) {
+    async fn create(&self, spec: &ContainerConfig) -> Result<String> {
+        self.wait_until_responsive().await;
+        let mut state = self.lock();
+        if state.containers.values().any(|entry| entry.container.name == spec.name) {
             return Err(Error::Conflict(format!("the name {} is taken", spec.name)));
         }
-        let Some(image) = inside.image(spec.image_id.as_ref().unwrap_or(&spec.image)) else {
+        let Some(image) = state.image(spec.image_id.as_ref().unwrap_or(&spec.image)) else {
             return Err(Error::NotFound(format!("No such image: {}", spec.image)));
         };
         match &spec.network {
-            Network::Bridge { name, .. } if !inside.bridges.contains_key(name) => {
+            ContainerNetworkMode::Bridge { name, .. } if !state.bridges.contains_key(name) => {
                 return Err(Error::NotFound(format!("network {name} not found")));
             }
-            Network::Of(id) if !inside.containers.contains_key(id) => {
+            ContainerNetworkMode::Container(id) if !state.containers.contains_key(id) => {
                 return Err(Error::NotFound(format!("No such container: {id}")));
             }
             _ => {}
         }
-        inside.made += 1;
-        let id = format!("hollow{:010}", inside.made);
+        state.last_id += 1;
+        let id = format!("hollow{:010}", state.last_id);
         let mut labels = spec.labels.clone();
         labels.insert(label::CLUSTER.to_owned(), self.cluster_id.clone());
         labels.insert(label::NODE.to_owned(), self.node_uid.clone());
-        let container = Container {
+        let container = RuntimeContainer {
             id: id.clone(),
             name: spec.name.clone(),
             labels,
-            state: State::Created,
+            state: RuntimeContainerState::Created,
             exit_code: 0,
             oom_killed: false,
             error: String::new(),
@@ -241,50 +247,50 @@ impl Runtime for Hollow {
             stop_signal: spec.stop_signal.clone().unwrap_or_default(),
         };
         let command = [spec.entrypoint.clone(), spec.args.clone()].into_iter().flatten().flatten().collect();
-        inside.containers.insert(id.clone(), Held { container, network: spec.network.clone(), command });
+        state.containers.insert(id.clone(), HollowContainer { container, network: spec.network.clone(), command });
         Ok(id)
     }
 
     async fn start(&self, id: &str) -> Result<()> {
-        self.answers().await;
+        self.wait_until_responsive().await;
         let (started, end) = {
-            let mut inside = self.lock();
-            let network = match inside.containers.get(id) {
+            let mut state = self.lock();
+            let network = match state.containers.get(id) {
                 None => return Err(Error::NotFound(format!("No such container: {id}"))),
-                Some(held) if held.container.state == State::Running => return Ok(()),
-                Some(held) => held.network.clone(),
+                Some(entry) if entry.container.state == RuntimeContainerState::Running => return Ok(()),
+                Some(entry) => entry.network.clone(),
             };
-            let running = |held: &Held| held.container.state == State::Running;
-            if let Network::Bridge { name, .. } = &network
-                && !inside.bridges.contains_key(name)
+            let running = |entry: &HollowContainer| entry.container.state == RuntimeContainerState::Running;
+            if let ContainerNetworkMode::Bridge { name, .. } = &network
+                && !state.bridges.contains_key(name)
             {
                 return Err(Error::NotFound(format!("network {name} not found")));
             }
-            if let Network::Bridge { .. } = &network
-                && inside.containers.values().any(|held| running(held) && held.network == network)
+            if let ContainerNetworkMode::Bridge { .. } = &network
+                && state.containers.values().any(|entry| running(entry) && entry.network == network)
             {
-                return Err(Error::Refused("Address already in use".to_owned()));
+                return Err(Error::Rejected("Address already in use".to_owned()));
             }
-            if let Network::Of(sandbox) = &network
-                && !inside.containers.get(sandbox).is_some_and(running)
+            if let ContainerNetworkMode::Container(sandbox) = &network
+                && !state.containers.get(sandbox).is_some_and(running)
             {
                 return Err(Error::Conflict(format!("cannot join network of a non running container: {sandbox}")));
             }
-            let Some(held) = inside.containers.get_mut(id) else {
+            let Some(entry) = state.containers.get_mut(id) else {
                 return Err(Error::NotFound(format!("No such container: {id}")));
             };
-            held.container.state = State::Running;
-            held.container.started = Some(Timestamp::now());
-            (event(&held.container, "start"), held.end())
+            entry.container.state = RuntimeContainerState::Running;
+            entry.container.started = Some(Timestamp::now());
+            (event(&entry.container, "start"), entry.immediate_exit_code())
         };
         let _ = self.events.send(started);
         if let Some(code) = end {
-            self.end(id, code);
+            self.exit_container(id, code);
         }
         Ok(())
     }
 
-    async fn update(&self, id: &str, _resources: Resources) -> Result<()> {
+    async fn update(&self, id: &str, _resources: CgroupResources) -> Result<()> {
         self.running(id)
     }
 
@@ -296,8 +302,8 @@ impl Runtime for Hollow {
         Ok(())
     }
 
-    /// Whatever is asked for is there, and empty.
-    async fn files(&self, id: &str, path: &str) -> Result<BoxStream<'static, Result<Bytes>>> {
+    /// Returns an archive with an empty file or directory, whatever path is requested.
+    async fn archive_path(&self, id: &str, path: &str) -> Result<BoxStream<'static, Result<Bytes>>> {
         if !self.lock().containers.contains_key(id) {
             return Err(Error::NotFound(format!("No such container: {id}")));
         }
@@ -308,16 +314,18 @@ impl Runtime for Hollow {
         header.set_mode(0o755);
         let mut tar = tar::Builder::new(Vec::new());
         let made = tar.append_data(&mut header, name, std::io::empty()).and_then(|()| tar.into_inner());
-        let made = made.map(Bytes::from).map_err(|error| Error::Refused(error.to_string()));
+        let made = made.map(Bytes::from).map_err(|error| Error::Rejected(error.to_string()));
         Ok(futures::stream::iter([made]).boxed())
     }
 
-    /// Every container pretends to keep a tenth of a processor busy, and a mebibyte in use.
-    async fn usage(&self, ids: &[String]) -> Result<BTreeMap<String, Usage>> {
-        self.answers().await;
-        let used = Usage { cpu: self.begun.elapsed() / 10, memory_bytes: 1 << 20, processes: 1 };
-        let inside = self.lock();
-        let runs = |id: &&String| inside.containers.get(*id).is_some_and(|held| held.container.state == State::Running);
+    /// Reports a tenth of a core and 1 MiB of memory for every running container.
+    async fn usage(&self, ids: &[String]) -> Result<BTreeMap<String, ContainerStats>> {
+        self.wait_until_responsive().await;
+        let used = ContainerStats { cpu: self.created_at.elapsed() / 10, memory_bytes: 1 << 20, processes: 1 };
+        let state = self.lock();
+        let runs = |id: &&String| {
+            state.containers.get(*id).is_some_and(|entry| entry.container.state == RuntimeContainerState::Running)
+        };
         Ok(ids.iter().filter(runs).map(|id| (id.clone(), used)).collect())
     }
 
@@ -331,53 +339,58 @@ impl Runtime for Hollow {
     }
 
     async fn signal(&self, id: &str, signal: &str) -> Result<()> {
-        self.end(id, if signal == "SIGKILL" { 137 } else { 0 });
+        self.exit_container(id, if signal == "SIGKILL" { 137 } else { 0 });
         Ok(())
     }
 
     async fn remove(&self, id: &str) -> Result<()> {
         let removed = self.lock().containers.remove(id);
-        if let Some(held) = removed {
-            let _ = self.events.send(event(&held.container, "destroy"));
+        if let Some(entry) = removed {
+            let _ = self.events.send(event(&entry.container, "destroy"));
         }
         Ok(())
     }
 
-    async fn image(&self, name: &str) -> Result<Option<Image>> {
+    async fn image(&self, name: &str) -> Result<Option<RuntimeImage>> {
         Ok(self.lock().image(name))
     }
 
-    async fn images(&self) -> Result<Vec<Image>> {
+    async fn images(&self) -> Result<Vec<RuntimeImage>> {
         Ok(self.lock().images.values().cloned().collect())
     }
 
-    async fn pull(&self, name: &str, _credentials: Option<Credentials>, _progress: Progress<'_>) -> Result<()> {
-        let mut inside = self.lock();
-        if !inside.registry.iter().any(|known| known == name || known == "*") {
+    async fn pull(
+        &self,
+        name: &str,
+        _credentials: Option<RegistryCredentials>,
+        _progress: PullProgressCallback<'_>,
+    ) -> Result<()> {
+        let mut state = self.lock();
+        if !state.registry.iter().any(|known| known == name || known == "*") {
             return Err(Error::NotFound(format!("pull access denied for {name}, repository does not exist")));
         }
-        let image = Image {
+        let image = RuntimeImage {
             id: format!("sha256:{name}"),
             tags: vec![name.to_owned()],
             digest: Some(format!("{name}@sha256:0")),
             size: 1,
-            ..Image::default()
+            ..RuntimeImage::default()
         };
-        inside.images.insert(name.to_owned(), image);
+        state.images.insert(name.to_owned(), image);
         Ok(())
     }
 
     async fn remove_image(&self, name: &str) -> Result<()> {
-        let mut inside = self.lock();
-        let id = inside.images.get(name).map(|image| image.id.clone());
-        if !inside.containers.values().any(|held| Some(&held.container.image_id) == id.as_ref()) {
-            inside.images.remove(name);
+        let mut state = self.lock();
+        let id = state.images.get(name).map(|image| image.id.clone());
+        if !state.containers.values().any(|entry| Some(&entry.container.image_id) == id.as_ref()) {
+            state.images.remove(name);
         }
         Ok(())
     }
 
     async fn load(&self, tar: Bytes) -> Result<()> {
-        let bad = |e: std::io::Error| Error::Refused(format!("reading the archive: {e}"));
+        let bad = |e: std::io::Error| Error::Rejected(format!("reading the archive: {e}"));
         let mut archive = tar::Archive::new(tar.as_ref());
         for entry in archive.entries().map_err(bad)? {
             let entry = entry.map_err(bad)?;
@@ -385,41 +398,41 @@ impl Runtime for Hollow {
                 continue;
             }
             let manifest: serde_json::Value =
-                serde_json::from_reader(entry).map_err(|e| Error::Refused(e.to_string()))?;
+                serde_json::from_reader(entry).map_err(|e| Error::Rejected(e.to_string()))?;
             let name = manifest[0]["RepoTags"][0].as_str().unwrap_or_default().to_owned();
             let config = manifest[0]["Config"].as_str().unwrap_or_default();
-            let image = Image {
+            let image = RuntimeImage {
                 id: format!("sha256:{}", config.trim_end_matches(".json")),
                 tags: vec![name.clone()],
                 digest: None,
                 size: tar.len() as u64,
-                ..Image::default()
+                ..RuntimeImage::default()
             };
             self.lock().images.insert(name, image);
             return Ok(());
         }
-        Err(Error::Refused("the archive has no manifest.json".to_owned()))
+        Err(Error::Rejected("the archive has no manifest.json".to_owned()))
     }
 
-    async fn exec(&self, id: &str, command: &[String], _timeout: Duration) -> Result<Exec> {
+    async fn exec(&self, id: &str, command: &[String], _timeout: Duration) -> Result<ExecResult> {
         self.running(id)?;
-        Ok(Exec { code: i64::from(code(command)), output: String::new() })
+        Ok(ExecResult { code: i64::from(code(command)), output: String::new() })
     }
 
-    async fn create_exec(&self, id: &str, command: &[String], _stdio: Stdio) -> Result<String> {
+    async fn create_exec(&self, id: &str, command: &[String], _stdio: ContainerStdio) -> Result<String> {
         self.running(id)?;
-        let mut inside = self.lock();
-        inside.made += 1;
-        let exec = format!("exec{:010}", inside.made);
-        inside.execs.insert(exec.clone(), command.to_vec());
+        let mut state = self.lock();
+        state.last_id += 1;
+        let exec = format!("exec{:010}", state.last_id);
+        state.execs.insert(exec.clone(), command.to_vec());
         Ok(exec)
     }
 
-    async fn start_exec(&self, exec: &str, _stdio: Stdio) -> Result<Attached> {
+    async fn start_exec(&self, exec: &str, _stdio: ContainerStdio) -> Result<AttachedStreams> {
         let command = self.lock().execs.get(exec).cloned();
         let command = command.ok_or_else(|| Error::NotFound(format!("No such exec instance: {exec}")))?;
         let mut echo = echo();
-        if !repeats(&command) {
+        if !is_echo_command(&command) {
             echo.output = futures::stream::empty().boxed();
         }
         Ok(echo)
@@ -430,32 +443,37 @@ impl Runtime for Hollow {
         command.map(|command| code(&command)).ok_or_else(|| Error::NotFound(format!("No such exec instance: {exec}")))
     }
 
-    async fn end_exec(&self, _id: &str, exec: &str) -> Result<()> {
+    async fn kill_exec(&self, _id: &str, exec: &str) -> Result<()> {
         self.lock().execs.remove(exec);
         Ok(())
     }
 
-    async fn attach(&self, id: &str, _stdio: Stdio) -> Result<Attached> {
+    async fn attach(&self, id: &str, _stdio: ContainerStdio) -> Result<AttachedStreams> {
         self.running(id)?;
         Ok(echo())
     }
 
-    async fn resize(&self, _terminal: Terminal<'_>, _width: u16, _height: u16) -> Result<()> {
+    async fn resize(&self, _terminal: TerminalTarget<'_>, _width: u16, _height: u16) -> Result<()> {
         Ok(())
     }
 
-    async fn connect(&self, sandbox: &Container, address: Option<&str>, port: u16) -> Result<Box<dyn Pipe>> {
+    async fn connect(
+        &self,
+        sandbox: &RuntimeContainer,
+        address: Option<&str>,
+        port: u16,
+    ) -> Result<Box<dyn PodConnection>> {
         self.running(&sandbox.id)?;
         if port == PRIVATE_PORT && address.is_some() {
-            return Err(Error::Refused(format!("connecting to port {port}: nobody listens there")));
+            return Err(Error::Rejected(format!("connecting to port {port}: nobody listens there")));
         }
-        let (near, far) = tokio::io::duplex(ECHO_BYTES_MAX);
+        let (near, far) = tokio::io::duplex(ECHO_BUFFER_BYTES);
         let (mut from, mut to) = tokio::io::split(far);
         tokio::spawn(async move { tokio::io::copy(&mut from, &mut to).await });
         Ok(Box::new(near))
     }
 
-    async fn logs(&self, id: &str, _query: &LogQuery) -> Result<BoxStream<'static, Result<Bytes>>> {
+    async fn logs(&self, id: &str, _query: &ContainerLogQuery) -> Result<BoxStream<'static, Result<Bytes>>> {
         if self.lock().containers.contains_key(id) {
             Ok(futures::stream::empty().boxed())
         } else {
@@ -463,17 +481,17 @@ impl Runtime for Hollow {
         }
     }
 
-    async fn events(&self) -> Result<BoxStream<'static, Event>> {
-        self.answers().await;
+    async fn events(&self) -> Result<BoxStream<'static, ContainerEvent>> {
+        self.wait_until_responsive().await;
         let events = tokio_stream::wrappers::BroadcastStream::new(self.events.subscribe());
-        // A listener that fell behind has lost events: it must look at everything again, as after a broken connection.
+        // End the stream of a lagging subscriber. It has lost events and must resync, as after a broken connection.
         Ok(events
             .take_while(|e| futures::future::ready(e.is_ok()))
             .filter_map(|e| futures::future::ready(e.ok()))
             .boxed())
     }
 
-    async fn ensure_bridge(&self, bridge: &Bridge) -> Result<()> {
+    async fn ensure_bridge(&self, bridge: &PodBridgeConfig) -> Result<()> {
         self.lock().bridges.insert(bridge.name.clone(), bridge.clone());
         Ok(())
     }

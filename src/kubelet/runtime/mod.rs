@@ -1,7 +1,7 @@
-//! What the kubelet asks of a container engine: the only seam between it and Docker.
+//! The kubelet's interface to a container runtime, and the only seam between it and Docker.
 //!
-//! Not here: decisions. A runtime lists, creates, starts, signals and removes what it is told, and nothing that does not carry its
-//! own node's two labels. `contract` holds what every implementation must do.
+//! A runtime makes no decisions. It lists, creates, starts, signals and removes containers on request, and only those
+//! that carry its cluster and node labels. `contract` holds the tests that every implementation must pass.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -20,470 +20,602 @@ mod cgroup;
 pub(crate) mod contract;
 pub mod docker;
 pub mod hollow;
-mod looks;
 mod netns;
-pub(crate) mod orphans;
+pub(crate) mod processes;
 
 pub mod label {
-    //! Labels on everything the kubelet makes.
+    //! Keys and special values of the labels that the kubelet sets on containers and networks.
+    /// Label with the ID of the cluster that owns the container or network.
     pub const CLUSTER: &str = "hactl.io/cluster";
+    /// Label with the UID of the Node that owns the container or network.
     pub const NODE: &str = "hactl.io/node-uid";
+    /// Label with the UID of the container's pod.
     pub const POD_UID: &str = "hactl.io/pod-uid";
+    /// Label with the name of the container's pod.
     pub const POD_NAME: &str = "hactl.io/pod-name";
+    /// Label with the namespace of the container's pod.
     pub const POD_NAMESPACE: &str = "hactl.io/pod-namespace";
-    /// Name of the app container; `SANDBOX` for the sandbox.
+    /// Label with the container's name in the pod spec, or `SANDBOX` for a sandbox.
     pub const CONTAINER: &str = "hactl.io/container";
-    /// The image as the pod names it. The container itself is created from an image id.
+    /// Label with the image reference from the pod spec. The container itself is created from an image ID.
     pub const IMAGE: &str = "hactl.io/image";
+    /// Label with the hash of the container's name and image, used to detect a changed spec.
     pub const SPEC_HASH: &str = "hactl.io/spec-hash";
-    /// The requests and limits that it was made with, as JSON.
+    /// Label with the requests and limits that the container was created with, as JSON.
     pub const RESOURCES: &str = "hactl.io/resources";
-    /// How often this container was started before in this pod.
+    /// Label with the number of times that this container was started before in its pod.
     pub const ATTEMPT: &str = "hactl.io/restart-count";
-    /// Consecutive short-lived predecessors: where the restart back-off stands.
-    pub const STEP: &str = "hactl.io/back-off-step";
-    /// Grace of the pod in seconds, so that one whose object is gone is still stopped politely.
+    /// Label with the container's position in the restart back-off: the number of consecutive short-lived predecessors.
+    pub const BACK_OFF_STEP: &str = "hactl.io/back-off-step";
+    /// Label with the pod's grace period in seconds, so that a pod whose object is gone is still stopped gracefully.
     pub const GRACE: &str = "hactl.io/grace";
-    /// The pod's address, kept when the sandbox is not running.
+    /// Label with the pod's IP address, which stays readable while the sandbox is stopped.
     pub const ADDRESS: &str = "hactl.io/pod-ip";
-    /// What the container is in its pod, see `Role`; absent on those of `spec.containers`.
+    /// Label with the container's `ContainerRole`. It is absent on main containers.
     pub const ROLE: &str = "hactl.io/role";
-    /// Id of the sandbox that the container was made for.
+    /// Label with the ID of the sandbox that the container was created for.
     pub const SANDBOX_ID: &str = "hactl.io/sandbox-id";
-    /// The container's hooks as JSON, so that they run when the pod's object is gone.
+    /// Label with the container's postStart hook as JSON.
     pub const POST_START: &str = "hactl.io/post-start";
+    /// Label with the container's preStop hook as JSON, so that the hook can run after the pod's object is gone.
     pub const PRE_STOP: &str = "hactl.io/pre-stop";
-    /// Value of `CONTAINER` on sandboxes; no container of a pod can have this name.
+    /// Value of the `CONTAINER` label on sandboxes. It is not a valid container name.
     pub const SANDBOX: &str = "-sandbox-";
-    /// And on those whose files are read and that never run.
+    /// Value of the `CONTAINER` label on containers that never run and only serve to read an image's files.
     pub const FILES: &str = "-files-";
 }
 
+/// An error from a call to the container runtime.
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 pub enum Error {
-    /// The engine does not answer: nothing is known, retry.
+    /// The container runtime is unreachable or timed out. The outcome is unknown, and the call should be retried.
     #[error("{0}")]
-    Down(String),
+    Unavailable(String),
+    /// The container, image, volume or network does not exist.
     #[error("{0}")]
     NotFound(String),
-    /// A thing of that name exists.
+    /// The name is already taken, or the container's state does not allow the operation.
     #[error("{0}")]
     Conflict(String),
+    /// The runtime rejected the request, or the operation failed.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
+/// The result of a call to the container runtime.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// What Docker says of a program that it cannot start.
-const NOT_STARTED: i32 = 128;
+/// Exit code for a container whose program could not be started, as Docker reports it.
+const START_ERROR_EXIT_CODE: i32 = 128;
 
+/// The lifecycle state of a container in the container runtime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum State {
+pub enum RuntimeContainerState {
+    /// The container exists but has not been started.
     Created,
+    /// The container is running, paused or restarting.
     Running,
+    /// The container has exited or has failed to start.
     Exited,
 }
 
-/// What a container is in its pod.
+/// The role of a container within its pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
+pub enum ContainerRole {
+    /// A container from `spec.containers`.
     Main,
-    /// Runs to its end before the next one begins.
+    /// An init container, which runs to completion before the next one starts.
     Init,
-    /// An init container that runs on beside the main ones; its place among the init containers.
+    /// An init container that keeps running next to the main containers. Holds its index among the init containers.
     Sidecar(usize),
+    /// An ephemeral debug container, which runs only once.
     Ephemeral,
 }
 
-impl Role {
-    /// The value of `label::ROLE`, where it has one.
+impl ContainerRole {
+    /// Returns the value of the `ROLE` label, or `None` for a main container.
     pub fn label(self) -> Option<String> {
         match self {
-            Role::Main => None,
-            Role::Init => Some("init".to_owned()),
-            Role::Sidecar(place) => Some(format!("sidecar/{place}")),
-            Role::Ephemeral => Some("ephemeral".to_owned()),
+            ContainerRole::Main => None,
+            ContainerRole::Init => Some("init".to_owned()),
+            ContainerRole::Sidecar(index) => Some(format!("sidecar/{index}")),
+            ContainerRole::Ephemeral => Some("ephemeral".to_owned()),
         }
     }
 
-    fn of_label(text: &str) -> Role {
+    fn from_label(text: &str) -> ContainerRole {
         match text {
-            "init" => Role::Init,
-            "ephemeral" => Role::Ephemeral,
-            text => {
-                text.strip_prefix("sidecar/").and_then(|place| place.parse().ok()).map_or(Role::Main, Role::Sidecar)
-            }
+            "init" => ContainerRole::Init,
+            "ephemeral" => ContainerRole::Ephemeral,
+            text => text
+                .strip_prefix("sidecar/")
+                .and_then(|index| index.parse().ok())
+                .map_or(ContainerRole::Main, ContainerRole::Sidecar),
         }
     }
 }
 
-/// One container of ours as the engine reports it.
+/// A container or sandbox of this node, as the container runtime reports it.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Container {
+pub struct RuntimeContainer {
+    /// The container's ID in the runtime.
     pub id: String,
+    /// The container's name in the runtime, or empty if it exists only in the pod's history.
     pub name: String,
+    /// The labels that the kubelet has set on the container.
     pub labels: BTreeMap<String, String>,
-    pub state: State,
+    /// Whether the container is created, running or exited.
+    pub state: RuntimeContainerState,
+    /// Exit code of the container's main process. Valid only after it has exited.
     pub exit_code: i32,
+    /// Whether the kernel's OOM killer has killed the container.
     pub oom_killed: bool,
-    /// Why it could not be started; empty otherwise.
+    /// The reason why the container could not be started, or empty.
     pub error: String,
+    /// Time at which the container was created.
     pub created: Timestamp,
+    /// Time at which the container was last started, if it was.
     pub started: Option<Timestamp>,
+    /// Time at which the container exited, if it has.
     pub finished: Option<Timestamp>,
+    /// The image reference from the pod spec.
     pub image: String,
+    /// ID of the image that the container was created from.
     pub image_id: String,
+    /// The container's stop signal, or empty for SIGTERM.
     pub stop_signal: String,
 }
 
-impl Container {
+impl RuntimeContainer {
+    /// Returns the value of a label, or an empty string if it is absent.
     pub fn label(&self, name: &str) -> &str {
         self.labels.get(name).map_or("", String::as_str)
     }
-    pub fn number(&self, name: &str) -> u32 {
+    /// Returns the numeric value of a label, or 0 if it is absent or invalid.
+    pub fn numeric_label(&self, name: &str) -> u32 {
         self.label(name).parse().unwrap_or(0)
     }
+    /// Returns whether this is a pod's sandbox (pause) container.
     pub fn is_sandbox(&self) -> bool {
         self.label(label::CONTAINER) == label::SANDBOX
     }
+    /// Returns the container's attempt number, which is its restart count.
     pub fn attempt(&self) -> u32 {
-        self.number(label::ATTEMPT)
+        self.numeric_label(label::ATTEMPT)
     }
-    pub fn role(&self) -> Role {
-        Role::of_label(self.label(label::ROLE))
+    /// Returns the container's role within its pod.
+    pub fn role(&self) -> ContainerRole {
+        ContainerRole::from_label(self.label(label::ROLE))
     }
-    /// How it ended; one that could not be started never ended well.
-    pub fn code(&self) -> i32 {
-        if self.exit_code == 0 && !self.error.is_empty() { NOT_STARTED } else { self.exit_code }
+    /// Returns the container's exit code. It is never 0 for a container that failed to start.
+    pub fn effective_exit_code(&self) -> i32 {
+        if self.exit_code == 0 && !self.error.is_empty() { START_ERROR_EXIT_CODE } else { self.exit_code }
     }
 }
 
+/// A bind mount of a host path into a container.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-pub struct Mount {
+pub struct ContainerMount {
+    /// Path of the file or directory on the node.
     pub source: String,
+    /// Absolute path of the mount inside the container.
     pub target: String,
+    /// Whether the container can only read the mount.
     pub read_only: bool,
+    /// Mount propagation mode, `rshared` or `rslave`. `None` means private.
     pub propagation: Option<String>,
 }
 
+/// A container port that is published on the node as a `hostPort`.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-pub struct Port {
+pub struct ContainerHostPort {
+    /// Port number inside the pod.
     pub container: u16,
+    /// Port number on the node.
     pub host: u16,
-    /// Lower case: tcp, udp.
+    /// The protocol in lower case, such as `tcp` or `udp`.
     pub protocol: String,
+    /// Node address on which the port is published, or empty for all addresses.
     pub host_ip: String,
 }
 
+/// The network namespace that a container uses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
-pub enum Network {
-    /// On the node's bridge at this address.
+pub enum ContainerNetworkMode {
+    /// A new network namespace, attached to the node's bridge with this address.
     Bridge { name: String, address: Ipv4Addr },
+    /// The node's network namespace.
     #[default]
     Host,
-    /// Network and IPC namespace of another container.
-    Of(String),
+    /// The network and IPC namespaces of the container with this ID.
+    Container(String),
 }
 
-/// Which processes a container sees.
+/// The PID namespace that a container uses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
-pub enum Processes {
-    /// Its own.
+pub enum PidNamespaceMode {
+    /// A new PID namespace for this container alone.
     #[default]
-    Own,
+    Private,
+    /// The node's PID namespace.
     Host,
-    /// Those of another container.
-    Of(String),
+    /// The PID namespace of the container with this ID.
+    Container(String),
 }
 
-/// Which profile confines a container: of seccomp or of AppArmor.
+/// The seccomp or AppArmor profile that confines a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
-pub enum Profile {
-    /// The engine's own.
+pub enum SecurityProfile {
+    /// The container runtime's default profile.
     #[default]
-    Engine,
+    RuntimeDefault,
+    /// No profile is applied.
     Unconfined,
-    /// Of seccomp the profile itself, as JSON; of AppArmor the name of one that is loaded.
-    Own(String),
+    /// A profile from the node: for seccomp its JSON contents, for AppArmor the name of a loaded profile.
+    Localhost(String),
 }
 
-/// What the kernel gives a container; `None`: as the engine has it.
+/// The cgroup CPU and memory settings of a container. `None` keeps the runtime's default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
-pub struct Resources {
-    /// 1024 to a core.
+pub struct CgroupResources {
+    /// Relative CPU weight, with 1024 shares per core.
     pub cpu_shares: Option<i64>,
-    /// Microseconds in every 100,000.
+    /// CPU limit, in microseconds per period of 100,000 microseconds.
     pub cpu_quota: Option<i64>,
-    /// Bytes.
+    /// Memory limit, in bytes.
     pub memory: Option<i64>,
 }
 
-/// A volume of one of the engine's drivers. It is its owner's: the kubelet never removes one.
+/// A named volume of one of the container runtime's volume drivers. It is never removed together with a pod.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-pub struct Volume {
+pub struct RuntimeVolume {
+    /// The volume's name in the container runtime.
     pub name: String,
+    /// Name of the volume driver, or `None` for the default one.
     pub driver: Option<String>,
+    /// Driver options that are used if the volume has to be created.
     pub options: BTreeMap<String, String>,
 }
 
-/// Is told again and again how many bytes of a pull have come, of how many that are known so far.
-pub type Progress<'a> = &'a mut (dyn FnMut(u64, u64) + Send);
+/// Callback for the progress of an image pull. It receives the bytes downloaded and the total bytes known so far.
+pub type PullProgressCallback<'a> = &'a mut (dyn FnMut(u64, u64) + Send);
 
-/// Everything needed to create a container. Names and labels are complete.
+/// The complete configuration from which the runtime creates a container or sandbox, like CRI's `ContainerConfig`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
-pub struct Spec {
+pub struct ContainerConfig {
+    /// The container's name, which must be unique in the runtime.
     pub name: String,
+    /// The image reference from the pod spec.
     pub image: String,
-    /// The image to create the container from, whatever `image` names by now. `None` resolves `image`.
+    /// ID of the image to create the container from, even if `image` refers to another one by now. `None` resolves
+    /// `image`.
     pub image_id: Option<String>,
+    /// Labels for the container. The runtime adds those of the cluster and the node.
     pub labels: BTreeMap<String, String>,
+    /// Hostname of a sandbox, or empty for the runtime's default.
     pub hostname: String,
+    /// The container's command. `None` uses the image's entrypoint.
     pub entrypoint: Option<Vec<String>>,
+    /// Arguments for the command. `None` uses the image's defaults.
     pub args: Option<Vec<String>>,
+    /// Environment variables, each as `NAME=value`.
     pub env: Vec<String>,
+    /// Working directory of the process. `None` uses the image's.
     pub working_dir: Option<String>,
+    /// The user to run as, in the form `user` or `user:group`. `None` uses the image's.
     pub user: Option<String>,
-    pub mounts: Vec<Mount>,
-    /// Mounted while it runs, nowhere that matters to it; made where they are not there.
-    pub volumes: Vec<Volume>,
-    pub ports: Vec<Port>,
-    pub network: Network,
-    pub processes: Processes,
+    /// Host paths that are bind-mounted into the container.
+    pub mounts: Vec<ContainerMount>,
+    /// Runtime volumes that stay mounted on the node while this container runs. Missing ones are created.
+    pub volumes: Vec<RuntimeVolume>,
+    /// Ports that a sandbox publishes on the node.
+    pub ports: Vec<ContainerHostPort>,
+    /// The network namespace that the container creates or joins.
+    pub network: ContainerNetworkMode,
+    /// The PID namespace that the container creates or joins.
+    pub processes: PidNamespaceMode,
+    /// Whether the container shares the node's IPC namespace.
     pub host_ipc: bool,
-    /// The container shares the node's UTS namespace, and so its hostname.
+    /// Whether the container shares the node's UTS namespace, and so its hostname.
     pub host_uts: bool,
-    pub resources: Resources,
+    /// The container's CPU and memory settings.
+    pub resources: CgroupResources,
+    /// Adjustment of the container's OOM score. Higher values are killed first.
     pub oom_score_adj: Option<i64>,
-    /// The most processes and threads; `None` sets no limit.
+    /// Maximum number of processes and threads. `None` sets no limit.
     pub pids_limit: Option<i64>,
+    /// Whether the container runs with all capabilities and access to the node's devices.
     pub privileged: bool,
+    /// Whether the container's root file system is read-only.
     pub read_only_root: bool,
+    /// Whether processes are prevented from gaining privileges, for example through setuid.
     pub no_new_privileges: bool,
-    pub seccomp: Profile,
-    pub apparmor: Profile,
-    /// `user:x`, `role:x`, `type:x`, `level:x`; an engine without SELinux ignores them.
+    /// The seccomp profile that filters the container's system calls.
+    pub seccomp: SecurityProfile,
+    /// The AppArmor profile that confines the container.
+    pub apparmor: SecurityProfile,
+    /// SELinux options, each as `user:x`, `role:x`, `type:x` or `level:x`. A runtime without SELinux ignores them.
     pub selinux: Vec<String>,
-    /// Of the namespaces that it makes itself.
+    /// Sysctls to set in the namespaces that this container creates.
     pub sysctls: BTreeMap<String, String>,
-    /// Which of the engine's runtimes runs it; empty: its default.
+    /// The runtime handler from the pod's RuntimeClass, or empty for the default.
     pub runtime: String,
+    /// Linux capabilities to add to the default set.
     pub cap_add: Vec<String>,
+    /// Linux capabilities to remove from the default set.
     pub cap_drop: Vec<String>,
+    /// Supplemental group IDs of the container's processes.
     pub groups: Vec<String>,
+    /// Whether a terminal is allocated for the container.
     pub tty: bool,
+    /// Whether the container's standard input stays open for attaching.
     pub stdin: bool,
+    /// Whether standard input is closed after the first attached client disconnects.
     pub stdin_once: bool,
-    /// Instead of the image's.
+    /// The signal that stops the container. `None` uses the image's.
     pub stop_signal: Option<String>,
 }
 
-/// The node's bridge network.
+/// The bridge network that connects the pods of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Bridge {
+pub struct PodBridgeConfig {
+    /// The network's name in the container runtime.
     pub name: String,
     /// Name of the kernel's interface, at most 15 bytes.
     pub interface: String,
+    /// The node's pod CIDR.
     pub subnet: ipnet::Ipv4Net,
+    /// The bridge's own address, which is the pods' default gateway.
     pub gateway: Ipv4Addr,
-    /// Of a bridge that is made; one that is there keeps its own.
+    /// MTU that is set when the bridge is created, in bytes. A bridge that is in use keeps its MTU.
     pub mtu: Option<u32>,
 }
 
+/// A container image that is present in the container runtime.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Image {
+pub struct RuntimeImage {
+    /// The image's ID in the runtime, as `sha256:…`.
     pub id: String,
-    /// Names with tags that it has.
+    /// The image's names, each with a tag.
     pub tags: Vec<String>,
-    /// `name@sha256:…` when it came from a registry.
+    /// The image's `name@sha256:…` reference, if it was pulled from a registry.
     pub digest: Option<String>,
+    /// Size of the image, in bytes.
     pub size: u64,
-    /// `USER` of the image.
+    /// The image's `USER` setting.
     pub user: String,
     /// The image's `VOLUME` paths, sorted.
     pub volumes: Vec<String>,
-    /// The digests of its uncompressed layers. Unlike the id, they do not depend on the engine's image store.
+    /// The digests of the image's uncompressed layers. Unlike the ID, they do not depend on the runtime's image store.
     pub layers: Vec<String>,
 }
 
+/// Version and storage information about the container runtime.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Info {
+pub struct ContainerRuntimeInfo {
+    /// Version of the container runtime.
     pub version: String,
+    /// The API version that was negotiated with the runtime.
     pub api_version: String,
+    /// Name of the operating system that the runtime reports.
     pub os_image: String,
+    /// Kernel version that the runtime reports.
     pub kernel: String,
     /// The directory that holds the images and the containers' writable layers.
     pub root_dir: String,
-    /// The directory that holds the logs and the engine's volumes, if it is another one.
+    /// The directory that holds logs and runtime volumes, if it differs from `root_dir`.
     pub data_dir: Option<String>,
-    /// Why pods do not work correctly with this engine's configuration, and the cure.
+    /// If pods cannot work correctly with the runtime's configuration, a message with the cause and the fix.
     pub unsupported: Option<String>,
 }
 
-/// What a container has used of the machine.
+/// The CPU, memory and process usage of one container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Usage {
-    /// Processor time since it started.
+pub struct ContainerStats {
+    /// Cumulative CPU time since the container started.
     pub cpu: Duration,
-    /// Memory now that cannot be taken back under pressure.
+    /// Working set in bytes: the memory in use that cannot be reclaimed under pressure.
     pub memory_bytes: u64,
-    /// Threads count too.
+    /// Number of processes and threads in the container.
     pub processes: u64,
 }
 
 /// The paths on the node that belong to one container and are removed with it. Some of them may not exist.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContainerStorage {
-    /// The writable layer, if the engine reveals it and the kubelet can see it.
+    /// The writable layer, if the runtime reveals it and the kubelet can see it.
     pub layer: Option<PathBuf>,
     /// The anonymous volumes at the image's `VOLUME` paths.
     pub volumes: Vec<PathBuf>,
-    /// The log, and the files that the engine mounts in `/etc`.
+    /// The container's log, and the files that the runtime mounts in `/etc`.
     pub files: Vec<PathBuf>,
     /// The container's processes, which may keep deleted files open.
     pub pids: Vec<i32>,
 }
 
+/// The result of a command that ran to completion in a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Exec {
+pub struct ExecResult {
+    /// Exit code of the command, or -1 if it is unknown.
     pub code: i64,
-    /// The beginning of what it wrote, at most `EXEC_OUTPUT_MAX` bytes.
+    /// The start of the command's combined output, at most `MAX_EXEC_OUTPUT_BYTES`.
     pub output: String,
 }
-pub const EXEC_OUTPUT_MAX: usize = 10 * 1024;
+/// Maximum number of bytes that are kept from the output of an exec probe or hook.
+pub const MAX_EXEC_OUTPUT_BYTES: usize = 10 * 1024;
 
-/// Which of a program's streams are open.
+/// Selects the standard streams that are connected in an exec or attach session.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Stdio {
+pub struct ContainerStdio {
+    /// Whether the process's standard input is connected.
     pub stdin: bool,
+    /// Whether the process's standard output is connected.
     pub stdout: bool,
+    /// Whether the process's standard error is connected.
     pub stderr: bool,
+    /// Whether the process runs with a terminal.
     pub tty: bool,
 }
 
-/// A part of what a program writes.
+/// A chunk of output from a process in a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Written {
-    /// Of a terminal, everything.
+pub enum ProcessOutputChunk {
+    /// Data from standard output. With a terminal, this carries all output.
     Stdout(Bytes),
+    /// Data from standard error.
     Stderr(Bytes),
 }
 
-/// A program's open streams. `input` ends with its shutdown; dropping all closes them.
-pub struct Attached {
+/// The connected input and output streams of a process in a container. Dropping them closes the connection.
+pub struct AttachedStreams {
+    /// The process's standard input. Shutting it down signals end of file.
     pub input: Pin<Box<dyn AsyncWrite + Send>>,
-    pub output: BoxStream<'static, Result<Written>>,
+    /// The process's standard output and standard error.
+    pub output: BoxStream<'static, Result<ProcessOutputChunk>>,
 }
 
-/// Whose terminal.
+/// Identifies the terminal to resize in an exec or attach session.
 #[derive(Debug, Clone, Copy)]
-pub enum Terminal<'a> {
+pub enum TerminalTarget<'a> {
+    /// The terminal of the main process of the container with this ID.
     Container(&'a str),
+    /// The terminal of the exec session with this ID.
     Exec(&'a str),
 }
 
-/// A connection.
-pub trait Pipe: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Pipe for T {}
+/// A bidirectional byte stream to a port of a pod.
+pub trait PodConnection: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> PodConnection for T {}
 
-/// Something happened to a container of this pod: look again.
+/// A notification from the container runtime that a container has changed, so that its pod must be synced.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Event {
+pub struct ContainerEvent {
+    /// UID of the pod that the container belongs to.
     pub pod_uid: String,
+    /// The kind of change: `start`, `die`, `oom` or `destroy`.
     pub action: String,
 }
 
+/// Options for reading a container's log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct LogQuery {
+pub struct ContainerLogQuery {
+    /// Whether to keep streaming new output.
     pub follow: bool,
+    /// Number of lines to return from the end of the log. `None` returns all.
     pub tail: Option<u64>,
-    /// Seconds since 1970; 0: from the beginning.
+    /// Return only lines from this time on, in seconds since the Unix epoch. 0 means from the beginning.
     pub since: i64,
+    /// Whether each line is prefixed with its timestamp.
     pub timestamps: bool,
-    /// Only what was written there; `None`: all.
-    pub only: Option<Output>,
+    /// Return only this output stream. `None` returns both.
+    pub only: Option<ContainerLogStream>,
 }
 
-/// Of a program.
+/// One of the two output streams of a container's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Output {
+pub enum ContainerLogStream {
+    /// The container's standard output.
     Stdout,
+    /// The container's standard error.
     Stderr,
 }
 
+/// Credentials for pulling images from a container registry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Credentials {
+pub struct RegistryCredentials {
+    /// User name for the registry.
     pub username: String,
+    /// Password or access token for the registry.
     pub password: String,
+    /// The registry's address, as written in the pull Secret.
     pub server: String,
 }
 
+/// The container, image, volume and network operations that the kubelet needs from a container runtime.
 #[async_trait]
-pub trait Runtime: Send + Sync + 'static {
-    async fn info(&self) -> Result<Info>;
-    /// Whether the engine answers at all.
+pub trait ContainerRuntime: Send + Sync + 'static {
+    /// Returns the runtime's version and storage directories.
+    async fn info(&self) -> Result<ContainerRuntimeInfo>;
+    /// Checks that the container runtime responds.
     async fn ping(&self) -> Result<()>;
-    /// All containers of this node, or only those of one pod.
-    async fn list(&self, pod_uid: Option<&str>) -> Result<Vec<Container>>;
-    /// Refuses a name that is taken with `Conflict`.
-    async fn create(&self, spec: &Spec) -> Result<String>;
-    /// Starting a running container does nothing.
+    /// Lists all containers of this node, or only those of one pod.
+    async fn list(&self, pod_uid: Option<&str>) -> Result<Vec<RuntimeContainer>>;
+    /// Creates a container and returns its ID. Fails with `Conflict` if the name is taken.
+    async fn create(&self, spec: &ContainerConfig) -> Result<String>;
+    /// Starts a container. Does nothing if it is already running.
     async fn start(&self, id: &str) -> Result<()>;
-    /// Gives a running container other resources.
-    async fn update(&self, id: &str, resources: Resources) -> Result<()>;
-    /// Where on this machine a volume is while a container holds it mounted.
+    /// Changes the CPU and memory settings of a running container.
+    async fn update(&self, id: &str, resources: CgroupResources) -> Result<()>;
+    /// Returns the host path of a runtime volume, which is valid while a container keeps the volume mounted.
     async fn volume_path(&self, name: &str) -> Result<PathBuf>;
-    /// With its data. Removing what is gone does nothing; one that is in use is refused.
+    /// Removes a runtime volume and its data. Succeeds if it does not exist, and fails if it is in use.
     async fn remove_volume(&self, name: &str) -> Result<()>;
-    /// Signalling a container that is gone or stopped does nothing.
+    /// Sends a signal to a container. Does nothing if the container is stopped or gone.
     async fn signal(&self, id: &str, signal: &str) -> Result<()>;
-    /// Removes with force, volumes included. Removing what is gone does nothing.
+    /// Removes a container by force, including its anonymous volumes. Succeeds if it does not exist.
     async fn remove(&self, id: &str) -> Result<()>;
-    /// What lies at a path in a container, running or not, as a tar.
-    async fn files(&self, id: &str, path: &str) -> Result<BoxStream<'static, Result<Bytes>>>;
-    /// What these running containers use, by id. One that has ended meanwhile is absent.
-    async fn usage(&self, ids: &[String]) -> Result<BTreeMap<String, Usage>>;
-    /// Returns where the files are that a container can write, whether it runs or not.
+    /// Streams the file or directory at `path` in a container as a tar archive. The container need not be running.
+    async fn archive_path(&self, id: &str, path: &str) -> Result<BoxStream<'static, Result<Bytes>>>;
+    /// Returns the resource usage of these running containers, by ID. Containers that have exited are omitted.
+    async fn usage(&self, ids: &[String]) -> Result<BTreeMap<String, ContainerStats>>;
+    /// Returns the host paths of the files that a container can write, whether it is running or not.
     async fn storage(&self, id: &str) -> Result<ContainerStorage>;
-    /// Returns the bytes of a container's writable layer, or `None` if its contents prevent the measurement. The engine
-    /// reads every file for it, so it is only for a layer that [`Runtime::storage`] cannot locate.
+    /// Returns the size of a container's writable layer in bytes, or `None` if its contents prevent the measurement.
+    /// The runtime reads every file for this, so use it only for a layer that `storage` cannot locate.
     async fn layer_size(&self, id: &str) -> Result<Option<u64>>;
-    async fn image(&self, name: &str) -> Result<Option<Image>>;
-    /// All images that the engine has, with names and without; not their users.
-    async fn images(&self) -> Result<Vec<Image>>;
-    async fn pull(&self, name: &str, credentials: Option<Credentials>, progress: Progress<'_>) -> Result<()>;
+    /// Inspects an image by name or ID. Returns `None` if the runtime does not have it.
+    async fn image(&self, name: &str) -> Result<Option<RuntimeImage>>;
+    /// Lists all images in the runtime, including unnamed ones. Their `user`, `volumes` and `layers` are not filled in.
+    async fn images(&self) -> Result<Vec<RuntimeImage>>;
+    /// Pulls an image from its registry, reporting the download's progress to `progress`.
+    async fn pull(
+        &self,
+        name: &str,
+        credentials: Option<RegistryCredentials>,
+        progress: PullProgressCallback<'_>,
+    ) -> Result<()>;
+    /// Loads an image from a tar archive in the format of `docker save`.
     async fn load(&self, tar: Bytes) -> Result<()>;
-    /// Takes a name from an image, or an image without names away; one that a container uses stays. Removing what is gone does
-    /// nothing.
+    /// Removes a name from an image, or removes an unnamed image. An image that a container uses is kept. Succeeds if
+    /// it does not exist.
     async fn remove_image(&self, name: &str) -> Result<()>;
-    async fn exec(&self, id: &str, command: &[String], timeout: Duration) -> Result<Exec>;
-    /// Prepares a command in a running container; its id.
-    async fn create_exec(&self, id: &str, command: &[String], stdio: Stdio) -> Result<String>;
-    /// Starts it once. It runs on when its streams are dropped, until `end_exec`.
-    async fn start_exec(&self, exec: &str, stdio: Stdio) -> Result<Attached>;
-    /// Waits for its end; its exit code.
+    /// Runs a command in a running container and returns its result. The command is killed after `timeout`.
+    async fn exec(&self, id: &str, command: &[String], timeout: Duration) -> Result<ExecResult>;
+    /// Prepares a command in a running container, and returns the exec session's ID.
+    async fn create_exec(&self, id: &str, command: &[String], stdio: ContainerStdio) -> Result<String>;
+    /// Starts a prepared exec session, once. The command keeps running after its streams are dropped, until
+    /// `kill_exec`.
+    async fn start_exec(&self, exec: &str, stdio: ContainerStdio) -> Result<AttachedStreams>;
+    /// Waits until an exec session's command exits, and returns its exit code.
     async fn wait_exec(&self, exec: &str) -> Result<i32>;
-    /// Kills it, and what it started, if it still runs.
-    async fn end_exec(&self, id: &str, exec: &str) -> Result<()>;
-    /// The streams of a running container's own program, which runs on when they are dropped.
-    async fn attach(&self, id: &str, stdio: Stdio) -> Result<Attached>;
-    async fn resize(&self, terminal: Terminal<'_>, width: u16, height: u16) -> Result<()>;
-    /// A connection to a port of a running pod: at this address, or (none) as one of its own containers makes it to itself.
-    async fn connect(&self, sandbox: &Container, address: Option<&str>, port: u16) -> Result<Box<dyn Pipe>>;
-    /// `NotFound` or `Conflict`, here or as the stream's first item: the container is gone or being removed.
-    async fn logs(&self, id: &str, query: &LogQuery) -> Result<BoxStream<'static, Result<Bytes>>>;
-    /// Ends when the connection to the engine breaks.
-    async fn events(&self) -> Result<BoxStream<'static, Event>>;
-    /// Returns the exit code and the time of a removed container's last exit, if the engine still remembers them.
+    /// Kills an exec session's command and its child processes, if it is still running.
+    async fn kill_exec(&self, id: &str, exec: &str) -> Result<()>;
+    /// Attaches to the main process of a running container. The process keeps running after the streams are dropped.
+    async fn attach(&self, id: &str, stdio: ContainerStdio) -> Result<AttachedStreams>;
+    /// Sets the size of a terminal, in columns and rows.
+    async fn resize(&self, terminal: TerminalTarget<'_>, width: u16, height: u16) -> Result<()>;
+    /// Connects to a port of a running pod, at `address` or, if that is `None`, on the pod's own loopback interface.
+    async fn connect(
+        &self,
+        sandbox: &RuntimeContainer,
+        address: Option<&str>,
+        port: u16,
+    ) -> Result<Box<dyn PodConnection>>;
+    /// Streams a container's log. `NotFound` or `Conflict`, returned directly or as the first item, means that the
+    /// container is gone or being removed.
+    async fn logs(&self, id: &str, query: &ContainerLogQuery) -> Result<BoxStream<'static, Result<Bytes>>>;
+    /// Streams events about this node's containers. The stream ends when the connection to the runtime breaks.
+    async fn events(&self) -> Result<BoxStream<'static, ContainerEvent>>;
+    /// Returns the exit code and the time of a removed container's last exit, if the runtime still remembers them.
     async fn last_exit(&self, _id: &str) -> Result<Option<(i32, Timestamp)>> {
         Ok(None)
     }
-    /// Makes the bridge if it is not there as described, open to the other bridges of the cluster on this engine; one of ours
-    /// that differs is replaced when nothing uses it.
-    async fn ensure_bridge(&self, bridge: &Bridge) -> Result<()>;
-    /// Takes an address back that the bridge still counts as used although no running container has it; says whether there was
-    /// one. That of a running container stays its own.
+    /// Creates the pod bridge unless it exists as described. An existing bridge of this node that differs is replaced
+    /// once nothing uses it.
+    async fn ensure_bridge(&self, bridge: &PodBridgeConfig) -> Result<()>;
+    /// Frees an address that the bridge still considers used although no running container has it. Returns whether it
+    /// freed one.
     async fn free_address(&self, bridge: &str, address: Ipv4Addr) -> Result<bool>;
-    /// Removes all networks of this node, and with the cluster's last one on this engine its firewall rules.
+    /// Removes all networks of this node from the container runtime.
     async fn remove_networks(&self) -> Result<()>;
 }

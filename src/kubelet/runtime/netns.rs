@@ -1,6 +1,8 @@
-//! A connection made from inside the network of a process: what listens on a pod's loopback is reached by no other way.
+//! Opens a TCP connection from inside a process's network namespace, which is the only way to reach a pod's loopback
+//! interface.
 //!
-//! **Invariant:** only a thread of its own changes its network, and ends with the connection made: none that others use does.
+//! **Invariant:** only a dedicated thread enters the namespace, and it exits once the connection is made. Shared
+//! threads never change their namespace.
 
 use std::fs::File;
 use std::io;
@@ -11,33 +13,40 @@ use nix::sched::{CloneFlags, setns};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
-pub const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+/// Timeout for connecting to a port of a pod.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// An error from connecting to a port inside a pod's network namespace.
 #[derive(Debug)]
-pub enum Error {
-    /// This process may not enter that network, or does not see it.
+pub enum NetnsConnectError {
+    /// This process cannot see the network namespace or is not permitted to enter it.
     Enter(io::Error),
+    /// The connection to the port failed.
     Connect(io::Error),
 }
 
-/// Connects to this port of the loopback that the process has.
-pub async fn connect(pid: i32, port: u16) -> Result<TcpStream, Error> {
-    let (answer, connected) = oneshot::channel();
+/// Connects to a port on the loopback interface of the process's network namespace.
+///
+/// # Errors
+/// Fails if the namespace cannot be entered or the connection fails.
+pub async fn connect(pid: i32, port: u16) -> Result<TcpStream, NetnsConnectError> {
+    let (sender, connected) = oneshot::channel();
     std::thread::Builder::new()
         .name("pod-network".to_owned())
-        .spawn(move || drop(answer.send(connect_inside(pid, port))))
-        .map_err(Error::Enter)?;
-    let stream = connected.await.map_err(|_| Error::Enter(io::Error::other("the thread ended early")))??;
-    stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)).map_err(Error::Connect)
+        .spawn(move || drop(sender.send(connect_inside(pid, port))))
+        .map_err(NetnsConnectError::Enter)?;
+    let stream =
+        connected.await.map_err(|_| NetnsConnectError::Enter(io::Error::other("the thread ended early")))??;
+    stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)).map_err(NetnsConnectError::Connect)
 }
 
-fn connect_inside(pid: i32, port: u16) -> Result<std::net::TcpStream, Error> {
-    let network = File::open(format!("/proc/{pid}/ns/net")).map_err(Error::Enter)?;
-    setns(network, CloneFlags::CLONE_NEWNET).map_err(|errno| Error::Enter(errno.into()))?;
-    let to = |address: SocketAddr| std::net::TcpStream::connect_timeout(&address, CONNECT_LIMIT);
+fn connect_inside(pid: i32, port: u16) -> Result<std::net::TcpStream, NetnsConnectError> {
+    let network = File::open(format!("/proc/{pid}/ns/net")).map_err(NetnsConnectError::Enter)?;
+    setns(network, CloneFlags::CLONE_NEWNET).map_err(|errno| NetnsConnectError::Enter(errno.into()))?;
+    let to = |address: SocketAddr| std::net::TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
     let first = to((Ipv4Addr::LOCALHOST, port).into());
-    // Some programs listen on IPv6 alone; of both failures the first says more.
-    first.or_else(|error| to((Ipv6Addr::LOCALHOST, port).into()).map_err(|_| error)).map_err(Error::Connect)
+    // Some programs listen only on IPv6. If both attempts fail, the IPv4 error is more useful.
+    first.or_else(|error| to((Ipv6Addr::LOCALHOST, port).into()).map_err(|_| error)).map_err(NetnsConnectError::Connect)
 }
 
 #[cfg(test)]
@@ -58,7 +67,7 @@ mod tests {
         let mut text = String::new();
         stream.read_to_string(&mut text).await.expect("read");
         assert_eq!(text, "inside");
-        assert!(matches!(connect(own, port).await, Err(Error::Connect(_))), "nobody listens any more");
-        assert!(matches!(connect(0, port).await, Err(Error::Enter(_))), "there is no such process");
+        assert!(matches!(connect(own, port).await, Err(NetnsConnectError::Connect(_))), "nobody listens any more");
+        assert!(matches!(connect(0, port).await, Err(NetnsConnectError::Enter(_))), "there is no such process");
     }
 }

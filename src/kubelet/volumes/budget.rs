@@ -5,26 +5,27 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1 as core;
 
-use super::{Home, has_sub_path, is_fixed, is_linked, is_on_disk, propagation};
-use crate::projected::{Budget, Files, allocated_bytes};
-use crate::security;
-use crate::tree::Walk;
+use super::{PodDir, has_sub_path, is_kubelet_managed, is_linked, is_on_disk, propagation};
+use crate::spec::security;
+use crate::util::tree::DirWalker;
+use crate::volumes::projected::{ProjectedFiles, ProjectionBudget, allocated_bytes};
 
-const VOLUMES_MAX: usize = 1024;
-const PROJECTED_SOURCES_MAX: usize = 1024;
-const VOLUME_MOUNTS_MAX: usize = 2048;
-/// The mounts that the kubelet makes on the node. Linux allows 100,000 for all pods together.
-const NODE_MOUNTS_MAX: usize = 512;
-/// The limit for all `secret` and `projected` volumes of a pod, which are in memory.
-const MEMORY_BYTES_MAX: u64 = 32 << 20;
-/// The limit for all `configMap` and `downwardAPI` volumes of a pod.
-const DISK_BYTES_MAX: u64 = 128 << 20;
-/// The limit for one volume, whose files are built in the kubelet's memory.
-const VOLUME_BYTES_MAX: u64 = 32 << 20;
+const MAX_VOLUMES: usize = 1024;
+const MAX_PROJECTED_SOURCES: usize = 1024;
+const MAX_VOLUME_MOUNTS: usize = 2048;
+/// Maximum number of mounts that the kubelet creates on the node for one pod. Linux allows 100,000 for all pods
+/// together.
+const MAX_NODE_MOUNTS: usize = 512;
+/// Maximum total size of a pod's `secret` and `projected` volumes, in bytes. They are kept in memory.
+const MAX_MEMORY_BYTES: u64 = 32 << 20;
+/// Maximum total size of a pod's `configMap` and `downwardAPI` volumes, in bytes.
+const MAX_DISK_BYTES: u64 = 128 << 20;
+/// Maximum size of one projected volume, in bytes. Its files are built in the kubelet's memory.
+const MAX_VOLUME_BYTES: u64 = 32 << 20;
 
 /// Returns whether the kubelet builds the volume's files from the cluster's objects.
 pub fn is_projected(volume: &core::Volume) -> bool {
-    is_fixed(volume) && !is_linked(volume)
+    is_kubelet_managed(volume) && !is_linked(volume)
 }
 
 /// Checks the numbers of the pod's volumes and mounts.
@@ -37,45 +38,48 @@ pub fn check_counts(pod: &core::Pod) -> Result<(), String> {
         let is_recursive = mount.recursive_read_only.as_deref().is_some_and(|mode| mode != "Disabled");
         has_sub_path(mount) || is_recursive || propagation(mount).is_some()
     };
-    check("spec.volumes", volumes.len(), VOLUMES_MAX)?;
+    check("spec.volumes", volumes.len(), MAX_VOLUMES)?;
     check_volume_mounts(mounts.len())?;
     let sources = volumes.iter().filter_map(|volume| volume.projected.as_ref()?.sources.as_ref());
-    check("projected.sources", sources.map(Vec::len).sum(), PROJECTED_SOURCES_MAX)?;
+    check("projected.sources", sources.map(Vec::len).sum(), MAX_PROJECTED_SOURCES)?;
     check(
         "memory-backed volumes and volumeMounts with subPath, recursiveReadOnly or mountPropagation",
         volumes.iter().filter(is_tmpfs).count() + mounts.iter().filter(is_bound).count(),
-        NODE_MOUNTS_MAX,
+        MAX_NODE_MOUNTS,
     )
 }
 
 /// Checks a number of `volumeMounts`. An ephemeral container adds its own after the pod was checked.
 pub fn check_volume_mounts(count: usize) -> Result<(), String> {
-    check("volumeMounts", count, VOLUME_MOUNTS_MAX)
+    check("volumeMounts", count, MAX_VOLUME_MOUNTS)
 }
 
 fn check(field: &str, count: usize, limit: usize) -> Result<(), String> {
     if count > limit { Err(format!("the pod has {count} {field}, more than the limit of {limit}")) } else { Ok(()) }
 }
 
-/// The bytes of a pod's projected volumes. It starts from their present files, because a volume that cannot be updated
-/// keeps them.
+/// Tracks the size of a pod's projected volumes against their limits. It starts from the existing files, because a
+/// volume that cannot be updated keeps them.
 #[derive(Default)]
-pub struct PodBudget {
+pub struct PodVolumeBudget {
     by_volume: BTreeMap<String, u64>,
     in_memory: u64,
     on_disk: u64,
-    files: Budget,
+    files: ProjectionBudget,
 }
 
-impl PodBudget {
-    /// Blocking.
-    pub fn measure(pod: &core::Pod, home: &Home) -> Result<Self, String> {
+impl PodVolumeBudget {
+    /// Measures the existing files of the pod's projected volumes. Blocks.
+    ///
+    /// # Errors
+    /// Fails if a volume's files cannot be read.
+    pub fn measure(pod: &core::Pod, pod_dir: &PodDir) -> Result<Self, String> {
         let mut budget = Self::default();
         for volume in
             pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).filter(|volume| is_projected(volume))
         {
             let mut bytes = 0;
-            for entry in Walk::new(home.volume(&volume.name).join("..data/.")).skip(1) {
+            for entry in DirWalker::new(pod_dir.volume(&volume.name).join("..data/.")).skip(1) {
                 let entry = entry.map_err(|error| format!("failed to measure volume {:?}: {error}", volume.name))?;
                 bytes += allocated_bytes(entry.metadata.len());
             }
@@ -88,17 +92,17 @@ impl PodBudget {
     pub fn build(
         &mut self,
         volume: &core::Volume,
-        build: impl FnOnce(&mut Budget) -> Result<Option<Files>, String>,
-    ) -> Result<Option<Files>, String> {
+        build: impl FnOnce(&mut ProjectionBudget) -> Result<Option<ProjectedFiles>, String>,
+    ) -> Result<Option<ProjectedFiles>, String> {
         let (used, limit, kinds) = match is_on_disk(volume) {
-            true => (self.on_disk, DISK_BYTES_MAX, "configMap and downwardAPI"),
-            false => (self.in_memory, MEMORY_BYTES_MAX, "secret and projected"),
+            true => (self.on_disk, MAX_DISK_BYTES, "configMap and downwardAPI"),
+            false => (self.in_memory, MAX_MEMORY_BYTES, "secret and projected"),
         };
-        let present = self.by_volume.get(&volume.name).copied().unwrap_or(0);
-        let allowed = limit.saturating_sub(used - present).min(VOLUME_BYTES_MAX).max(present);
+        let current = self.by_volume.get(&volume.name).copied().unwrap_or(0);
+        let allowed = limit.saturating_sub(used - current).min(MAX_VOLUME_BYTES).max(current);
         let exceeded = format!(
             "its files exceed the limit of {} MiB for one volume or {} MiB for all {kinds} volumes of a pod",
-            VOLUME_BYTES_MAX >> 20,
+            MAX_VOLUME_BYTES >> 20,
             limit >> 20
         );
         self.files.allow(allowed, exceeded);
@@ -122,7 +126,7 @@ mod tests {
     #[test]
     fn the_files_that_a_volume_keeps_count_against_the_others() {
         let dir = tempfile::tempdir().expect("a directory");
-        let home = Home::of(dir.path(), "u");
+        let pod_dir = PodDir::new(dir.path(), "u");
         let volumes = json!([
             {"name": "new", "secret": {}},
             {"name": "old", "projected": {}},
@@ -130,10 +134,10 @@ mod tests {
         ]);
         let pod: core::Pod =
             serde_json::from_value(json!({"spec": {"containers": [], "volumes": volumes}})).expect("a pod");
-        let data = home.volume("old").join("..data");
+        let data = pod_dir.volume("old").join("..data");
         std::fs::create_dir_all(&data).expect("created");
         std::fs::File::create(data.join("file")).and_then(|file| file.set_len(31 << 20)).expect("a sparse file");
-        let mut budget = PodBudget::measure(&pod, &home).expect("measured");
+        let mut budget = PodVolumeBudget::measure(&pod, &pod_dir).expect("measured");
         let mut allowed = Vec::new();
         for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
             let failed = budget.build(volume, |budget| {

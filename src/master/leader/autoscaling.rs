@@ -1,89 +1,93 @@
-//! The autoscaler's loop: gathers what all nodes told their masters, while there is a HorizontalPodAutoscaler.
+//! The HorizontalPodAutoscaler loop: collects metrics from all nodes and evaluates every autoscaler periodically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use apiserver::UsageQuery;
-use control::autoscaler::{AUTOSCALERS, Autoscaler, Samples};
+use apiserver::ResourceUsageQuery;
+use control::autoscaler::{AUTOSCALERS, AutoscalerSamples, HpaController};
 use futures::StreamExt as _;
 use replica::Term;
 use state::{Command, Key};
 use tokio::time::Instant;
 
-use super::Leader;
-use super::containment::{PanicBackoff, aside, guarded, panic_event};
+use super::LeaderContext;
+use super::panic_isolation::{PanicBackoff, block_in_place, catch_panic, panic_event};
 
-/// As often as proxies tell.
-const EVERY: Duration = Duration::from_secs(3);
-const AT_ONCE: usize = 16;
-/// A target whose pods come and go is written all the time.
-const TRIES: usize = 3;
-/// The time that the autoscalers of one namespace may take in one round. The others are left to a later round.
-const NAMESPACE_TIME_MAX: Duration = Duration::from_secs(1);
+/// Interval between autoscaler evaluations. It matches the interval at which proxies report traffic.
+const SYNC_INTERVAL: Duration = Duration::from_secs(3);
+const MAX_CONCURRENT_SYNCS: usize = 16;
+/// Maximum number of attempts to scale a target per round. A target whose pods are changing is written often, which
+/// causes conflicts.
+const MAX_ATTEMPTS: usize = 3;
+/// Maximum time that the autoscalers of one namespace may take in one round. The remaining ones wait for a later round.
+const MAX_TIME_PER_NAMESPACE: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-struct Evaluator {
-    autoscaler: Autoscaler,
+struct HpaEvaluator {
+    autoscaler: HpaController,
     backoff: PanicBackoff,
-    /// The time spent in this round, by namespace.
+    /// Time spent evaluating autoscalers in this round, by namespace.
     spent: BTreeMap<String, Duration>,
 }
 
-impl Evaluator {
-    /// Evaluates one HorizontalPodAutoscaler. After a panic the command is the Event about it.
-    fn evaluate(&mut self, leader: &Leader, key: &Key, samples: &Samples) -> Option<Command> {
+impl HpaEvaluator {
+    /// Evaluates one HorizontalPodAutoscaler. After a panic, returns the command that records a Warning Event instead.
+    fn evaluate(&mut self, leader: &LeaderContext, key: &Key, samples: &AutoscalerSamples) -> Option<Command> {
         let (started, spent) = (Instant::now(), self.spent.entry(key.namespace.clone()).or_default());
-        if *spent >= NAMESPACE_TIME_MAX || self.backoff.is_waiting(key, started) {
+        if *spent >= MAX_TIME_PER_NAMESPACE || self.backoff.is_waiting(key, started) {
             return None;
         }
-        let (root, mut context) = (leader.replica.root(), leader.context());
-        let command = aside(|| guarded("autoscaler", key, || self.autoscaler.plan(&root, key, samples, &mut context)));
+        let (state, mut context) = (leader.replica.local_state(), leader.context());
+        let command = block_in_place(|| {
+            catch_panic("autoscaler", key, || self.autoscaler.reconcile(&state, key, samples, &mut context))
+        });
         *spent += started.elapsed();
         command.unwrap_or_else(|| {
             self.backoff.record(key.clone(), started);
-            panic_event(&root, key, "horizontal-pod-autoscaler", &mut context)
+            panic_event(&state, key, "horizontal-pod-autoscaler", &mut context)
         })
     }
 }
 
-/// Until it is dropped.
-pub async fn run(leader: Leader, term: Term) {
-    let evaluator = std::sync::Mutex::new(Evaluator::default());
+/// Evaluates all HorizontalPodAutoscalers periodically, until the future is dropped.
+pub async fn run(leader: LeaderContext, term: Term) {
+    let evaluator = std::sync::Mutex::new(HpaEvaluator::default());
     let evaluator = || evaluator.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     for round in 0u64.. {
-        tokio::time::sleep(EVERY).await;
-        let root = leader.replica.root();
-        evaluator().autoscaler.tidy(&root);
+        tokio::time::sleep(SYNC_INTERVAL).await;
+        let state = leader.replica.local_state();
+        evaluator().autoscaler.prune(&state);
         evaluator().spent.clear();
-        let mut keys = Vec::from_iter(root.list(AUTOSCALERS.0, AUTOSCALERS.1, None).map(|(key, _)| key.clone()));
-        // Another order in each round, so that a namespace that runs out of time does not always leave out the same
-        // ones.
-        keys.sort_by_cached_key(|key| control::json::fnv32(format!("{round} {key}").as_bytes()));
-        let measured =
-            keys.iter().filter(|key| root.get(key).is_some_and(|one| control::emit::field(one, "usage") != "false"));
+        let mut keys = Vec::from_iter(state.list(AUTOSCALERS.0, AUTOSCALERS.1, None).map(|(key, _)| key.clone()));
+        // Use a different order in each round, so that a namespace that runs out of time does not always skip the same
+        // autoscalers.
+        keys.sort_by_cached_key(|key| control::object::json::fnv32(format!("{round} {key}").as_bytes()));
+        let measured = keys
+            .iter()
+            .filter(|key| state.get(key).is_some_and(|one| control::object::emit::field(one, "usage") != "false"));
         let namespaces = measured.map(|key| key.namespace.clone()).collect();
         if keys.is_empty() {
             continue;
         }
-        let (leader, samples) = (&leader, &gather(&leader, namespaces).await);
+        let (leader, samples) = (&leader, &collect_samples(&leader, namespaces).await);
         let scale = |key: Key| async move {
-            for _ in 0..TRIES {
+            for _ in 0..MAX_ATTEMPTS {
                 tokio::task::yield_now().await;
                 let Some(command) = evaluator().evaluate(leader, &key, samples) else { return };
-                // What failed otherwise is planned again in the next round.
-                if !leader.propose(term, command).await.is_ok_and(|outcome| outcome.refusal.is_some()) {
+                // Only rejections are retried at once; other failures wait for the next round.
+                if !leader.propose(term, command).await.is_ok_and(|outcome| outcome.rejection.is_some()) {
                     return;
                 }
             }
         };
-        futures::stream::iter(keys).for_each_concurrent(AT_ONCE, scale).await;
+        futures::stream::iter(keys).for_each_concurrent(MAX_CONCURRENT_SYNCS, scale).await;
     }
 }
 
-/// All traffic, and what the pods of these namespaces use.
-async fn gather(leader: &Leader, namespaces: BTreeSet<String>) -> Samples {
+/// Collects the traffic of all namespaces, and the resource usage of the pods in `namespaces`.
+async fn collect_samples(leader: &LeaderContext, namespaces: BTreeSet<String>) -> AutoscalerSamples {
     let only = namespaces.first().filter(|_| namespaces.len() == 1).cloned();
-    let query = UsageQuery { pods: true, namespace: only.unwrap_or_default() };
+    let query = ResourceUsageQuery { pods: true, namespace: only.unwrap_or_default() };
     let usages = async { if namespaces.is_empty() { Vec::new() } else { leader.usages.usages(&query).await } };
     let (nodes, flows) = tokio::join!(usages, leader.usages.traffic(""));
     let pods =
@@ -99,5 +103,5 @@ async fn gather(leader: &Leader, namespaces: BTreeSet<String>) -> Samples {
         flows.into_iter().for_each(|flow| all.entry(flow.namespace.clone()).or_default().push(flow));
         all
     });
-    Samples { usage: pods.collect(), traffic }
+    AutoscalerSamples { usage: pods.collect(), traffic }
 }

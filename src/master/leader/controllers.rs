@@ -1,11 +1,12 @@
-//! One loop for all controllers: events name keys, plans are pure, proposals run side by side.
+//! The single loop that drives all controllers: it maps events to keys, runs the pure reconcile functions and proposes
+//! their commands concurrently.
 //!
-//! The loop itself only keeps the [`Queue`]. Controller code runs in batches on a few blocking threads
-//! ([`super::worker`]), so a slow reconcile delays neither other namespaces nor the tasks that serve heartbeats.
+//! The loop itself only manages the work queue. Controller code runs in batches on a few blocking threads (see
+//! `worker`), so a slow reconcile delays neither other namespaces nor the tasks that serve heartbeats.
 
 use std::time::Duration;
 
-use control::Row;
+use control::Controller;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use replica::{Error, Term};
@@ -13,28 +14,28 @@ use state::Revision;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::Leader;
-use super::containment::offload;
-use super::queue::{Item, Queue};
-use super::worker::{self, Reconciled};
+use super::LeaderContext;
+use super::panic_isolation::offload;
+use super::queue::{ControllerWorkQueue, WorkItem};
+use super::worker::{self, ReconcileResult};
 
-/// The number of batches that run at the same time.
-const WORKERS: usize = 4;
+/// Maximum number of reconcile batches that run at the same time.
+const MAX_WORKERS: usize = 4;
 
-/// What came of one key's proposals.
-struct Done {
-    item: Item,
-    again: Option<Duration>,
+/// The result of proposing the commands of one reconcile.
+struct PlanExecutionResult {
+    item: WorkItem,
+    requeue_after: Option<Duration>,
     failed: bool,
     deposed: bool,
 }
 
-/// Runs these rows until the term is over.
-pub async fn run(rows: &'static [Row], leader: Leader, term: Term, ended: CancellationToken) {
+/// Runs the given controllers until the term ends.
+pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term: Term, term_ended: CancellationToken) {
     let mut applied = leader.replica.applied();
     let mut settings = leader.settings.clone();
-    let mut queue = Queue::new(rows);
-    let (mut batches, mut flights, mut warnings) =
+    let mut queue = ControllerWorkQueue::new(controllers);
+    let (mut batches, mut proposals, mut warnings) =
         (FuturesUnordered::new(), FuturesUnordered::new(), FuturesUnordered::new());
     // The revision up to which events are queued; `None` while a resync is due.
     let mut position = None;
@@ -42,25 +43,25 @@ pub async fn run(rows: &'static [Row], leader: Leader, term: Term, ended: Cancel
     loop {
         position = position.and_then(|position| queue_events(&leader, position, &mut queue));
         if position.is_none() {
-            let root = leader.replica.root();
-            position = Some(root.revision());
-            offload(move || worker::resync(rows, &root)).await.into_iter().for_each(|item| queue.wake(item));
+            let state = leader.replica.local_state();
+            position = Some(state.revision());
+            offload(move || worker::resync(controllers, &state)).await.into_iter().for_each(|item| queue.enqueue(item));
         }
         queue.tick(Instant::now());
-        while batches.len() < WORKERS
+        while batches.len() < MAX_WORKERS
             && let Some(batch) = queue.take()
         {
             let leader = leader.clone();
-            batches.push(offload(move || worker::run(rows, &leader, batch)));
+            batches.push(offload(move || worker::run(controllers, &leader, batch)));
         }
-        metrics::gauge!("hactl_controller_queue").set(queue.due() as f64);
+        metrics::gauge!("hactl_controller_queue").set(queue.ready_count() as f64);
         let timer = queue.next_timer();
         tokio::select! {
-            () = ended.cancelled() => return,
+            () = term_ended.cancelled() => return,
             Some(result) = batches.next() => {
                 for reconciled in result.reconciled {
                     queue.charge(&reconciled.item, &reconciled.plan.commands);
-                    flights.push(carry_out(&leader, term, rows[reconciled.item.0].name, reconciled));
+                    proposals.push(execute_plan(&leader, term, controllers[reconciled.item.0].name, reconciled));
                 }
                 if !result.warnings.is_empty() {
                     warnings.push(leader.propose_all(term, result.warnings));
@@ -70,18 +71,18 @@ pub async fn run(rows: &'static [Row], leader: Leader, term: Term, ended: Cancel
                 if let Some(revision) = result.resynced_at {
                     queue.forget_events(flow, revision);
                 }
-                result.woken.into_iter().for_each(|item| queue.wake(item));
+                result.to_enqueue.into_iter().for_each(|item| queue.enqueue(item));
             }
-            Some(done) = flights.next() => {
+            Some(done) = proposals.next() => {
                 if done.deposed {
                     return;
                 }
                 if done.failed {
-                    metrics::counter!("hactl_controller_retries_total", "controller" => rows[done.item.0].name).increment(1);
+                    metrics::counter!("hactl_controller_retries_total", "controller" => controllers[done.item.0].name).increment(1);
                 }
-                queue.done(done.item, done.failed, done.again, Instant::now());
+                queue.done(done.item, done.failed, done.requeue_after, Instant::now());
             }
-            // An Event that was not written is tried again after the object's next panic.
+            // An Event that could not be written is retried after the object's next panic.
             Some(_) = warnings.next() => {}
             changed = applied.changed() => {
                 if changed.is_err() {
@@ -99,7 +100,7 @@ pub async fn run(rows: &'static [Row], leader: Leader, term: Term, ended: Cancel
     }
 }
 
-/// Sleeps until the time, or for ever without one.
+/// Sleeps until `time`, or forever if it is `None`.
 async fn sleep_until(time: Option<Instant>) {
     match time {
         Some(time) => tokio::time::sleep_until(time).await,
@@ -108,41 +109,48 @@ async fn sleep_until(time: Option<Instant>) {
 }
 
 /// Queues the events after `position`. Returns the new position, or `None` if they have been compacted.
-fn queue_events(leader: &Leader, position: Revision, queue: &mut Queue) -> Option<Revision> {
-    let root = leader.replica.root();
-    root.events_after(position).ok()?.for_each(|event| queue.add_event(&event.key.namespace, event.revision));
-    Some(root.revision().max(position))
+fn queue_events(leader: &LeaderContext, position: Revision, queue: &mut ControllerWorkQueue) -> Option<Revision> {
+    let state = leader.replica.local_state();
+    state.events_after(position).ok()?.for_each(|event| queue.add_event(&event.key.namespace, event.revision));
+    Some(state.revision().max(position))
 }
 
-/// Proposes a plan's commands side by side, in their order, and waits for every outcome and for the key's pause.
-async fn carry_out(leader: &Leader, term: Term, name: &'static str, reconciled: Reconciled) -> Done {
-    let Reconciled { item, plan, panicked, not_before } = reconciled;
+/// Proposes a plan's commands concurrently and in order, then waits for every outcome and for the key's rate-limit
+/// delay.
+async fn execute_plan(
+    leader: &LeaderContext,
+    term: Term,
+    name: &'static str,
+    reconciled: ReconcileResult,
+) -> PlanExecutionResult {
+    let ReconcileResult { item, plan, panicked, not_before } = reconciled;
     let outcomes = leader.propose_all(term, plan.commands.into_iter().collect()).await;
     let (mut failed, mut deposed) = (panicked, false);
     for outcome in outcomes {
         match outcome {
             Ok(outcome) => {
-                if let Some(refusal) = outcome.refusal {
-                    tracing::debug!(controller = name, key = %item.1, ?refusal, "refused; planned again");
+                if let Some(refusal) = outcome.rejection {
+                    tracing::debug!(controller = name, key = %item.1, ?refusal, "command rejected; requeuing");
                     failed = true;
                 }
             }
             Err(Error::Deposed(_)) => deposed = true,
             Err(error) => {
-                tracing::warn!(controller = name, key = %item.1, %error, "proposal failed; planned again");
+                tracing::warn!(controller = name, key = %item.1, %error, "proposal failed; requeuing");
                 failed = true;
             }
         }
     }
     futures::future::OptionFuture::from(not_before.map(tokio::time::sleep_until)).await;
-    Done { item, again: plan.again, failed, deposed }
+    PlanExecutionResult { item, requeue_after: plan.requeue_after, failed, deposed }
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::{Arc, Mutex};
 
-    use control::{Plan, record};
+    use control::Plan;
+    use control::object::record;
     use replica::{Replica, memory};
     use serde_json::json;
     use state::{Command, Key, State};
@@ -150,25 +158,28 @@ mod tests {
     use super::super::tests::leader;
     use super::*;
 
-    /// A reconcile of the ConfigMap `slow` blocks while a test holds this.
+    /// A reconcile of the ConfigMap `slow` blocks while a test holds this lock.
     static SLOW: Mutex<()> = Mutex::new(());
 
     fn create(resource: &str, namespace: &str, name: &str) -> Command {
         let uid = format!("{resource}/{namespace}/{name}");
         let object = json!({ "metadata": { "name": name, "namespace": namespace, "uid": uid } });
         let kind = objects::Kinds::builtin().by_resource("", resource).expect("a kind");
-        Command { ops: vec![state::Op::put(record::put(kind, &object).expect("a record"))], ..Command::default() }
+        Command {
+            ops: vec![state::CommandOp::put(record::put(kind, &object).expect("a record"))],
+            ..Command::default()
+        }
     }
 
-    /// Creates a ServiceAccount for each ConfigMap.
-    static ROWS: [Row; 1] = [Row {
+    /// A test controller that creates a ServiceAccount for each ConfigMap.
+    static CONTROLLERS: [Controller; 1] = [Controller {
         name: "for-test",
         watches: &[("", "configmaps")],
         keys: |_, event| {
             assert!(event.key.name != "breaks-keys", "a bug");
             vec![event.key.clone()]
         },
-        plan: |_, key, _| {
+        reconcile: |_, key, _| {
             assert!(key.name != "breaks-plan", "a bug");
             if key.name == "slow" {
                 drop(SLOW.lock());
@@ -183,30 +194,31 @@ mod tests {
         },
     }];
 
-    /// Writes ConfigMaps, and their namespaces.
+    /// Creates the given ConfigMaps and their namespaces.
     async fn write(replica: &Replica, config_maps: &[(&str, &str)]) {
         for (namespace, name) in config_maps {
             for command in [create("namespaces", "", namespace), create("configmaps", namespace, name)] {
-                assert_eq!(replica.propose(command).await.expect("an outcome").refusal, None);
+                assert_eq!(replica.propose(command).await.expect("an outcome").rejection, None);
             }
         }
     }
 
     async fn wait_for(replica: &Replica, holds: impl Fn(&State) -> bool) {
         let mut applied = replica.applied();
-        let waited = tokio::time::timeout(Duration::from_secs(60), applied.wait_for(|_| holds(&replica.root()))).await;
+        let waited =
+            tokio::time::timeout(Duration::from_secs(60), applied.wait_for(|_| holds(&replica.local_state()))).await;
         waited.expect("in time").expect("the replica lives");
     }
 
-    async fn reconciled(replica: &Replica, namespace: &str, name: &str) {
-        wait_for(replica, |root| root.get(&Key::new("", "serviceaccounts", namespace, name)).is_some()).await;
+    async fn wait_until_reconciled(replica: &Replica, namespace: &str, name: &str) {
+        wait_for(replica, |state| state.get(&Key::new("", "serviceaccounts", namespace, name)).is_some()).await;
     }
 
     fn start(replica: &Replica) -> tokio_util::task::AbortOnDropHandle<()> {
         let (choices, settings) = tokio::sync::watch::channel(Arc::default());
-        let leader = Leader { settings, ..leader(replica.clone()) };
+        let leader = LeaderContext { settings, ..leader(replica.clone()) };
         tokio_util::task::AbortOnDropHandle::new(tokio::spawn(async move {
-            run(&ROWS, leader, 1, CancellationToken::new()).await;
+            run(&CONTROLLERS, leader, 1, CancellationToken::new()).await;
             drop(choices);
         }))
     }
@@ -214,7 +226,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_panic_in_a_reconcile_a_mapping_or_a_resync_fails_one_object_with_an_event() {
         let counted = || {
-            let (text, series) = (crate::metrics::text(), "hactl_panics_total{component=\"controller\"} ");
+            let (text, series) = (crate::server::metrics::render(), "hactl_panics_total{component=\"controller\"} ");
             let count = text.lines().find_map(|line| line.strip_prefix(series));
             count.map_or(0, |count| count.parse::<u64>().expect("a count"))
         };
@@ -222,12 +234,12 @@ mod tests {
         let replica = memory::start();
         write(&replica, &[("a", "breaks-plan"), ("a", "breaks-resync"), ("a", "earlier")]).await;
         let running = start(&replica);
-        reconciled(&replica, "a", "earlier").await;
+        wait_until_reconciled(&replica, "a", "earlier").await;
         write(&replica, &[("a", "breaks-keys"), ("a", "later")]).await;
-        reconciled(&replica, "a", "later").await;
+        wait_until_reconciled(&replica, "a", "later").await;
         for name in ["breaks-plan", "breaks-keys"] {
-            wait_for(&replica, |root| {
-                let mut events = root.list("", "events", Some("a")).map(|(_, event)| record::parse(event));
+            wait_for(&replica, |state| {
+                let mut events = state.list("", "events", Some("a")).map(|(_, event)| record::parse(event));
                 events.any(|event| event["involvedObject"]["name"] == name && event["reason"] == "InternalError")
             })
             .await;
@@ -245,12 +257,12 @@ mod tests {
             let replica = memory::start();
             write(&replica, &[("a", "slow"), ("b", "earlier")]).await;
             let running = start(&replica);
-            reconciled(&replica, "b", "earlier").await;
+            wait_until_reconciled(&replica, "b", "earlier").await;
             write(&replica, &[("b", "later")]).await;
-            reconciled(&replica, "b", "later").await;
+            wait_until_reconciled(&replica, "b", "later").await;
             (replica, running)
         });
         drop(blocked);
-        runtime.block_on(reconciled(&replica, "a", "slow"));
+        runtime.block_on(wait_until_reconciled(&replica, "a", "slow"));
     }
 }

@@ -1,39 +1,43 @@
-//! Puts the leader's `store-quota` into the state, where it binds every member alike.
+//! Writes the leader's `store-quota` setting into the replicated state, so that every member enforces the same limit.
 
 use std::time::Duration;
 
 use replica::{Error, Term};
-use state::{Command, Op, SetQuota, op};
+use state::{Command, CommandOp, SetQuotaOp, op};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use super::Leader;
+use super::LeaderContext;
 
-/// How often the state is compared with the setting: the state may learn what a quota is while this term lasts.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// The first version of the state that knows a quota.
-const VERSION: u32 = 2;
+/// Interval at which the stored quota is compared with the setting. The state version may gain quota support during the
+/// term.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The first state version that supports a store quota.
+const MIN_STATE_VERSION: u32 = 2;
 
-pub async fn run(leader: Leader, term: Term, ended: CancellationToken) {
-    let mut look = tokio::time::interval(LOOK_EVERY);
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+/// Keeps the store quota in the state equal to the leader's setting until the term ends.
+pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToken) {
+    let mut ticker = tokio::time::interval(CHECK_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            () = ended.cancelled() => return,
-            _ = look.tick() => {}
+            () = term_ended.cancelled() => return,
+            _ = ticker.tick() => {}
         }
-        let root = leader.replica.root();
-        let bytes = leader.bounds.quota;
-        if root.version() < VERSION || root.quota() == bytes {
+        let state = leader.replica.local_state();
+        let bytes = leader.store_limits.quota;
+        if state.version() < MIN_STATE_VERSION || state.quota() == bytes {
             continue;
         }
-        drop(root);
-        let command =
-            Command { ops: vec![Op { kind: Some(op::Kind::SetQuota(SetQuota { bytes })) }], ..Command::default() };
+        drop(state);
+        let command = Command {
+            ops: vec![CommandOp { kind: Some(op::OpKind::SetQuota(SetQuotaOp { bytes })) }],
+            ..Command::default()
+        };
         match leader.propose(term, command).await {
-            Ok(_) => tracing::info!(bytes, "the store's quota is set"),
+            Ok(_) => tracing::info!(bytes, "set the store quota"),
             Err(Error::Deposed(_)) => return,
-            Err(error) => tracing::warn!(%error, "the store's quota could not be set; tried again later"),
+            Err(error) => tracing::warn!(%error, "failed to set the store quota; will retry"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Decides whether the pods of a silent or NotReady node still run, from pings that other nodes send to them.
+//! Decides whether the pods of an unresponsive or NotReady node still run, from pings that other nodes send to them.
 //!
 //! ```text
 //! leader: suspects ─▶ every master ─▶ a few of its Ready nodes ─▶ ICMP echo to the pods ─▶ results ─▶ leader
@@ -11,35 +11,38 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use control::{Settings, emit, nodelife};
+use control::ControlSettings;
+use control::node::node_health;
+use control::object::emit;
 use rpc::pb;
 use state::{Key, State};
 use tokio::time::Instant;
 
-/// After the first failed ping, the time that other nodes get to report a success. One node's own network may be at fault.
+/// Time that other nodes have to report a success after the first failed ping, because the pinging node's own network
+/// may be at fault.
 const CONFIRMATION_PERIOD: Duration = Duration::from_secs(1);
-/// Failures must come from at least two rounds of pings, which are this far apart or more.
+/// Minimum time between the first and the latest failed ping, so that failures come from at least two rounds.
 const MIN_FAILURE_SPAN: Duration = Duration::from_millis(500);
-/// The time from a new suspicion to the end of a failover.
+/// Expected time from first suspecting a node to the end of its failover.
 const FAILOVER_PERIOD: Duration = Duration::from_secs(20);
 
-/// The suspected nodes and the ping results for each. Cheap to clone.
+/// The nodes suspected to be down, with the results of pinging their pods. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Reachability(Arc<Mutex<BTreeMap<String, Suspect>>>);
+pub struct PodReachabilityTracker(Arc<Mutex<BTreeMap<String, SuspectedNode>>>);
 
 #[derive(Debug)]
-struct Suspect {
+struct SuspectedNode {
     since: Instant,
-    /// Has no addresses if the node runs no pod.
+    /// The pod addresses to ping, which are empty if the node runs no pod.
     target: pb::PingTarget,
     last_success: Option<Instant>,
-    /// The first and the latest failed ping since the last success.
+    /// The times of the first and the latest failed ping since the last success.
     failures: Option<(Instant, Instant)>,
 }
 
-impl Suspect {
-    /// Whether the pods respond. `None` if the results are not conclusive.
-    fn verdict(&self, now: Instant, grace: Duration) -> Option<bool> {
+impl SuspectedNode {
+    /// Returns whether the node's pods respond to pings, or `None` if the results are inconclusive.
+    fn is_reachable(&self, now: Instant, grace: Duration) -> Option<bool> {
         if self.last_success.is_some_and(|success| now - success <= grace) {
             return Some(true);
         }
@@ -49,8 +52,8 @@ impl Suspect {
     }
 }
 
-impl Reachability {
-    fn suspects(&self) -> MutexGuard<'_, BTreeMap<String, Suspect>> {
+impl PodReachabilityTracker {
+    fn suspects(&self) -> MutexGuard<'_, BTreeMap<String, SuspectedNode>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -73,24 +76,25 @@ impl Reachability {
             .collect()
     }
 
-    /// Suspects every node that is not Ready or has been silent for half of the grace period, so that a result is available when
-    /// that period ends. Returns, for each node with a conclusive result, whether its pods respond.
+    /// Marks as suspected every node that is not Ready or has sent no heartbeat for half of the grace period, so that a
+    /// result is available when that period ends. Returns, for each node with a conclusive result, whether its pods
+    /// respond.
     pub(super) fn update(
         &self,
         state: &State,
-        silence_ms: &BTreeMap<String, u64>,
-        settings: &Settings,
+        heartbeat_age_ms: &BTreeMap<String, u64>,
+        settings: &ControlSettings,
     ) -> BTreeMap<String, bool> {
         let (now, mut suspects) = (Instant::now(), self.suspects());
         let mut previous = std::mem::take(&mut *suspects);
-        let mut verdicts = BTreeMap::new();
-        for (name, silence_ms) in silence_ms {
+        let mut results = BTreeMap::new();
+        for (name, heartbeat_age_ms) in heartbeat_age_ms {
             let Some(node) = state.get(&Key::node(name)) else { continue };
-            let silence = Duration::from_millis(*silence_ms);
-            if emit::is_ready(node) && silence <= settings.node_grace / 2 {
+            let heartbeat_age = Duration::from_millis(*heartbeat_age_ms);
+            if emit::is_ready(node) && heartbeat_age <= settings.node_monitor_grace_period / 2 {
                 continue;
             }
-            let pods = nodelife::pod_addresses(state, name);
+            let pods = node_health::pod_addresses(state, name);
             let target = pb::PingTarget {
                 node: name.clone(),
                 allow_default_route: pods.is_host_network
@@ -98,21 +102,21 @@ impl Reachability {
                 addresses: pods.addresses,
             };
             let suspect = match previous.remove(name) {
-                Some(suspect) => Suspect { target, ..suspect },
-                None => Suspect { since: now, target, last_success: None, failures: None },
+                Some(suspect) => SuspectedNode { target, ..suspect },
+                None => SuspectedNode { since: now, target, last_success: None, failures: None },
             };
-            let verdict = match suspect.target.addresses.is_empty() {
+            let reachable_now = match suspect.target.addresses.is_empty() {
                 // Nothing runs there, so pods that have not started may move, unless the kubelet is about to return.
-                true => (!emit::is_ready(node) || nodelife::restarting_instance(node).is_none()).then_some(false),
-                false => suspect.verdict(now, settings.node_grace),
+                true => (!emit::is_ready(node) || node_health::restarting_instance(node).is_none()).then_some(false),
+                false => suspect.is_reachable(now, settings.node_monitor_grace_period),
             };
-            verdicts.extend(verdict.map(|reachable| (name.clone(), reachable)));
+            results.extend(reachable_now.map(|reachable| (name.clone(), reachable)));
             suspects.insert(name.clone(), suspect);
         }
-        verdicts
+        results
     }
 
-    /// Whether a failover may be in progress, during which the leader checks nodes more often.
+    /// Returns whether a failover may be in progress, during which the leader checks nodes more often.
     pub(super) fn has_recent_suspect(&self) -> bool {
         self.suspects()
             .values()
@@ -130,31 +134,33 @@ mod tests {
 
     const GRACE: Duration = Duration::from_secs(5);
 
-    /// Reports each result at its time in milliseconds, and returns the verdict at `at_ms`.
-    async fn verdict(results: &[(u64, bool)], at_ms: u64) -> Option<bool> {
-        let (reachability, start) = (Reachability::default(), Instant::now());
-        let suspect = Suspect { since: start, target: pb::PingTarget::default(), last_success: None, failures: None };
+    /// Reports each ping result at its time in milliseconds, and returns whether the pods count as reachable at
+    /// `at_ms`.
+    async fn reachable_at(results: &[(u64, bool)], at_ms: u64) -> Option<bool> {
+        let (reachability, start) = (PodReachabilityTracker::default(), Instant::now());
+        let suspect =
+            SuspectedNode { since: start, target: pb::PingTarget::default(), last_success: None, failures: None };
         reachability.suspects().insert("node".into(), suspect);
         for (ms, reachable) in results {
             tokio::time::sleep_until(start + Duration::from_millis(*ms)).await;
             reachability.exchange(&[pb::PingResult { node: "node".into(), reachable: *reachable }]);
         }
-        reachability.suspects()["node"].verdict(start + Duration::from_millis(at_ms), GRACE)
+        reachability.suspects()["node"].is_reachable(start + Duration::from_millis(at_ms), GRACE)
     }
 
     #[tokio::test(start_paused = true)]
     async fn pods_are_unreachable_only_after_confirmed_failures_without_a_recent_success() {
-        assert_eq!(verdict(&[], 60_000).await, None, "nobody tried");
-        assert_eq!(verdict(&[(0, false), (900, false)], 900).await, None, "others may still succeed");
-        assert_eq!(verdict(&[(0, false), (900, false)], 1_000).await, Some(false));
-        assert_eq!(verdict(&[(0, false)], 2_000).await, None, "one round is not enough");
-        assert_eq!(verdict(&[(0, false), (900, false)], 6_000).await, None, "the result is out of date");
+        assert_eq!(reachable_at(&[], 60_000).await, None, "nobody tried");
+        assert_eq!(reachable_at(&[(0, false), (900, false)], 900).await, None, "others may still succeed");
+        assert_eq!(reachable_at(&[(0, false), (900, false)], 1_000).await, Some(false));
+        assert_eq!(reachable_at(&[(0, false)], 2_000).await, None, "one round is not enough");
+        assert_eq!(reachable_at(&[(0, false), (900, false)], 6_000).await, None, "the result is out of date");
         assert_eq!(
-            verdict(&[(0, false), (500, true), (1_000, false)], 4_000).await,
+            reachable_at(&[(0, false), (500, true), (1_000, false)], 4_000).await,
             Some(true),
             "one success is enough"
         );
-        assert_eq!(verdict(&[(0, true)], 6_000).await, None, "results stopped arriving");
-        assert_eq!(verdict(&[(0, true), (2_000, false), (5_000, false)], 5_100).await, Some(false));
+        assert_eq!(reachable_at(&[(0, true)], 6_000).await, None, "results stopped arriving");
+        assert_eq!(reachable_at(&[(0, true), (2_000, false), (5_000, false)], 5_100).await, Some(false));
     }
 }

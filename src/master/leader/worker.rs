@@ -1,71 +1,77 @@
-//! Runs the controllers' code for one batch: maps events to keys, and reconciles keys. Every call is guarded against a
-//! panic.
+//! Runs the controllers' code for one batch: maps events to keys and reconciles keys. Every call is isolated against
+//! panics.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use control::budget::PLAN_BYTES_MAX;
-use control::{Plan, Row, emit};
-use state::{Command, Event, Key, Revision, State};
+use control::budget::MAX_PLAN_BYTES;
+use control::object::emit;
+use control::{Controller, Plan};
+use state::{ChangeEvent, Command, Key, Revision, State};
 use tokio::time::Instant;
 
-use super::Leader;
-use super::containment::{guarded, panic_event};
-use super::queue::{Batch, COMMANDS_MAX, FlowId, Item};
+use super::LeaderContext;
+use super::panic_isolation::{catch_panic, panic_event};
+use super::queue::{MAX_INFLIGHT_COMMANDS, ReconcileBatch, WorkItem, WorkQueueFlowId};
 
-/// A batch maps no further event after this time, and starts no further reconcile after as long again.
+/// Time that one batch may spend mapping events, and separately the time that it may spend reconciling keys.
 const TIME_SLICE: Duration = Duration::from_millis(10);
-/// A key whose plan took longer rests [`RESTS`] times as long before its next: the events of a large workload gather
-/// meanwhile, and cost one look at all its pods instead of one each.
-const LONG_PLAN: Duration = Duration::from_millis(2);
-const RESTS: u32 = 8;
-/// The longest rest, and that of a key whose reconcile panicked.
-const REST_MAX: Duration = Duration::from_secs(1);
+/// A key whose reconcile took longer than this is delayed by `COOLDOWN_FACTOR` times that duration. The events of a
+/// large workload accumulate meanwhile, and cost one pass over its pods instead of one each.
+const SLOW_RECONCILE_THRESHOLD: Duration = Duration::from_millis(2);
+const COOLDOWN_FACTOR: u32 = 8;
+/// Maximum delay between two reconciles of a slow key. It is also the delay after a reconcile panicked.
+const MAX_COOLDOWN: Duration = Duration::from_secs(1);
 
 /// The result of one reconcile.
-pub struct Reconciled {
-    pub item: Item,
-    /// After a panic it holds only the Event about that.
+pub struct ReconcileResult {
+    /// The key that was reconciled, with its controller's index.
+    pub item: WorkItem,
+    /// The reconcile's plan. After a panic it holds only the command that records a Warning Event.
     pub plan: Plan,
+    /// Whether the controller's reconcile function panicked.
     pub panicked: bool,
-    /// The key is not reconciled again before this time, whatever wakes it.
+    /// The earliest time at which the key may be reconciled again, even if it is enqueued.
     pub not_before: Option<Instant>,
 }
 
-/// The result of one batch.
-pub struct BatchResult {
+/// The result of processing one batch of controller events and keys.
+pub struct ReconcileBatchResult {
     /// The events and keys for which no time or budget was left.
-    pub unfinished: Batch,
+    pub unfinished: ReconcileBatch,
+    /// The time that the batch took, which is charged to its flow.
     pub elapsed: Duration,
-    pub woken: BTreeSet<Item>,
-    pub reconciled: Vec<Reconciled>,
-    /// Events about objects whose mapping panicked.
+    /// The keys to enqueue as a result of the batch's events.
+    pub to_enqueue: BTreeSet<WorkItem>,
+    /// The results of the keys that were reconciled.
+    pub reconciled: Vec<ReconcileResult>,
+    /// Commands that record Warning Events for objects whose event-to-key mapping panicked.
     pub warnings: Vec<Command>,
     /// The revision of a resync that has replaced the flow's events, because they had been compacted.
     pub resynced_at: Option<Revision>,
 }
 
-/// Works on a batch until it is done or its time slice or budget is used up.
-pub fn run(rows: &[Row], leader: &Leader, batch: Batch) -> BatchResult {
+/// Processes a batch until it is done or its time slice or command budget is used up.
+pub fn run(controllers: &[Controller], leader: &LeaderContext, batch: ReconcileBatch) -> ReconcileBatchResult {
     let started = Instant::now();
-    let mut result = BatchResult {
+    let mut result = ReconcileBatchResult {
         unfinished: batch,
         elapsed: Duration::ZERO,
-        woken: BTreeSet::new(),
+        to_enqueue: BTreeSet::new(),
         reconciled: Vec::new(),
         warnings: Vec::new(),
         resynced_at: None,
     };
-    map_events(rows, leader, &mut result);
+    map_events(controllers, leader, &mut result);
     let (mapped, mut commands, mut bytes) = (Instant::now(), 0, 0);
     while let Some(item) = result.unfinished.items.pop_front() {
         // This reconcile sees the events that were just mapped.
-        result.woken.remove(&item);
-        let reconciled = reconcile(&rows[item.0], leader, item);
+        result.to_enqueue.remove(&item);
+        let reconciled = reconcile(&controllers[item.0], leader, item);
         commands += reconciled.plan.commands.len();
         bytes += reconciled.plan.commands.bytes();
         result.reconciled.push(reconciled);
-        if mapped.elapsed() >= TIME_SLICE || commands >= COMMANDS_MAX || bytes >= PLAN_BYTES_MAX {
+        if mapped.elapsed() >= TIME_SLICE || commands >= MAX_INFLIGHT_COMMANDS || bytes >= MAX_PLAN_BYTES {
             break;
         }
     }
@@ -73,21 +79,25 @@ pub fn run(rows: &[Row], leader: &Leader, batch: Batch) -> BatchResult {
     result
 }
 
-fn map_events(rows: &[Row], leader: &Leader, result: &mut BatchResult) {
-    let (started, root) = (Instant::now(), leader.replica.root());
+fn map_events(controllers: &[Controller], leader: &LeaderContext, result: &mut ReconcileBatchResult) {
+    let (started, state) = (Instant::now(), leader.replica.local_state());
     while let Some(revision) = result.unfinished.events.pop_front() {
-        let Some(event) = root.events_after(revision - 1).ok().and_then(|mut events| events.next()) else {
+        let Some(event) = state.events_after(revision - 1).ok().and_then(|mut events| events.next()) else {
             let flow = &result.unfinished.flow;
-            result.woken.extend(resync(rows, &root).into_iter().filter(|(_, key)| may_wake(flow, key)));
-            result.resynced_at = Some(root.revision());
+            result.to_enqueue.extend(resync(controllers, &state).into_iter().filter(|(_, key)| may_affect(flow, key)));
+            result.resynced_at = Some(state.revision());
             return;
         };
-        for (index, row) in
-            rows.iter().enumerate().filter(|(_, row)| row.watches(&event.key.group, &event.key.resource))
+        for (index, controller) in controllers
+            .iter()
+            .enumerate()
+            .filter(|(_, controller)| controller.watches(&event.key.group, &event.key.resource))
         {
-            match guarded("controller", format_args!("{} {}", row.name, event.key), || (row.keys)(&root, event)) {
-                Some(keys) => result.woken.extend(keys.into_iter().map(|key| (index, key))),
-                None => result.warnings.extend(panic_event(&root, &event.key, row.name, &mut leader.context())),
+            match catch_panic("controller", format_args!("{} {}", controller.name, event.key), || {
+                (controller.keys)(&state, event)
+            }) {
+                Some(keys) => result.to_enqueue.extend(keys.into_iter().map(|key| (index, key))),
+                None => result.warnings.extend(panic_event(&state, &event.key, controller.name, &mut leader.context())),
             }
         }
         if started.elapsed() >= TIME_SLICE {
@@ -96,49 +106,56 @@ fn map_events(rows: &[Row], leader: &Leader, result: &mut BatchResult) {
     }
 }
 
-/// Whether an event of this flow can concern the key. A tenant's events concern no other namespace.
-fn may_wake(flow: &FlowId, key: &Key) -> bool {
+/// Returns whether an event of this flow can affect the key. A tenant's events never affect another namespace.
+fn may_affect(flow: &WorkQueueFlowId, key: &Key) -> bool {
     match flow {
-        FlowId::Namespace(name) if !matches!(name.as_str(), "" | "kube-system") => {
+        WorkQueueFlowId::Namespace(name) if !matches!(name.as_str(), "" | "kube-system") => {
             key.namespace.is_empty() || key.namespace == *name
         }
         _ => true,
     }
 }
 
-fn reconcile(row: &Row, leader: &Leader, item: Item) -> Reconciled {
-    let (started, root, mut context) = (Instant::now(), leader.replica.root(), leader.context());
+fn reconcile(controller: &Controller, leader: &LeaderContext, item: WorkItem) -> ReconcileResult {
+    let (started, state, mut context) = (Instant::now(), leader.replica.local_state(), leader.context());
     let key = &item.1;
-    let plan = guarded("controller", format_args!("{} {key}", row.name), || row.reconcile(&root, key, &mut context));
+    let plan = catch_panic("controller", format_args!("{} {key}", controller.name), || {
+        controller.reconcile_within_budget(&state, key, &mut context)
+    });
     let Some(plan) = plan else {
-        let commands = panic_event(&root, key, row.name, &mut context).into_iter().collect();
-        let not_before = Some(Instant::now() + REST_MAX);
-        return Reconciled { item, plan: Plan { commands, again: None }, panicked: true, not_before };
+        let commands = panic_event(&state, key, controller.name, &mut context).into_iter().collect();
+        let not_before = Some(Instant::now() + MAX_COOLDOWN);
+        return ReconcileResult { item, plan: Plan { commands, requeue_after: None }, panicked: true, not_before };
     };
-    metrics::histogram!("hactl_controller_plan_seconds", "controller" => row.name)
+    metrics::histogram!("hactl_controller_plan_seconds", "controller" => controller.name)
         .record(started.elapsed().as_secs_f64());
-    // The time of one that does much went into what it does.
-    let looked = started.elapsed() / (1 + plan.commands.len() as u32 / 50);
-    let not_before = (looked > LONG_PLAN).then(|| Instant::now() + REST_MAX.min(looked * RESTS));
-    Reconciled { item, plan, panicked: false, not_before }
+    // Discount the time of a reconcile that produced many commands, because it went into useful work.
+    let scan_time = started.elapsed() / (1 + plan.commands.len() as u32 / 50);
+    let not_before =
+        (scan_time > SLOW_RECONCILE_THRESHOLD).then(|| Instant::now() + MAX_COOLDOWN.min(scan_time * COOLDOWN_FACTOR));
+    ReconcileResult { item, plan, panicked: false, not_before }
 }
 
-/// Every key of every row.
-pub fn resync(rows: &[Row], root: &State) -> Vec<Item> {
-    let keys = |row: &Row| {
-        guarded("controller", format_args!("{} resync", row.name), || (row.resync)(root))
-            .unwrap_or_else(|| resync_one_by_one(row, root))
+/// Returns all keys of all controllers, for a full resync.
+pub fn resync(controllers: &[Controller], state: &State) -> Vec<WorkItem> {
+    let keys = |controller: &Controller| {
+        catch_panic("controller", format_args!("{} resync", controller.name), || (controller.resync)(state))
+            .unwrap_or_else(|| resync_one_by_one(controller, state))
     };
-    rows.iter().enumerate().flat_map(|(index, row)| keys(row).into_iter().map(move |key| (index, key))).collect()
+    controllers
+        .iter()
+        .enumerate()
+        .flat_map(|(index, controller)| keys(controller).into_iter().map(move |key| (index, key)))
+        .collect()
 }
 
-/// Maps each watched object as if it had just been created. Otherwise one object that breaks a row's resync would hide
-/// all keys of that row from every new leader.
-fn resync_one_by_one(row: &Row, root: &State) -> Vec<Key> {
-    let watched = emit::everything(root).filter(|(key, _)| row.watches(&key.group, &key.resource));
+/// Maps each watched object to keys as if it had just been created. Otherwise one object that makes a controller's
+/// resync panic would hide all of that controller's keys from every new leader.
+fn resync_one_by_one(controller: &Controller, state: &State) -> Vec<Key> {
+    let watched = emit::all_objects(state).filter(|(key, _)| controller.watches(&key.group, &key.resource));
     let keys = watched.filter_map(|(key, record)| {
-        let event = Event { revision: record.revision, key: key.clone(), old: None, new: Some(record.clone()) };
-        guarded("controller", format_args!("{} {key}", row.name), || (row.keys)(root, &event))
+        let event = ChangeEvent { revision: record.revision, key: key.clone(), old: None, new: Some(record.clone()) };
+        catch_panic("controller", format_args!("{} {key}", controller.name), || (controller.keys)(state, &event))
     });
     BTreeSet::from_iter(keys.flatten()).into_iter().collect()
 }

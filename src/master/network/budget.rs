@@ -1,4 +1,4 @@
-//! Limits how much of the feed each namespace may use for each resource. Pure.
+//! Limits how much of the network feed each namespace may use for each resource. This module does no I/O.
 //!
 //! **Invariant:** objects are admitted in the order of their creation, so every master leaves out the same ones.
 
@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use state::{Key, Revision};
 
-/// Every item costs this many bytes beside its encoding, which also limits the number of items.
+/// Fixed cost of every feed item in addition to its encoded size, in bytes. It also limits the number of items.
 pub const ITEM_OVERHEAD_BYTES: usize = 256;
 
-/// Returns the limit of one namespace, and its unit.
+/// Returns the per-namespace feed limit for a resource, and the unit of that limit.
 pub fn limit(resource: &str) -> (usize, &'static str) {
     match resource {
         "services" => (400_000, "nftables entries"),
@@ -18,31 +18,33 @@ pub fn limit(resource: &str) -> (usize, &'static str) {
     }
 }
 
-/// The cost of one object, in the unit of its resource.
+/// The cost of one object in the network feed, counted against its namespace's budget.
 #[derive(Clone, Copy, PartialEq)]
-pub struct Charge {
+pub struct FeedObjectCost {
+    /// The revision at which the object was created. Older objects are admitted first.
     pub created: Revision,
+    /// The object's cost, in the unit of its resource's limit.
     pub cost: usize,
 }
 
 #[derive(Default)]
-struct Account {
-    charges: BTreeMap<Key, Charge>,
+struct NamespaceFeedUsage {
+    charges: BTreeMap<Key, FeedObjectCost>,
     total: usize,
     rejected: BTreeSet<Key>,
 }
 
-/// The accounts of all namespaces.
+/// Tracks every namespace's use of the network feed, and decides which objects fit within the limits.
 #[derive(Default)]
-pub struct Budget {
-    /// By resource and namespace.
-    accounts: BTreeMap<(String, String), Account>,
+pub struct NetworkFeedBudget {
+    /// The feed usage, keyed by resource and namespace.
+    accounts: BTreeMap<(String, String), NamespaceFeedUsage>,
     changed: BTreeSet<(String, String)>,
 }
 
-impl Budget {
-    /// Replaces the charge of an object. Returns whether it is admitted, which the next [`Self::settle`] may reverse.
-    pub fn charge(&mut self, key: &Key, charge: Option<Charge>) -> bool {
+impl NetworkFeedBudget {
+    /// Replaces the cost of an object. Returns whether it is admitted, which the next `reevaluate` may reverse.
+    pub fn charge(&mut self, key: &Key, charge: Option<FeedObjectCost>) -> bool {
         let id = (key.resource.clone(), key.namespace.clone());
         let account = self.accounts.entry(id.clone()).or_default();
         let old = match charge {
@@ -62,8 +64,8 @@ impl Budget {
         is_admitted
     }
 
-    /// Decides again for the accounts that changed. Returns the objects that were admitted and are not, or the reverse.
-    pub fn settle(&mut self) -> Vec<Key> {
+    /// Re-evaluates the namespaces whose usage changed, and returns the objects whose admission was reversed.
+    pub fn reevaluate(&mut self) -> Vec<Key> {
         let mut reversed = Vec::new();
         for id in std::mem::take(&mut self.changed) {
             let Some(account) = self.accounts.get_mut(&id) else { continue };

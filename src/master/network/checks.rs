@@ -7,15 +7,15 @@ use prost::Message as _;
 use rpc::pb;
 use tokio::net::TcpStream;
 
-use crate::service::Shared;
-use crate::sessions::Relay as _;
-use crate::streams::PeerRelay;
+use crate::grpc::MasterContext;
+use crate::grpc::stream_relay::PeerStreamRelay;
+use crate::sessions::NodeStreamRelay as _;
 
-/// How long another node or master may take to respond. The asking node waits longer.
+/// Timeout for a response from another node or master. The requesting node's own timeout is longer.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Responds to a request of the node `caller`.
-pub async fn check(shared: &Shared, caller: &str, request: pb::CheckRequest) -> pb::CheckResponse {
+/// Handles a `Network.Check` request from the node `caller`.
+pub async fn check(shared: &MasterContext, caller: &str, request: pb::CheckRequest) -> pb::CheckResponse {
     let mut response = pb::CheckResponse::default();
     if !request.peer.is_empty() {
         response.peer = tokio::time::timeout(TIMEOUT, probe_report(shared, caller, request.peer)).await.ok().flatten();
@@ -27,23 +27,23 @@ pub async fn check(shared: &Shared, caller: &str, request: pb::CheckRequest) -> 
     response
 }
 
-/// Fetches the report of a node through whichever master holds its session. Every failure means that there is none.
-async fn probe_report(shared: &Shared, caller: &str, node: String) -> Option<pb::ProbeReport> {
+/// Fetches a node's probe report through whichever master holds its session. Returns `None` on any failure.
+async fn probe_report(shared: &MasterContext, caller: &str, node: String) -> Option<pb::ProbeReport> {
     let open = pb::StreamOpen { node, user: format!("system:node:{caller}"), probe_report: true, ..Default::default() };
     let mut stream = match shared.sessions.open_stream(open.clone()).await {
         Some(opened) => opened.ok()?,
         None => {
             let (peers, addresses) = (shared.peers.clone(), shared.addresses.clone());
-            PeerRelay { me: shared.config.member_id, peers, addresses }.open(open).await.ok()??
+            PeerStreamRelay { member_id: shared.config.member_id, peers, addresses }.open(open).await.ok()??
         }
     };
-    // An older kubelet takes the request for one of logs, and never sets `started`.
+    // An older kubelet treats this as a log request and never sets `started`.
     let frame = stream.up.next().await?.ok().filter(|frame| frame.started)?;
     pb::ProbeReport::decode(frame.data).ok()
 }
 
 /// Returns the API addresses, as `IP:port`, at which this master can connect to a master.
-async fn live_masters(shared: &Shared) -> Vec<String> {
+async fn live_masters(shared: &MasterContext) -> Vec<String> {
     let attempts = shared.members().into_iter().map(|member| async move {
         let stream = tokio::time::timeout(TIMEOUT, TcpStream::connect(&member.api_address)).await.ok()?.ok()?;
         stream.peer_addr().ok().map(|address| address.to_string())

@@ -1,32 +1,33 @@
-//! From the state to the items of the feed, at the cost of what changed. Pure.
+//! Incrementally compiles the cluster state into the items of the network feed. This module does no I/O.
 //!
-//! Every object is compiled within a budget of its own and of its namespace; docs/network.md lists the limits.
+//! Every object is compiled within its own limit and its namespace's budget; `docs/network.md` lists the limits.
 //!
-//! **Invariant:** following events gives the same items as beginning anew.
+//! **Invariant:** incremental updates produce the same items as a full compilation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use control::network::{self, GROUP, SYSTEM};
-use control::{Settings, emit, record, seal};
+use control::ControlSettings;
+use control::network::{self, GROUP, SYSTEM_NAMESPACE};
+use control::object::{emit, encryption, record};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use prost::Message as _;
 use rpc::pb::{self, feed_item::Item};
 use rpc::service_cost::{MAX_SERVICE_ENTRIES, ServiceCost};
-use state::{Event, Key, Record, Revision, State};
+use state::{ChangeEvent, Key, Record, Revision, State};
 
-use super::budget::{self, Budget, Charge, ITEM_OVERHEAD_BYTES};
-use super::hosts::{Claimant, Hosts, Resolution};
+use super::budget::{self, FeedObjectCost, ITEM_OVERHEAD_BYTES, NetworkFeedBudget};
+use super::hosts::{IngressHostResolver, IngressWithHostClaims, ResolvedIngress};
 use super::items;
-use super::policies::{MAX_POD_GROUPS, Policies};
+use super::policies::{MAX_POD_GROUPS, NetworkPolicyIndex};
 
-/// Each path and TLS entry of an Ingress costs this many bytes beside its encoding.
+/// Fixed cost of each path and TLS entry of an Ingress in addition to its encoded size, in bytes.
 const ROUTE_OVERHEAD_BYTES: usize = 64;
 /// This many bytes of a Service's item cost as much as one nftables entry.
 const BYTES_PER_ENTRY: usize = 32;
-/// The Events for one namespace that wait to be written. Further ones are not raised.
+/// Maximum number of pending Warning Events per namespace. Further ones are dropped.
 const MAX_NAMESPACE_WARNINGS: usize = 16;
 
 const SOURCES: [(&str, &str); 5] = [
@@ -37,19 +38,22 @@ const SOURCES: [(&str, &str); 5] = [
     (GROUP, "ingresses"),
 ];
 
-/// All items, encoded. `Clone` is O(1).
+/// One version of the network feed: all encoded items and their digest. `Clone` is O(1).
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Items {
+pub struct NetworkFeedItems {
+    /// The protobuf-encoded items, keyed by a path such as `service/<namespace>/<name>`.
     pub by_key: OrdMap<Arc<str>, Bytes>,
+    /// The XOR of the digests of all items, which identifies this version across masters.
     pub digest: u64,
 }
 
+/// Returns the first 64 bits of the SHA-256 hash of a feed item's key and encoding.
 pub fn digest(key: &str, bytes: &[u8]) -> u64 {
     let digest = ring::digest::digest(&ring::digest::SHA256, &[key.as_bytes(), b"\0", bytes].concat());
     digest.as_ref().first_chunk().map_or(0, |first| u64::from_le_bytes(*first))
 }
 
-impl Items {
+impl NetworkFeedItems {
     fn set(&mut self, key: &str, item: Option<Item>) {
         let new = item.map(|item| Bytes::from(pb::FeedItem { item: Some(item) }.encode_to_vec()));
         let old = self.by_key.get(key);
@@ -63,8 +67,8 @@ impl Items {
         };
     }
 
-    /// What whoever holds `old` lacks.
-    pub fn since(&self, old: &Items) -> Vec<pb::FeedEntry> {
+    /// Returns the entries that turn the version `old` into this one. An entry without data is a deletion.
+    pub fn diff_from(&self, old: &NetworkFeedItems) -> Vec<pb::FeedEntry> {
         let entries = old.by_key.diff(&self.by_key).map(|change| match change {
             DiffItem::Add(key, item) | DiffItem::Update { new: (key, item), .. } => (key, item.clone()),
             DiffItem::Remove(key, _) => (key, Bytes::new()),
@@ -73,32 +77,39 @@ impl Items {
     }
 }
 
-/// A Warning Event about an object that is not served as written.
+/// A Warning Event about an object that the network feed does not serve as written.
 #[derive(Debug)]
-pub struct Warning {
+pub struct NetworkFeedWarning {
+    /// The object that the Event is about.
     pub key: Key,
+    /// The Event's machine-readable `reason`.
     pub reason: &'static str,
+    /// The Event's human-readable `message`.
     pub message: String,
 }
 
-/// The part of a Service's charge that does not depend on its endpoints.
+/// The part of a Service's feed cost that does not depend on its endpoints.
 #[derive(Clone, Copy)]
-struct ServiceSize {
-    item: Charge,
+struct ServiceBaseCost {
+    item: FeedObjectCost,
     rules: ServiceCost,
 }
 
+/// Compiles Nodes, Services, EndpointSlices, NetworkPolicies and Ingresses into network feed items, and updates them
+/// incrementally.
 #[derive(Default)]
-pub struct Compiler {
-    pub items: Items,
+pub struct NetworkFeedCompiler {
+    /// The current items of the network feed.
+    pub items: NetworkFeedItems,
+    /// The store revision that the items reflect.
     pub revision: Revision,
-    /// By namespace, until the caller takes them.
-    pub warnings: BTreeMap<String, Vec<Warning>>,
-    settings: Arc<Settings>,
-    budget: Budget,
-    policies: Policies,
-    hosts: Hosts,
-    services: BTreeMap<Key, ServiceSize>,
+    /// Warnings that the caller has not taken yet, by namespace.
+    pub warnings: BTreeMap<String, Vec<NetworkFeedWarning>>,
+    settings: Arc<ControlSettings>,
+    budget: NetworkFeedBudget,
+    policies: NetworkPolicyIndex,
+    hosts: IngressHostResolver,
+    services: BTreeMap<Key, ServiceBaseCost>,
     /// The Service of each EndpointSlice, and its number of endpoints.
     slices: BTreeMap<Key, (Key, usize)>,
     /// The number of endpoints of each Service that has some.
@@ -117,7 +128,7 @@ fn slice_key(key: &Key, service: &Key) -> String {
     format!("slice/{}/{}/{}", key.namespace, service.name, key.name)
 }
 
-/// Changes a count, which is absent while it is 0. Returns whether it came or went.
+/// Updates a reference count, removing the entry when it is 0. Returns whether the entry was added or removed.
 fn recount(counts: &mut BTreeMap<Key, usize>, key: &Key, change: impl FnOnce(usize) -> usize) -> bool {
     let old = counts.remove(key).unwrap_or(0);
     let new = change(old);
@@ -125,11 +136,11 @@ fn recount(counts: &mut BTreeMap<Key, usize>, key: &Key, change: impl FnOnce(usi
     (old == 0) != (new == 0)
 }
 
-fn byte_charge(present: &Record, bytes: usize) -> Charge {
-    Charge { created: present.created, cost: bytes + ITEM_OVERHEAD_BYTES }
+fn byte_charge(current: &Record, bytes: usize) -> FeedObjectCost {
+    FeedObjectCost { created: current.created, cost: bytes + ITEM_OVERHEAD_BYTES }
 }
 
-/// Between commas; none of a pod that has ended or has its node's.
+/// Returns a pod's IP addresses, separated by commas. The result is empty for a terminated or host-network pod.
 fn addresses(pod: &Record) -> &str {
     match emit::field(pod, "status.podIPs") {
         _ if emit::is_finished(pod) || emit::field(pod, "spec.hostNetwork") == "true" => "",
@@ -138,8 +149,8 @@ fn addresses(pod: &Record) -> &str {
     }
 }
 
-/// Whether this change can change an item.
-pub fn depends_on(event: &Event) -> bool {
+/// Returns whether a store event can change a network feed item.
+pub fn depends_on(event: &ChangeEvent) -> bool {
     match (event.key.group.as_str(), event.key.resource.as_str()) {
         ("", "pods") => {
             event.old.iter().chain(&event.new).any(|pod| !addresses(pod).is_empty())
@@ -151,44 +162,46 @@ pub fn depends_on(event: &Event) -> bool {
     }
 }
 
-impl Compiler {
-    pub fn new(root: &State, settings: Arc<Settings>) -> Self {
-        let mut compiler = Self { revision: root.revision(), settings, ..Self::default() };
+impl NetworkFeedCompiler {
+    /// Compiles the whole network feed from the given state.
+    pub fn new(state: &State, settings: Arc<ControlSettings>) -> Self {
+        let mut compiler = Self { revision: state.revision(), settings, ..Self::default() };
         compiler.items.set("cluster", Some(Item::Cluster(items::cluster(&compiler.settings))));
         for source in SOURCES {
-            compiler.compile_all(root, source, None);
+            compiler.compile_all(state, source, None);
         }
-        compiler.settle(root);
+        compiler.resolve_dependencies(state);
         compiler
     }
 
-    pub fn follow(&mut self, root: &State) {
-        let Ok(events) = root.events_after(self.revision) else {
-            *self = Self::new(root, self.settings.clone());
+    /// Applies the store events since the last compiled revision, or recompiles everything if they have been compacted.
+    pub fn update(&mut self, state: &State) {
+        let Ok(events) = state.events_after(self.revision) else {
+            *self = Self::new(state, self.settings.clone());
             return;
         };
         for key in BTreeSet::from_iter(events.filter(|event| depends_on(event)).map(|event| &event.key)) {
-            self.compile(root, key);
+            self.compile(state, key);
         }
-        self.settle(root);
-        self.revision = root.revision();
+        self.resolve_dependencies(state);
+        self.revision = state.revision();
     }
 
-    /// Decides what depends on several objects: budgets, the owners of hosts and the groups of pods.
-    fn settle(&mut self, root: &State) {
-        // An Ingress that is admitted or rejected changes the account of the Secrets, hence the second round.
+    /// Resolves everything that depends on several objects: budgets, ownership of Ingress hosts and pod groups.
+    fn resolve_dependencies(&mut self, state: &State) {
+        // Admitting or rejecting an Ingress changes the cost of Secrets, hence the second round.
         for _ in 0..2 {
-            for key in self.budget.settle() {
-                self.compile(root, &key);
+            for key in self.budget.reevaluate() {
+                self.compile(state, &key);
             }
         }
-        for Resolution { key, item, conflict } in self.hosts.resolve() {
+        for ResolvedIngress { key, item, conflict } in self.hosts.resolve() {
             self.items.set(&item_key("ingress", &key), Some(Item::Ingress(item)));
             if let Some(message) = conflict {
                 self.warn(&key, "HostAlreadyClaimed", message);
             }
         }
-        let changes = self.policies.settle(root);
+        let changes = self.policies.apply_budgets(state);
         for (key, item) in changes.items {
             self.items.set(&item_key("policy", &key), item.map(Item::Policy));
         }
@@ -196,19 +209,19 @@ impl Compiler {
             self.warn(&key, "PolicyTooLarge", message);
         }
         for pod in &changes.pods {
-            self.compile(root, pod);
+            self.compile(state, pod);
         }
     }
 
     fn warn(&mut self, key: &Key, reason: &'static str, message: String) {
         let warnings = self.warnings.entry(key.namespace.clone()).or_default();
         if warnings.len() < MAX_NAMESPACE_WARNINGS {
-            warnings.push(Warning { key: key.clone(), reason, message });
+            warnings.push(NetworkFeedWarning { key: key.clone(), reason, message });
         }
     }
 
     /// Charges an object to its namespace. Returns whether it is admitted.
-    fn admit(&mut self, key: &Key, charge: Option<Charge>) -> bool {
+    fn admit(&mut self, key: &Key, charge: Option<FeedObjectCost>) -> bool {
         let is_admitted = self.budget.charge(key, charge);
         if !is_admitted {
             let (resource, (limit, unit)) = (&key.resource, budget::limit(&key.resource));
@@ -218,56 +231,56 @@ impl Compiler {
         is_admitted
     }
 
-    fn compile_all(&mut self, root: &State, (group, resource): (&str, &str), namespace: Option<&str>) {
-        for (key, _) in root.list(group, resource, namespace) {
-            self.compile(root, key);
+    fn compile_all(&mut self, state: &State, (group, resource): (&str, &str), namespace: Option<&str>) {
+        for (key, _) in state.list(group, resource, namespace) {
+            self.compile(state, key);
         }
     }
 
     /// Compiles one object. After a panic it counts as absent, except for a policy, which then allows nothing.
-    fn compile(&mut self, root: &State, key: &Key) {
-        let present = root.get(key).map(|present| &**present);
-        if super::contain(key, || self.compile_version(root, key, present)).is_none() {
+    fn compile(&mut self, state: &State, key: &Key) {
+        let current = state.get(key).map(|current| &**current);
+        if super::catch_panic(key, || self.compile_version(state, key, current)).is_none() {
             if key.resource != "networkpolicies" {
-                self.compile_version(root, key, None);
+                self.compile_version(state, key, None);
             }
             self.warn(key, "InternalError", "an internal error keeps it out of the nodes' network rules".to_owned());
         }
     }
 
-    fn compile_version(&mut self, root: &State, key: &Key, present: Option<&Record>) {
+    fn compile_version(&mut self, state: &State, key: &Key, current: Option<&Record>) {
         match key.resource.as_str() {
             "nodes" => {
-                let node = present.map(|node| Item::Node(items::node(&record::parse(node))));
+                let node = current.map(|node| Item::Node(items::node(&record::parse(node))));
                 self.items.set(&format!("node/{}", key.name), node);
             }
-            "services" => self.service(key, present),
-            "endpointslices" => self.slice(key, present),
+            "services" => self.compile_service(key, current),
+            "endpointslices" => self.compile_slice(key, current),
             "networkpolicies" => {
-                self.policies.set(root, key, present);
-                if present.is_none() {
+                self.policies.set(state, key, current);
+                if current.is_none() {
                     self.items.set(&item_key("policy", key), None);
                 }
             }
-            "pods" => self.pod(root, key, present),
-            "ingresses" => self.ingress(root, key, present),
-            "secrets" => self.secret(key, present),
-            "ingressclasses" => self.compile_all(root, (GROUP, "ingresses"), None),
+            "pods" => self.compile_pod(state, key, current),
+            "ingresses" => self.compile_ingress(state, key, current),
+            "secrets" => self.compile_secret(key, current),
+            "ingressclasses" => self.compile_all(state, (GROUP, "ingresses"), None),
             "namespaces" => {
-                if key.name == SYSTEM {
-                    self.compile_all(root, (GROUP, "networkpolicies"), None);
+                if key.name == SYSTEM_NAMESPACE {
+                    self.compile_all(state, (GROUP, "networkpolicies"), None);
                 }
-                self.compile_all(root, ("", "pods"), Some(&key.name));
+                self.compile_all(state, ("", "pods"), Some(&key.name));
             }
             _ => {}
         }
     }
 
-    fn service(&mut self, key: &Key, present: Option<&Record>) {
+    fn compile_service(&mut self, key: &Key, current: Option<&Record>) {
         self.services.remove(key);
-        let item = present.and_then(|present| {
-            let item = items::service(&record::parse(present), &self.settings.network);
-            let rules = ServiceCost::of(&item);
+        let item = current.and_then(|current| {
+            let item = items::service(&record::parse(current), &self.settings.network);
+            let rules = ServiceCost::estimate(&item);
             if rules.max_endpoints() == 0 {
                 let message = format!(
                     "it is not served, because spec.ports with its addresses and source ranges need more than \
@@ -277,7 +290,10 @@ impl Compiler {
                 return None;
             }
             let cost = (item.encoded_len() + ITEM_OVERHEAD_BYTES) / BYTES_PER_ENTRY;
-            self.services.insert(key.clone(), ServiceSize { item: Charge { created: present.created, cost }, rules });
+            self.services.insert(
+                key.clone(),
+                ServiceBaseCost { item: FeedObjectCost { created: current.created, cost }, rules },
+            );
             Some(Item::Service(item))
         });
         let is_admitted = self.charge_service(key);
@@ -293,15 +309,18 @@ impl Compiler {
             );
             self.warn(key, "NetworkLimitExceeded", message);
         }
-        self.admit(key, size.map(|size| Charge { cost: size.item.cost + size.rules.entries(endpoints), ..size.item }))
+        self.admit(
+            key,
+            size.map(|size| FeedObjectCost { cost: size.item.cost + size.rules.entries(endpoints), ..size.item }),
+        )
     }
 
-    fn slice(&mut self, key: &Key, present: Option<&Record>) {
-        let new = present.and_then(|present| {
-            let name = present.header.labels.get("kubernetes.io/service-name")?;
-            Some((Key::new("", "services", &key.namespace, name), items::slice(&record::parse(present))))
+    fn compile_slice(&mut self, key: &Key, current: Option<&Record>) {
+        let new = current.and_then(|current| {
+            let name = current.header.labels.get("kubernetes.io/service-name")?;
+            Some((Key::new("", "services", &key.namespace, name), items::slice(&record::parse(current))))
         });
-        let charge = present.zip(new.as_ref()).map(|(present, (_, item))| byte_charge(present, item.encoded_len()));
+        let charge = current.zip(new.as_ref()).map(|(current, (_, item))| byte_charge(current, item.encoded_len()));
         let is_admitted = self.admit(key, charge);
         // It may belong to another Service now.
         let old = self.slices.remove(key);
@@ -320,9 +339,9 @@ impl Compiler {
         }
     }
 
-    fn pod(&mut self, root: &State, key: &Key, present: Option<&Record>) {
-        let present = present.filter(|pod| !addresses(pod).is_empty());
-        let (groups, is_truncated) = self.policies.groups_of(root, key, present);
+    fn compile_pod(&mut self, state: &State, key: &Key, current: Option<&Record>) {
+        let current = current.filter(|pod| !addresses(pod).is_empty());
+        let (groups, is_truncated) = self.policies.groups_of(state, key, current);
         if is_truncated {
             let message = format!(
                 "the pod matches more than {MAX_POD_GROUPS} distinct peers and named ports of its namespace's \
@@ -330,25 +349,27 @@ impl Compiler {
             );
             self.warn(key, "PolicyTooLarge", message);
         }
-        let peer = present
+        let peer = current
             .filter(|_| !groups.is_empty())
             .map(|pod| pb::PolicyPeer { addresses: addresses(pod).split(',').map(Into::into).collect(), groups });
         self.items.set(&item_key("pod", key), peer.map(Item::Pod));
     }
 
-    fn ingress(&mut self, root: &State, key: &Key, present: Option<&Record>) {
-        let object = present.map(record::parse).filter(|ingress| network::serves(root, ingress));
+    fn compile_ingress(&mut self, state: &State, key: &Key, current: Option<&Record>) {
+        let object = current.map(record::parse).filter(|ingress| network::is_builtin_ingress(state, ingress));
         let item = object.as_ref().map(items::ingress);
-        let charge = present.zip(item.as_ref()).map(|(present, item)| {
-            let hosts = object.as_ref().map_or(0, |object| control::json::items(object, "spec.rules").len())
+        let charge = current.zip(item.as_ref()).map(|(current, item)| {
+            let hosts = object.as_ref().map_or(0, |object| control::object::json::items(object, "spec.rules").len())
                 + item.tls.iter().map(|tls| 1 + tls.hosts.len()).sum::<usize>();
-            byte_charge(present, item.encoded_len() + (item.paths.len() + hosts) * ROUTE_OVERHEAD_BYTES)
+            byte_charge(current, item.encoded_len() + (item.paths.len() + hosts) * ROUTE_OVERHEAD_BYTES)
         });
         let is_admitted = self.admit(key, charge);
         let item = item.filter(|_| is_admitted);
-        self.name_secrets(root, key, item.as_ref());
-        let claimant = match (present, object, item) {
-            (Some(present), Some(object), Some(item)) => Some(Claimant::new(&object, item, present.created)),
+        self.update_secret_references(state, key, item.as_ref());
+        let claimant = match (current, object, item) {
+            (Some(current), Some(object), Some(item)) => {
+                Some(IngressWithHostClaims::new(&object, item, current.created))
+            }
             _ => {
                 self.items.set(&item_key("ingress", key), None);
                 None
@@ -357,27 +378,27 @@ impl Compiler {
         self.hosts.set(key, claimant);
     }
 
-    fn name_secrets(&mut self, root: &State, key: &Key, ingress: Option<&pb::Ingress>) {
+    fn update_secret_references(&mut self, state: &State, key: &Key, ingress: Option<&pb::Ingress>) {
         let named = ingress.iter().flat_map(|ingress| &ingress.tls);
         let now = BTreeSet::from_iter(named.map(|tls| Key::new("", "secrets", &key.namespace, &tls.secret)));
         let before = self.tls_secrets.remove(key).unwrap_or_default();
         for secret in now.symmetric_difference(&before) {
             let change = |users: usize| if now.contains(secret) { users + 1 } else { users - 1 };
             if recount(&mut self.secret_users, secret, change) {
-                self.compile(root, secret);
+                self.compile(state, secret);
             }
         }
         self.tls_secrets.extend((!now.is_empty()).then(|| (key.clone(), now)));
     }
 
-    fn secret(&mut self, key: &Key, present: Option<&Record>) {
-        let item = present.filter(|_| self.secret_users.contains_key(key)).and_then(|secret| {
-            let opened = seal::open(secret, self.settings.sealer.as_deref());
-            let opened =
-                opened.inspect_err(|why| tracing::error!(%key, why, "a Secret cannot be sent to the proxies")).ok()?;
-            items::key_pair(&record::parse(&opened))
+    fn compile_secret(&mut self, key: &Key, current: Option<&Record>) {
+        let item = current.filter(|_| self.secret_users.contains_key(key)).and_then(|secret| {
+            let decrypted = encryption::decrypt_record(secret, self.settings.encryptor.as_deref());
+            let decrypted =
+                decrypted.inspect_err(|reason| tracing::error!(%key, reason, "failed to decrypt a TLS Secret")).ok()?;
+            items::key_pair(&record::parse(&decrypted))
         });
-        let charge = present.zip(item.as_ref()).map(|(present, item)| byte_charge(present, item.encoded_len()));
+        let charge = current.zip(item.as_ref()).map(|(current, item)| byte_charge(current, item.encoded_len()));
         let is_admitted = self.admit(key, charge);
         self.items.set(&item_key("secret", key), item.filter(|_| is_admitted).map(Item::Secret));
     }
@@ -387,13 +408,13 @@ impl Compiler {
 mod tests {
     use rand::{Rng as _, SeedableRng as _};
     use serde_json::json;
-    use state::{Command, EntryId, Op};
+    use state::{Command, CommandOp, RaftEntryId};
 
     use super::*;
 
-    /// One change of one of few objects that all refer to each other.
-    fn change(random: &mut rand::rngs::StdRng) -> Op {
-        let [namespace, name, one, other] = [(); 4].map(|()| ["a", SYSTEM][random.random_range(0..2)]);
+    /// Generates a random write to one of a few objects that all refer to each other.
+    fn change(random: &mut rand::rngs::StdRng) -> CommandOp {
+        let [namespace, name, one, other] = [(); 4].map(|()| ["a", SYSTEM_NAMESPACE][random.random_range(0..2)]);
         let (group, resource, mut object) = match random.random_range(0..7) {
             0 => ("", "namespaces", json!({})),
             1 => {
@@ -415,27 +436,34 @@ mod tests {
             (record::key(kind, namespace, name).to_string(), json!({"is": one, "kubernetes.io/service-name": one}));
         object["metadata"] = json!({"namespace": namespace, "name": name, "uid": uid, "labels": labels});
         let put = record::put(kind, &object).expect("complete");
-        if resource != "namespaces" && random.random_ratio(1, 3) { Op::delete(put.key) } else { Op::put(put) }
+        if resource != "namespaces" && random.random_ratio(1, 3) {
+            CommandOp::delete(put.key)
+        } else {
+            CommandOp::put(put)
+        }
     }
 
     #[test]
-    fn following_gives_what_beginning_anew_gives_and_so_do_the_differences() {
-        let (mut root, mut random) = (State::default(), rand::rngs::StdRng::seed_from_u64(1));
-        let mut compiler = Compiler::new(&root, Arc::default());
+    fn incremental_updates_and_diffs_match_a_full_compilation() {
+        let (mut state, mut random) = (State::default(), rand::rngs::StdRng::seed_from_u64(1));
+        let mut compiler = NetworkFeedCompiler::new(&state, Arc::default());
         let mut kinds = BTreeSet::new();
         for index in 1..3000 {
-            root.apply(EntryId { term: 1, index }, &Command { ops: vec![change(&mut random)], ..Command::default() });
+            state.apply(
+                RaftEntryId { term: 1, index },
+                &Command { ops: vec![change(&mut random)], ..Command::default() },
+            );
             if random.random_ratio(2, 3) {
                 continue;
             }
-            let mut held = compiler.items.clone();
-            compiler.follow(&root);
-            assert_eq!(compiler.items, Compiler::new(&root, Arc::default()).items, "at {index}");
-            for entry in compiler.items.since(&held) {
-                held.set(&entry.key, pb::FeedItem::decode(entry.item).expect("an item").item);
+            let mut previous = compiler.items.clone();
+            compiler.update(&state);
+            assert_eq!(compiler.items, NetworkFeedCompiler::new(&state, Arc::default()).items, "at {index}");
+            for entry in compiler.items.diff_from(&previous) {
+                previous.set(&entry.key, pb::FeedItem::decode(entry.item).expect("an item").item);
                 kinds.extend(entry.key.split('/').next().map(str::to_owned));
             }
-            assert_eq!(held, compiler.items);
+            assert_eq!(previous, compiler.items);
         }
         assert_eq!(Vec::from_iter(kinds), ["ingress", "pod", "policy", "secret", "slice"]);
     }

@@ -1,13 +1,14 @@
-//! NetworkPolicies with their selectors turned into groups of pods, so that no node needs the labels of the whole cluster. Pure.
+//! Compiles the selectors of NetworkPolicies into groups of pods, so that no node needs the labels of the whole
+//! cluster. This module does no I/O.
 //!
-//! **Invariant:** a group's id follows from what it selects: equal selectors share one, on every master.
+//! **Invariant:** a group's ID is derived from what it selects, so equal selectors share one ID on every master.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use control::json::{items, text};
-use control::network::{INGRESS_SERVICE, SYSTEM};
-use control::{emit, record};
+use control::network::{INGRESS_SERVICE, SYSTEM_NAMESPACE};
+use control::object::json::{items, text};
+use control::object::{emit, record};
 use objects::meta;
 use objects::selector::LabelSelector;
 use prost::Message as _;
@@ -15,79 +16,84 @@ use rpc::pb;
 use serde_json::Value;
 use state::{Key, Record, State};
 
-use super::items::{number, protocol, texts};
+use super::items::{number, protocol, strings};
 
-/// The compiled size of one policy, with the selectors of its peers.
+/// Maximum compiled size of one NetworkPolicy, including the selectors of its peers, in bytes.
 const MAX_POLICY_BYTES: usize = 1 << 20;
-/// Distinct peers and named ports in one policy.
+/// Maximum number of distinct peers and named ports in one NetworkPolicy.
 const MAX_POLICY_GROUPS: usize = 1024;
-/// The requirements in `spec.podSelector`, or in both selectors of one peer.
+/// Maximum number of selector requirements in `spec.podSelector`, or in both selectors of one peer.
 const MAX_REQUIREMENTS: usize = 32;
 
+/// The set of pods that a NetworkPolicy peer or named port selects.
 #[derive(Clone)]
-pub struct Group {
-    /// Empty: those that `namespaces` selects.
+pub struct PolicyPeerGroup {
+    /// The namespace of the selected pods. If it is empty, the `namespaces` selector chooses the namespaces.
     pub namespace: String,
     namespaces: LabelSelector,
     pods: LabelSelector,
-    /// Only pods that have a port of this name.
+    /// If set, the group contains only pods that have a container port with this name and protocol.
     pub port: Option<(String, pb::Protocol)>,
 }
 
-pub type Groups = BTreeMap<u64, Arc<Group>>;
+/// NetworkPolicy peer groups, keyed by group ID.
+pub type PolicyPeerGroups = BTreeMap<u64, Arc<PolicyPeerGroup>>;
 
 /// The port numbers of a pod, by name and protocol.
 pub type NamedPorts = BTreeMap<(String, pb::Protocol), u32>;
 
-/// One policy and the groups that it names.
+/// A NetworkPolicy compiled for the network feed, with the peer groups that it refers to.
 #[derive(Default)]
-pub struct CompiledPolicy {
+pub struct CompiledNetworkPolicy {
+    /// The policy as it is sent to the proxies.
     pub item: pb::Policy,
-    pub groups: Groups,
-    /// The size of the item and of the selectors of its peers.
+    /// The peer groups that the policy's rules refer to.
+    pub groups: PolicyPeerGroups,
+    /// The size of the feed item and of the selectors of the policy's peers, in bytes.
     pub bytes: usize,
 }
 
 fn selector(value: &Value) -> LabelSelector {
-    if value.is_null() { LabelSelector::everything() } else { LabelSelector::of(value) }
+    if value.is_null() { LabelSelector::everything() } else { LabelSelector::from_stored(value) }
 }
 
-impl Group {
+impl PolicyPeerGroup {
     fn new(namespace: &str, peer: &Value) -> Self {
         let namespaces = &peer["namespaceSelector"];
         let namespace = if namespaces.is_null() { namespace.to_owned() } else { String::new() };
         Self { namespace, namespaces: selector(namespaces), pods: selector(&peer["podSelector"]), port: None }
     }
 
-    fn reaches(&self, root: &State, namespace: &str) -> bool {
+    fn includes_namespace(&self, state: &State, namespace: &str) -> bool {
         match self.namespace.as_str() {
-            "" => root.get(&Key::namespace(namespace)).is_some_and(|home| emit::is_selected(&self.namespaces, home)),
+            "" => state.get(&Key::namespace(namespace)).is_some_and(|home| emit::is_selected(&self.namespaces, home)),
             own => own == namespace,
         }
     }
 
-    /// The pods that may be in it.
-    pub fn candidates(&self, root: &State) -> Vec<Key> {
-        let homes = root.list("", "namespaces", None).filter(|(home, _)| self.reaches(root, &home.name));
-        let pods = homes.flat_map(|(home, _)| emit::selected(root, ("", "pods"), &home.name, &self.pods));
+    /// Returns the pods that match the group's selectors, without checking the named port.
+    pub fn candidates(&self, state: &State) -> Vec<Key> {
+        let homes = state.list("", "namespaces", None).filter(|(home, _)| self.includes_namespace(state, &home.name));
+        let pods = homes.flat_map(|(home, _)| emit::selected(state, ("", "pods"), &home.name, &self.pods));
         pods.map(|(key, _)| key.clone()).collect()
     }
 
-    /// Returns whether it selects a pod with these labels in the Namespace `home`. For a group of one namespace, the
-    /// caller must have matched the name.
+    /// Returns whether the group selects a pod with these labels in the Namespace `home`. For a group of one namespace,
+    /// the caller must have matched the name.
     pub fn selects(&self, home: Option<&Record>, labels: &BTreeMap<&str, &str>) -> bool {
-        self.pods.selects(|label| labels.get(label).copied())
+        self.pods.matches_with(|label| labels.get(label).copied())
             && (!self.namespace.is_empty() || home.is_some_and(|home| emit::is_selected(&self.namespaces, home)))
     }
 
-    /// To policies the Ingress proxies are pods of `kube-system` with one label.
-    fn holds_ingress(&self, root: &State) -> bool {
-        self.reaches(root, SYSTEM)
-            && self.pods.selects(|label| (label == "app.kubernetes.io/name").then_some(INGRESS_SERVICE))
+    /// Returns whether the group selects the Ingress proxies, which policies see as pods in `kube-system` with one
+    /// label.
+    fn selects_ingress_proxies(&self, state: &State) -> bool {
+        self.includes_namespace(state, SYSTEM_NAMESPACE)
+            && self.pods.matches_with(|label| (label == "app.kubernetes.io/name").then_some(INGRESS_SERVICE))
     }
 }
 
-/// Parses a pod for its named ports. Of two with one name, the first counts.
+/// Parses a pod's named container ports. If two have the same name and protocol, the first one wins.
 pub fn named_ports(pod: &Record) -> NamedPorts {
     let (pod, mut all) = (record::parse(pod), NamedPorts::new());
     let containers = items(&pod, "spec.containers").iter().chain(items(&pod, "spec.initContainers"));
@@ -108,17 +114,17 @@ pub fn deny_all(policy: &Value) -> pb::Policy {
     pb::Policy { selector: selector(&spec["podSelector"]).to_string(), ingress, egress }
 }
 
-/// Compiles a policy, in time linear in its size.
+/// Compiles a NetworkPolicy, in time linear in its size.
 ///
 /// # Errors
-/// The limit that it exceeds, as the end of a sentence.
-pub fn policy(root: &State, policy: &Value) -> Result<CompiledPolicy, String> {
+/// Returns a phrase that names the limit that the policy exceeds.
+pub fn compile_policy(state: &State, policy: &Value) -> Result<CompiledNetworkPolicy, String> {
     let (namespace, spec) = (meta::namespace(policy), &policy["spec"]);
-    let (own, anywhere) = (Group::new(namespace, spec), Group::new("", &Value::Null));
+    let (own, anywhere) = (PolicyPeerGroup::new(namespace, spec), PolicyPeerGroup::new("", &Value::Null));
     if own.pods.requirements.len() > MAX_REQUIREMENTS {
         return Err(format!("spec.podSelector has more than {MAX_REQUIREMENTS} requirements"));
     }
-    let (mut item, mut compiled) = (deny_all(policy), CompiledPolicy::default());
+    let (mut item, mut compiled) = (deny_all(policy), CompiledNetworkPolicy::default());
     for (direction, field, peers, servers) in
         [(&mut item.ingress, "ingress", "from", &own), (&mut item.egress, "egress", "to", &anywhere)]
     {
@@ -126,14 +132,14 @@ pub fn policy(root: &State, policy: &Value) -> Result<CompiledPolicy, String> {
         for rule in items(spec, field) {
             let ports = items(rule, "ports").iter().map(|port| compiled.port(port, servers));
             let ports = ports.collect::<Result<_, _>>()?;
-            direction.rules.push(pb::PolicyRule { ports, ..compiled.peers(root, namespace, items(rule, peers))? });
+            direction.rules.push(pb::PolicyRule { ports, ..compiled.peers(state, namespace, items(rule, peers))? });
         }
     }
     compiled.add_bytes(item.encoded_len())?;
-    Ok(CompiledPolicy { item, ..compiled })
+    Ok(CompiledNetworkPolicy { item, ..compiled })
 }
 
-impl CompiledPolicy {
+impl CompiledNetworkPolicy {
     fn add_bytes(&mut self, bytes: usize) -> Result<(), String> {
         self.bytes += bytes;
         if self.bytes > MAX_POLICY_BYTES {
@@ -142,8 +148,8 @@ impl CompiledPolicy {
         Ok(())
     }
 
-    /// Returns the id of the group.
-    fn add_group(&mut self, group: Group) -> Result<u64, String> {
+    /// Adds a peer group to the policy and returns its ID.
+    fn add_group(&mut self, group: PolicyPeerGroup) -> Result<u64, String> {
         if group.namespaces.requirements.len() + group.pods.requirements.len() > MAX_REQUIREMENTS {
             return Err(format!("the selectors of a peer have more than {MAX_REQUIREMENTS} requirements"));
         }
@@ -158,24 +164,25 @@ impl CompiledPolicy {
         Ok(id)
     }
 
-    fn peers(&mut self, root: &State, namespace: &str, peers: &[Value]) -> Result<pb::PolicyRule, String> {
+    fn peers(&mut self, state: &State, namespace: &str, peers: &[Value]) -> Result<pb::PolicyRule, String> {
         let mut rule = pb::PolicyRule { anyone: peers.is_empty(), ..Default::default() };
         for peer in peers {
             if let Some(block) = peer.get("ipBlock") {
-                rule.blocks.push(pb::Block { range: text(block, "cidr").into(), except: texts(block, "except") });
+                rule.blocks.push(pb::Block { range: text(block, "cidr").into(), except: strings(block, "except") });
             } else {
-                let group = Group::new(namespace, peer);
-                rule.ingress |= group.holds_ingress(root);
+                let group = PolicyPeerGroup::new(namespace, peer);
+                rule.ingress |= group.selects_ingress_proxies(state);
                 rule.groups.push(self.add_group(group)?);
             }
         }
         Ok(rule)
     }
 
-    fn port(&mut self, port: &Value, servers: &Group) -> Result<pb::PolicyPort, String> {
+    fn port(&mut self, port: &Value, servers: &PolicyPeerGroup) -> Result<pb::PolicyPort, String> {
         let (protocol, first) = (protocol(port), number(port, "port"));
         let last = if first == 0 { u16::MAX.into() } else { first.max(number(port, "endPort")) };
-        let named = |name: &str| self.add_group(Group { port: Some((name.to_owned(), protocol)), ..servers.clone() });
+        let named =
+            |name: &str| self.add_group(PolicyPeerGroup { port: Some((name.to_owned(), protocol)), ..servers.clone() });
         let group = port["port"].as_str().map(named).transpose()?;
         Ok(pb::PolicyPort { protocol: protocol.into(), first, last, group })
     }

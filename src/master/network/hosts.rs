@@ -1,37 +1,43 @@
-//! Gives each host of the Ingresses to the namespace that claimed it first, and removes it from the others. Pure.
+//! Gives each Ingress host to the namespace that claimed it first, and removes it from the others. This module does no
+//! I/O.
 //!
-//! `control::ingress_claims` defines the claims. Proxies receive only what is left, and need not know of them.
+//! `control::network::ingress_claims` defines the claims. Proxies receive only the remaining routes and know nothing about
+//! claims.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use control::ingress_claims::{self, CERTIFICATE_PREFIX, Claims, DEFAULT_BACKEND, SHARE_ANNOTATION, UNRECORDED};
+use control::network::ingress_claims::{
+    self, CERTIFICATE_PREFIX, DEFAULT_BACKEND, IngressClaims, SHARE_ANNOTATION, UNRECORDED,
+};
 use objects::meta;
 use rpc::pb;
 use serde_json::Value;
 use state::{Key, Revision};
 
-/// An Ingress with everything that it asks for.
+/// A compiled Ingress with the hosts and paths that it claims and the namespaces that it shares them with.
 #[derive(PartialEq)]
-pub struct Claimant {
+pub struct IngressWithHostClaims {
     item: pb::Ingress,
     created: Revision,
-    claims: Claims,
+    claims: IngressClaims,
     shared_with: BTreeSet<String>,
 }
 
-/// The outcome for one Ingress.
-pub struct Resolution {
+/// An Ingress after the routes that other namespaces own have been removed.
+pub struct ResolvedIngress {
+    /// The storage key of the Ingress.
     pub key: Key,
+    /// The Ingress as it is sent to the proxies.
     pub item: pb::Ingress,
-    /// The message of an Event about the routes that it has lost.
+    /// The message of a Warning Event, if the Ingress lost a route to another namespace.
     pub conflict: Option<String>,
 }
 
-/// The Ingresses of hactl's class.
+/// Tracks the host claims of all Ingresses of hactl's class, and resolves conflicts between namespaces.
 #[derive(Default)]
-pub struct Hosts {
-    claimants: BTreeMap<Key, Claimant>,
-    /// The names that each Ingress has lost. No set is empty.
+pub struct IngressHostResolver {
+    claimants: BTreeMap<Key, IngressWithHostClaims>,
+    /// The host and path names that each Ingress has lost to another namespace. No set is empty.
     lost: BTreeMap<Key, BTreeSet<String>>,
     changed: BTreeSet<Key>,
 }
@@ -40,7 +46,7 @@ fn wildcard(host: &str) -> Option<String> {
     host.split_once('.').map(|(_, domain)| format!("*.{domain}"))
 }
 
-/// Returns the name and the broader ones, whose traffic a claim of it would divert.
+/// Returns `name` and the broader names whose traffic a claim of `name` would divert.
 fn covering_names(name: &str) -> Vec<String> {
     let mut names = vec![name.to_owned()];
     if name.starts_with('/') {
@@ -51,8 +57,8 @@ fn covering_names(name: &str) -> Vec<String> {
     names
 }
 
-impl Claimant {
-    /// `item` is the compiled `ingress`, and `created` the revision of its creation.
+impl IngressWithHostClaims {
+    /// Reads the claims of an Ingress. `item` is its compiled form, and `created` the revision of its creation.
     pub fn new(ingress: &Value, item: pb::Ingress, created: Revision) -> Self {
         let namespaces = meta::annotation(ingress, SHARE_ANNOTATION).split_terminator(',');
         let shared_with = namespaces.map(|namespace| namespace.trim().to_owned()).collect();
@@ -79,7 +85,7 @@ impl Claimant {
             tls.hosts.retain(|host| is_kept(host));
             !tls.hosts.is_empty()
         });
-        // They still serve the hosts of this Ingress.
+        // These certificates still serve the hosts of this Ingress.
         let hosts = BTreeSet::from_iter(item.paths.iter().map(|path| &path.host).filter(|host| !host.is_empty()));
         for host in hosts {
             let secret = wildcard(host).and_then(|name| shadowed.get(&name)).or(shadowed.get(""));
@@ -89,9 +95,9 @@ impl Claimant {
     }
 }
 
-impl Hosts {
+impl IngressHostResolver {
     /// Replaces or removes an Ingress. [`Self::resolve`] returns its item.
-    pub fn set(&mut self, key: &Key, claimant: Option<Claimant>) {
+    pub fn set(&mut self, key: &Key, claimant: Option<IngressWithHostClaims>) {
         if self.claimants.get(key) == claimant.as_ref() {
             return;
         }
@@ -103,7 +109,7 @@ impl Hosts {
     }
 
     /// Returns the Ingresses that changed, or have lost or regained a name. After a change it reads all claims once.
-    pub fn resolve(&mut self) -> Vec<Resolution> {
+    pub fn resolve(&mut self) -> Vec<ResolvedIngress> {
         let mut changed = std::mem::take(&mut self.changed);
         if changed.is_empty() {
             return Vec::new();
@@ -125,7 +131,7 @@ impl Hosts {
                      it with the annotation {SHARE_ANNOTATION}"
                 )
             });
-            Some(Resolution { key, item, conflict })
+            Some(ResolvedIngress { key, item, conflict })
         };
         changed.into_iter().filter_map(resolution).collect()
     }

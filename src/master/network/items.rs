@@ -1,24 +1,27 @@
-//! One object as the proxies need it. Pure.
+//! Converts single Kubernetes objects into network feed items. This module does no I/O.
 
 use std::net::IpAddr;
 
 use base64::Engine as _;
-use control::admission::nodes::WIREGUARD_KEY;
-use control::controllers::loadbalancer;
-use control::json::{at, entry, int, items, text};
-use control::network::{self, DNS_SERVICE, INGRESS_SERVICE, SYSTEM};
+use control::admission::node_restriction::WIREGUARD_KEY;
+use control::controllers::network::load_balancer;
+use control::network::{self, DNS_SERVICE, INGRESS_SERVICE, SYSTEM_NAMESPACE};
+use control::object::json::{at, entry, int, items, text};
 use objects::meta;
 use rpc::pb;
 use serde_json::Value;
 
+/// Returns the integer at `path` as a `u32`, or 0 if it is missing or out of range.
 pub fn number(value: &Value, path: &str) -> u32 {
     int(value, path).and_then(|number| number.try_into().ok()).unwrap_or(0)
 }
 
-pub fn texts(value: &Value, path: &str) -> Vec<String> {
+/// Returns the trimmed strings of the array at `path`.
+pub fn strings(value: &Value, path: &str) -> Vec<String> {
     items(value, path).iter().filter_map(Value::as_str).map(|text| text.trim().to_owned()).collect()
 }
 
+/// Returns the `protocol` of a port, which defaults to TCP.
 pub fn protocol(port: &Value) -> pb::Protocol {
     match text(port, "protocol") {
         "UDP" => pb::Protocol::Udp,
@@ -27,8 +30,9 @@ pub fn protocol(port: &Value) -> pb::Protocol {
     }
 }
 
-pub fn cluster(settings: &control::Settings) -> pb::ClusterNetwork {
-    let forwardings = settings.network.forwardings.0.iter().map(|(domain, servers)| pb::Forwarding {
+/// Converts the cluster's network settings to their feed item.
+pub fn cluster(settings: &control::ControlSettings) -> pb::ClusterNetwork {
+    let forwardings = settings.network.dns_forwarders.0.iter().map(|(domain, servers)| pb::Forwarding {
         domain: domain.clone(),
         servers: servers.iter().map(ToString::to_string).collect(),
     });
@@ -40,12 +44,13 @@ pub fn cluster(settings: &control::Settings) -> pb::ClusterNetwork {
     }
 }
 
+/// Converts a Node to its feed item: address, pod CIDR, readiness, zone and WireGuard key.
 pub fn node(node: &Value) -> pb::NodeNetwork {
     let label = |name| entry(node, "metadata.labels", name);
     pb::NodeNetwork {
-        address: network::address_of(node).into(),
+        address: network::internal_ip(node).into(),
         subnet: text(node, "spec.podCIDR").into(),
-        ready: control::json::condition_status(node, "Ready") == "True",
+        ready: control::object::json::condition_status(node, "Ready") == "True",
         zone: label("topology.kubernetes.io/zone").unwrap_or_default().into(),
         wireguard_key: meta::annotation(node, WIREGUARD_KEY).into(),
         excluded: label("node.kubernetes.io/exclude-from-external-load-balancers").is_some(),
@@ -62,29 +67,33 @@ fn port(port: &Value) -> pb::Port {
     }
 }
 
-pub fn service(service: &Value, settings: &network::Settings) -> pb::Service {
+/// Converts a Service to its feed item, dropping external IPs that the settings do not allow.
+pub fn service(service: &Value, settings: &network::NetworkSettings) -> pb::Service {
     let spec = &service["spec"];
     let builtin = match (meta::namespace(service), meta::name(service)) {
-        // Whoever gives it pods, such as CoreDNS, has them answer.
+        // A Service with a selector is served by its pods, such as CoreDNS, instead of the built-in implementation.
         _ if !meta::is_empty(&spec["selector"]) => pb::Builtin::None,
         ("default", "kubernetes") => pb::Builtin::Api,
-        (SYSTEM, DNS_SERVICE) => pb::Builtin::Dns,
-        (SYSTEM, INGRESS_SERVICE) => pb::Builtin::Ingress,
+        (SYSTEM_NAMESPACE, DNS_SERVICE) => pb::Builtin::Dns,
+        (SYSTEM_NAMESPACE, INGRESS_SERVICE) => pb::Builtin::Ingress,
         _ => pb::Builtin::None,
     };
     let balanced = items(service, "status.loadBalancer.ingress").iter().filter(|one| one["ipMode"] != "Proxy");
     let balanced_ips: Vec<String> = balanced.filter_map(|one| Some(one["ip"].as_str()?.to_owned())).collect();
-    let mut source_ranges = texts(spec, "loadBalancerSourceRanges");
+    let mut source_ranges = strings(spec, "loadBalancerSourceRanges");
     if source_ranges.is_empty() {
         let older = meta::annotation(service, "service.beta.kubernetes.io/load-balancer-source-ranges");
         source_ranges.extend(older.split_terminator(',').map(|range| range.trim().to_owned()));
     }
     pb::Service {
-        cluster_ips: texts(spec, "clusterIPs").into_iter().filter(|ip| ip != "None").collect(),
+        cluster_ips: strings(spec, "clusterIPs").into_iter().filter(|ip| ip != "None").collect(),
         external_name: if spec["type"] == "ExternalName" { text(spec, "externalName").into() } else { String::new() },
         ports: items(spec, "ports").iter().map(port).collect(),
-        external_ips: texts(spec, "externalIPs").into_iter().filter(|ip| settings.external_ips.contains(ip)).collect(),
-        floating_ips: if loadbalancer::is_from_pool(service) { balanced_ips.clone() } else { Vec::new() },
+        external_ips: strings(spec, "externalIPs")
+            .into_iter()
+            .filter(|ip| settings.external_ips.contains(ip))
+            .collect(),
+        floating_ips: if load_balancer::is_from_pool(service) { balanced_ips.clone() } else { Vec::new() },
         balanced_ips,
         source_ranges,
         internal_local: spec["internalTrafficPolicy"] == "Local",
@@ -107,7 +116,8 @@ fn is_routable(address: IpAddr) -> bool {
     !(is_link_local || address.is_loopback() || address.is_unspecified() || address.is_multicast())
 }
 
-/// Conditions that are not stated count as Kubernetes says: ready and serving, not terminating.
+/// Converts an EndpointSlice to its feed item. Unset conditions have Kubernetes' defaults: ready, serving and not
+/// terminating.
 pub fn slice(slice: &Value) -> pb::Slice {
     // The masters of a cluster on one machine listen on loopback.
     let is_api = meta::namespace(slice) == "default"
@@ -129,6 +139,7 @@ pub fn slice(slice: &Value) -> pb::Slice {
     pb::Slice { ports: items(slice, "ports").iter().map(port).collect(), endpoints: endpoints.collect() }
 }
 
+/// Converts an Ingress to its feed item, before host conflicts are resolved.
 pub fn ingress(ingress: &Value) -> pb::Ingress {
     let backend = |backend: &Value| {
         backend.is_object().then(|| pb::IngressBackend {
@@ -145,9 +156,9 @@ pub fn ingress(ingress: &Value) -> pb::Ingress {
             backend: backend(&path["backend"]),
         })
     });
-    let tls = |tls| pb::IngressTls { hosts: texts(tls, "hosts"), secret: text(tls, "secretName").into() };
+    let tls = |tls| pb::IngressTls { hosts: strings(tls, "hosts"), secret: text(tls, "secretName").into() };
     pb::Ingress {
-        created_ms: meta::creation(ingress).unwrap_or_default().as_millisecond(),
+        created_ms: meta::creation_timestamp(ingress).unwrap_or_default().as_millisecond(),
         paths: paths.collect(),
         default: backend(at(ingress, "spec.defaultBackend")),
         tls: items(ingress, "spec.tls").iter().map(tls).collect(),
@@ -155,7 +166,7 @@ pub fn ingress(ingress: &Value) -> pb::Ingress {
     }
 }
 
-/// Nothing else of a Secret leaves the masters this way.
+/// Extracts the certificate and key of a TLS Secret. No other field of a Secret enters the network feed.
 pub fn key_pair(secret: &Value) -> Option<pb::KeyPair> {
     let pem =
         |name| String::from_utf8(base64::prelude::BASE64_STANDARD.decode(entry(secret, "data", name)?).ok()?).ok();

@@ -1,14 +1,15 @@
-//! The network feed: compiled once per master, from its first node on, and shared by all of them.
+//! The network feed: the Services, endpoints, policies and Ingresses that node proxies need. Each master compiles it
+//! once, starting when its first proxy connects, and shares it between all proxies.
 //!
 //! ```text
-//!   events ─▶ compile ─▶ Items ─┬─ difference to what this proxy holds ─▶ down
-//!                               └─ …                        traffic, problems ◀─ up
+//!   events ─▶ compile ─▶ items ─┬─ diff against the proxy's version ─▶ proxy
+//!                               └─ …                        traffic, problems ◀─ proxy
 //! ```
 //!
-//! A proxy that is slow has no queue: its next difference is larger. One that comes from another master is known by the digest of
-//! what it holds.
+//! Updates are not queued for a slow proxy; its next diff is just larger. A proxy that comes from another master
+//! resumes from the digest of its items.
 //!
-//! **Invariant:** no proxy is sent an older state than it holds.
+//! **Invariant:** a proxy is never sent an older state than it already has.
 
 mod budget;
 mod checks;
@@ -23,8 +24,9 @@ mod tests;
 use std::collections::VecDeque;
 use std::sync::{Arc, Once};
 
-use control::emit::{self, Notice};
-use control::{Context, record};
+use control::ReconcileContext;
+use control::object::emit::{self, EventSpec};
+use control::object::record;
 use rpc::pb;
 use state::{Command, Key, Revision, State};
 use tokio::sync::{mpsc, watch};
@@ -32,45 +34,49 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::service::{Shared, node::NodeService};
-use crate::sessions::WriteClass;
-use compile::{Compiler, Items, Warning};
+use crate::grpc::MasterContext;
+use crate::grpc::node::NodeGrpcService;
+use crate::sessions::NodeWriteClass;
+use compile::{NetworkFeedCompiler, NetworkFeedItems, NetworkFeedWarning};
 
-/// The Events of the compiler that wait to be written.
+/// Maximum number of the feed compiler's Warning Events that wait to be written.
 const MAX_QUEUED_WARNINGS: usize = 1024;
-/// Versions that a proxy can resume from.
-const VERSIONS_MAX: usize = 64;
-/// Of what a proxy has written into an object.
-const TEXT_BYTES_MAX: usize = 1024;
+/// Number of past feed versions that are kept so that a proxy can resume from them.
+const MAX_VERSIONS: usize = 64;
+/// Maximum length of the reason and of the message of an Event that a proxy reports, in bytes.
+const MAX_EVENT_TEXT_BYTES: usize = 1024;
 
 #[derive(Default)]
-struct Compiled {
+struct NetworkFeedHistory {
     revision: Revision,
-    /// The newest first.
-    versions: VecDeque<Items>,
+    /// The recent versions of the feed, newest first.
+    versions: VecDeque<NetworkFeedItems>,
 }
 
-pub struct Feed {
-    shared: Arc<Shared>,
+/// Compiles the network feed on this master and streams it to the connected proxies.
+pub struct NetworkFeedPublisher {
+    shared: Arc<MasterContext>,
     shutdown: CancellationToken,
-    begun: Once,
-    /// Wakes only when items changed.
-    compiled: watch::Sender<Compiled>,
-    /// Wakes with every revision.
+    compiler_started: Once,
+    /// The compiled feed versions. Watchers are notified only when items change.
+    compiled: watch::Sender<NetworkFeedHistory>,
+    /// The store revision up to which the feed is compiled. Watchers are notified on every revision.
     progress: watch::Sender<Revision>,
 }
 
-pub struct NetworkService(Arc<Feed>);
+/// The gRPC service through which node proxies follow the network feed and run health checks.
+pub struct NetworkGrpcService(Arc<NetworkFeedPublisher>);
 
-impl NetworkService {
-    pub fn new(shared: Arc<Shared>, shutdown: CancellationToken) -> Self {
+impl NetworkGrpcService {
+    /// Creates the network service. The feed is compiled only once the first proxy connects.
+    pub fn new(shared: Arc<MasterContext>, shutdown: CancellationToken) -> Self {
         let (compiled, progress) = Default::default();
-        Self(Arc::new(Feed { shared, shutdown, begun: Once::new(), compiled, progress }))
+        Self(Arc::new(NetworkFeedPublisher { shared, shutdown, compiler_started: Once::new(), compiled, progress }))
     }
 }
 
 #[tonic::async_trait]
-impl pb::network_server::Network for NetworkService {
+impl pb::network_server::Network for NetworkGrpcService {
     type FollowStream = ReceiverStream<Result<pb::FeedUpdate, Status>>;
 
     async fn follow(
@@ -78,24 +84,24 @@ impl pb::network_server::Network for NetworkService {
         request: Request<Streaming<pb::ProxyReport>>,
     ) -> Result<Response<Self::FollowStream>, Status> {
         let feed = self.0.clone();
-        let (node, uid) = NodeService(feed.shared.clone()).node(&request)?;
+        let (node, uid) = NodeGrpcService(feed.shared.clone()).require_node(&request)?;
         let mut up = request.into_inner();
-        let held = up.message().await?.and_then(|first| first.resume).unwrap_or_default();
-        if held.epoch > feed.shared.config.epoch {
-            return Err(Status::failed_precondition("this master belongs to a state that was recovered from"));
+        let proxy_version = up.message().await?.and_then(|first| first.resume).unwrap_or_default();
+        if proxy_version.epoch > feed.shared.config.epoch {
+            return Err(Status::failed_precondition("this master's epoch was superseded by a recovery"));
         }
-        let ended = feed.shared.sessions.dismissal();
-        let root = feed.shared.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
-        crate::sessions::check_node(&root, &node, &uid)?;
-        feed.begun
+        let disconnect = feed.shared.sessions.disconnect_token();
+        let state = feed.shared.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        crate::sessions::check_node(&state, &node, &uid)?;
+        feed.compiler_started
             .call_once(|| drop(tokio::spawn(feed.shutdown.clone().run_until_cancelled_owned(feed.clone().compile()))));
         let (down, updates) = mpsc::channel(1);
-        let (wanted, asked) = watch::channel(root.revision());
+        let (min_revision, requested) = watch::channel(state.revision());
         tokio::spawn(async move {
             tokio::select! {
-                () = ended.cancelled() => {}
-                _ = feed.send(held.digest, asked, &down) => {}
-                _ = feed.receive((&node, &uid), up, &wanted) => {}
+                () = disconnect.cancelled() => {}
+                _ = feed.send(proxy_version.digest, requested, &down) => {}
+                _ = feed.receive((&node, &uid), up, &min_revision) => {}
             }
         });
         Ok(Response::new(ReceiverStream::new(updates)))
@@ -103,33 +109,37 @@ impl pb::network_server::Network for NetworkService {
 
     async fn check(&self, request: Request<pb::CheckRequest>) -> Result<Response<pb::CheckResponse>, Status> {
         let shared = &self.0.shared;
-        let (node, uid) = NodeService(shared.clone()).node(&request)?;
-        crate::sessions::check_node(&shared.replica.root(), &node, &uid)?;
+        let (node, uid) = NodeGrpcService(shared.clone()).require_node(&request)?;
+        crate::sessions::check_node(&shared.replica.local_state(), &node, &uid)?;
         Ok(Response::new(checks::check(shared, &node, request.into_inner()).await))
     }
 }
 
-impl Feed {
+impl NetworkFeedPublisher {
     async fn compile(self: Arc<Self>) {
         let (mut applied, settings) = (self.shared.replica.applied(), Arc::new(self.shared.config.settings.clone()));
-        let mut kept: Option<Compiler> = None;
+        let mut cached_compiler: Option<NetworkFeedCompiler> = None;
         let (warnings, queued) = mpsc::channel(MAX_QUEUED_WARNINGS);
         tokio::spawn(self.shutdown.clone().run_until_cancelled_owned(self.clone().write_events(queued)));
         loop {
-            let (root, settings) = (self.shared.replica.root(), settings.clone());
-            let quiet = |since| root.events_after(since).is_ok_and(|mut all| !all.any(|one| compile::depends_on(one)));
-            match &mut kept {
-                Some(compiler) if quiet(compiler.revision) => compiler.revision = root.revision(),
+            let (state, settings) = (self.shared.replica.local_state(), settings.clone());
+            let quiet = |since| state.events_after(since).is_ok_and(|mut all| !all.any(|one| compile::depends_on(one)));
+            match &mut cached_compiler {
+                Some(compiler) if quiet(compiler.revision) => compiler.revision = state.revision(),
                 _ => {
                     let work = tokio::task::spawn_blocking(move || {
-                        let mut compiler = kept.unwrap_or_else(|| Compiler::new(&root, settings));
-                        compiler.follow(&root);
+                        let mut compiler =
+                            cached_compiler.unwrap_or_else(|| NetworkFeedCompiler::new(&state, settings));
+                        compiler.update(&state);
                         compiler
                     });
-                    kept = work.await.inspect_err(|error| tracing::error!(%error, "the network feed begins anew")).ok();
+                    cached_compiler = work
+                        .await
+                        .inspect_err(|error| tracing::error!(%error, "network feed compiler failed; recompiling"))
+                        .ok();
                 }
             }
-            if let Some(compiler) = &mut kept {
+            if let Some(compiler) = &mut cached_compiler {
                 self.publish(compiler);
                 for warning in std::mem::take(&mut compiler.warnings).into_values().flatten() {
                     if let Err(error) = warnings.try_send(warning) {
@@ -144,12 +154,12 @@ impl Feed {
     }
 
     /// Writes the compiler's warnings. Equal warnings of several masters become one Event.
-    async fn write_events(self: Arc<Self>, mut warnings: mpsc::Receiver<Warning>) {
-        while let Some(Warning { key, reason, message }) = warnings.recv().await {
-            let (root, mut cx) = (self.shared.replica.root(), self.shared.sessions.context());
+    async fn write_events(self: Arc<Self>, mut warnings: mpsc::Receiver<NetworkFeedWarning>) {
+        while let Some(NetworkFeedWarning { key, reason, message }) = warnings.recv().await {
+            let (state, mut cx) = (self.shared.replica.local_state(), self.shared.sessions.context());
             let event = tokio::task::spawn_blocking(move || {
-                let notice = Notice { component: "hactl-proxy", kind: "Warning", reason, message: &message };
-                let event = emit::first_notice(&root, &record::parse(root.get(&key)?), &notice, &mut cx)?;
+                let notice = EventSpec { component: "hactl-proxy", event_type: "Warning", reason, message: &message };
+                let event = emit::record_event_once(&state, &record::parse(state.get(&key)?), &notice, &mut cx)?;
                 Some(Command { time_ms: cx.now_ms(), ..event })
             });
             if let Ok(Some(event)) = event.await
@@ -160,76 +170,77 @@ impl Feed {
         }
     }
 
-    fn publish(&self, compiler: &Compiler) {
-        self.compiled.send_if_modified(|Compiled { revision, versions }| {
+    fn publish(&self, compiler: &NetworkFeedCompiler) {
+        self.compiled.send_if_modified(|NetworkFeedHistory { revision, versions }| {
             *revision = compiler.revision;
             let changed = versions.front().is_none_or(|newest| newest.digest != compiler.items.digest);
             if changed {
                 versions.push_front(compiler.items.clone());
-                versions.truncate(VERSIONS_MAX);
+                versions.truncate(MAX_VERSIONS);
             }
             changed
         });
         self.progress.send_replace(compiler.revision);
     }
 
-    /// Until the proxy is gone.
+    /// Sends feed updates to a proxy until it disconnects.
     async fn send(
         &self,
         digest: u64,
-        mut wanted: watch::Receiver<Revision>,
+        mut min_revision: watch::Receiver<Revision>,
         down: &mpsc::Sender<Result<pb::FeedUpdate, Status>>,
     ) -> Option<()> {
         let (mut compiled, mut progress) = (self.compiled.subscribe(), self.progress.subscribe());
-        let confirmed = *wanted.borrow();
+        let confirmed = *min_revision.borrow();
         progress.wait_for(|revision| *revision >= confirmed).await.ok()?;
-        let mut held = compiled.borrow().versions.iter().find(|version| version.digest == digest).cloned();
+        let mut proxy_version = compiled.borrow().versions.iter().find(|version| version.digest == digest).cloned();
         loop {
-            let room = down.reserve().await.ok()?;
+            let permit = down.reserve().await.ok()?;
             let (revision, items) = {
                 let compiled = compiled.borrow_and_update();
                 (compiled.revision, compiled.versions.front()?.clone())
             };
             let position = Some(pb::FeedPosition { epoch: self.shared.config.epoch, revision, digest: items.digest });
-            room.send(Ok(pb::FeedUpdate {
+            permit.send(Ok(pb::FeedUpdate {
                 position,
-                full: held.is_none(),
-                entries: items.since(&held.unwrap_or_default()),
+                full: proxy_version.is_none(),
+                entries: items.diff_from(&proxy_version.unwrap_or_default()),
             }));
-            held = Some(items);
-            let asked = async {
-                let wanted = *wanted.wait_for(|wanted| *wanted > revision).await?;
-                progress.wait_for(|revision| *revision >= wanted).await.map(drop)
+            proxy_version = Some(items);
+            let requested = async {
+                let min_revision = *min_revision.wait_for(|min_revision| *min_revision > revision).await?;
+                progress.wait_for(|revision| *revision >= min_revision).await.map(drop)
             };
             tokio::select! {
                 changed = compiled.changed() => changed.ok()?,
-                reached = asked => reached.ok()?,
+                reached = requested => reached.ok()?,
             }
         }
     }
 
-    /// Until the proxy is gone, or must come again with its key.
+    /// Receives a proxy's messages until it disconnects or must reconnect to register its WireGuard key.
     async fn receive(
         &self,
         (node, uid): (&str, &str),
         mut up: Streaming<pb::ProxyReport>,
-        wanted: &watch::Sender<Revision>,
+        min_revision: &watch::Sender<Revision>,
     ) -> Option<()> {
-        let Shared { replica, sessions, .. } = &*self.shared;
+        let MasterContext { replica, sessions, .. } = &*self.shared;
         // The proxy sends its key once. It is checked at every report, because the Node may not be able to have it yet.
         let mut wireguard_key = String::new();
         loop {
             let report = up.message().await.ok()??;
-            wanted.send_modify(|wanted| *wanted = report.wanted.max(*wanted));
+            min_revision.send_modify(|min_revision| *min_revision = report.wanted.max(*min_revision));
             if let Some(traffic) = report.traffic {
-                sessions.keep_traffic(node, uid, traffic);
+                sessions.record_traffic(node, uid, traffic);
             }
             let mut cx = sessions.context();
             let time_ms = cx.now_ms();
-            if let Some(event) = report.problem.and_then(|problem| event(&replica.root(), node, &problem, &mut cx))
-                && sessions.try_charge(node, WriteClass::Event, prost::Message::encoded_len(&event))
+            if let Some(event) =
+                report.problem.and_then(|problem| problem_event(&replica.local_state(), node, &problem, &mut cx))
+                && sessions.try_charge(node, NodeWriteClass::Event, prost::Message::encoded_len(&event))
             {
-                // Said again while it lasts.
+                // Ignore errors: the proxy reports the problem again for as long as it lasts.
                 let _ = replica.propose(Command { time_ms, ..event }).await;
             }
             if !report.wireguard_key.is_empty() {
@@ -240,14 +251,14 @@ impl Feed {
                     .propose(Command { time_ms, ..update })
                     .await
                     .ok()
-                    .filter(|outcome| outcome.refusal.is_none())?;
+                    .filter(|outcome| outcome.rejection.is_none())?;
             }
         }
     }
 }
 
 /// Runs the compilation of one object. Returns `None` if it panics.
-fn contain<T>(key: &Key, work: impl FnOnce() -> T) -> Option<T> {
+fn catch_panic<T>(key: &Key, work: impl FnOnce() -> T) -> Option<T> {
     let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
     if result.is_err() {
         tracing::error!(%key, "compiling an object for the network feed panicked");
@@ -256,8 +267,9 @@ fn contain<T>(key: &Key, work: impl FnOnce() -> T) -> Option<T> {
     result.ok()
 }
 
-/// What all nodes say alike is one Event.
-fn event(root: &State, node: &str, problem: &pb::Problem, cx: &mut Context) -> Option<Command> {
+/// Returns the command that records a Warning Event for a proxy's problem. Identical problems from several nodes become
+/// one Event.
+fn problem_event(state: &State, node: &str, problem: &pb::Problem, cx: &mut ReconcileContext) -> Option<Command> {
     let key = match Vec::from_iter(problem.about.split('/'))[..] {
         ["service", namespace, name] => Key::new("", "services", namespace, name),
         ["policy", namespace, name] => Key::new(control::network::GROUP, "networkpolicies", namespace, name),
@@ -265,7 +277,7 @@ fn event(root: &State, node: &str, problem: &pb::Problem, cx: &mut Context) -> O
         _ => Key::node(node),
     };
     let [reason, message] =
-        [&problem.reason, &problem.message].map(|text| &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]);
-    let notice = Notice { component: "hactl-proxy", kind: "Warning", reason, message };
-    emit::first_notice(root, &record::parse(root.get(&key)?), &notice, cx)
+        [&problem.reason, &problem.message].map(|text| &text[..text.floor_char_boundary(MAX_EVENT_TEXT_BYTES)]);
+    let notice = EventSpec { component: "hactl-proxy", event_type: "Warning", reason, message };
+    emit::record_event_once(state, &record::parse(state.get(&key)?), &notice, cx)
 }

@@ -1,84 +1,90 @@
-//! The NetworkPolicies of all namespaces within their budgets, and the groups that each pod is in. Pure.
+//! Applies the per-namespace budgets to NetworkPolicies, and computes the peer groups that each pod belongs to. This
+//! module does no I/O.
 //!
 //! **Invariant:** a policy over budget still isolates its pods, and allows nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use control::record;
+use control::object::record;
 use prost::Message as _;
 use rpc::pb;
 use state::{Key, Record, Revision, State};
 
 use super::budget::ITEM_OVERHEAD_BYTES;
-use super::groups::{self, CompiledPolicy, Group, Groups, NamedPorts};
+use super::groups::{self, CompiledNetworkPolicy, NamedPorts, PolicyPeerGroup, PolicyPeerGroups};
 
-/// The compiled size of all policies of one namespace.
+/// Maximum compiled size of all NetworkPolicies of one namespace, in bytes.
 const MAX_NAMESPACE_BYTES: usize = 4 << 20;
-/// Distinct peers and named ports in the policies of one namespace.
+/// Maximum number of distinct peers and named ports in the NetworkPolicies of one namespace.
 const MAX_NAMESPACE_GROUPS: usize = 2048;
-/// Those of them that reach into other namespaces, and so are matched against every pod of the cluster.
+/// Maximum number of a namespace's peer groups that span namespaces, and so are matched against every pod of the
+/// cluster.
 const MAX_CLUSTER_WIDE_GROUPS: usize = 256;
-/// The groups of its own namespace that one pod can be in.
+/// Maximum number of peer groups of its own namespace that one pod can belong to.
 pub const MAX_POD_GROUPS: usize = 256;
-/// When more groups change at once, all pods are compiled again, which is cheaper than a search for each group.
+/// If more peer groups than this change at once, all pods are recompiled, which is cheaper than a search for each
+/// group.
 const MAX_SEARCHED_GROUPS: usize = 8;
 
 #[derive(Clone, PartialEq)]
-enum Verdict {
+enum PolicyBudgetDecision {
     Admitted,
-    /// It allows nothing, for this reason.
-    Closed(String),
-    /// Not even its selector fits. All pods of the namespace are isolated in its place.
+    /// The policy isolates its pods and allows nothing, for the given reason.
+    DenyAll(String),
+    /// Not even the policy's selector fits the budget, so all pods of the namespace are isolated instead.
     Omitted,
 }
 
-struct Entry {
+struct TrackedNetworkPolicy {
     created: Revision,
-    compiled: Result<CompiledPolicy, String>,
-    closed: pb::Policy,
-    /// `None` until the next [`Policies::settle`].
-    verdict: Option<Verdict>,
+    compiled: Result<CompiledNetworkPolicy, String>,
+    deny_all: pb::Policy,
+    /// The budget decision for this policy, or `None` until the budgets are next applied.
+    decision: Option<PolicyBudgetDecision>,
 }
 
 #[derive(Default)]
-struct Namespace {
-    policies: BTreeMap<Key, Entry>,
-    /// The groups of the admitted policies.
-    groups: Groups,
+struct NamespacePolicies {
+    policies: BTreeMap<Key, TrackedNetworkPolicy>,
+    /// The peer groups of the namespace's admitted policies.
+    groups: PolicyPeerGroups,
 }
 
-/// The items and Events that follow from changed policies.
+/// The feed items, Events and affected pods that result from changed NetworkPolicies.
 #[derive(Default)]
-pub struct PolicyChanges {
-    /// A key without a name stands for the omitted policies of its namespace.
+pub struct NetworkPolicyChanges {
+    /// The changed policy items; `None` deletes one. A key without a name stands for the omitted policies of its
+    /// namespace.
     pub items: Vec<(Key, Option<pb::Policy>)>,
+    /// Messages of Warning Events about policies that exceed a limit.
     pub warnings: Vec<(Key, String)>,
     /// The pods whose groups may have changed.
     pub pods: BTreeSet<Key>,
 }
 
-/// The NetworkPolicies of the cluster.
+/// The compiled NetworkPolicies of the cluster and an index of their peer groups.
 #[derive(Default)]
-pub struct Policies {
-    namespaces: BTreeMap<String, Namespace>,
+pub struct NetworkPolicyIndex {
+    namespaces: BTreeMap<String, NamespacePolicies>,
     changed: BTreeSet<String>,
-    /// By their namespace ("" for several) and id, with the number of namespaces that use them.
-    groups: BTreeMap<(String, u64), (Arc<Group>, usize)>,
-    /// The named ports of pods, so that a change of a policy parses no pod again.
+    /// All peer groups in use, keyed by their namespace (empty for cluster-wide groups) and ID, with the number of
+    /// namespaces that use each.
+    groups: BTreeMap<(String, u64), (Arc<PolicyPeerGroup>, usize)>,
+    /// Cache of the pods' named ports, so that a policy change does not parse any pod again.
     ports: BTreeMap<Key, (Revision, NamedPorts)>,
 }
 
 /// The part of a namespace's budget that older policies have used.
 #[derive(Default)]
-struct Usage {
+struct PolicyBudgetUsage {
     bytes: usize,
-    groups: Groups,
+    groups: PolicyPeerGroups,
     cluster_wide: usize,
 }
 
-impl Usage {
-    fn admit(&mut self, policy: &CompiledPolicy) -> Result<(), String> {
+impl PolicyBudgetUsage {
+    fn admit(&mut self, policy: &CompiledNetworkPolicy) -> Result<(), String> {
         let exceeds = |limit: usize, unit: &str| Err(format!("the policies of its namespace exceed {limit} {unit}"));
         let bytes = self.bytes + policy.bytes + ITEM_OVERHEAD_BYTES;
         if bytes > MAX_NAMESPACE_BYTES {
@@ -97,41 +103,43 @@ impl Usage {
         Ok(())
     }
 
-    fn judge(&mut self, entry: &Entry) -> Verdict {
+    fn decide(&mut self, entry: &TrackedNetworkPolicy) -> PolicyBudgetDecision {
         let admitted = entry.compiled.as_ref().map_err(Clone::clone).and_then(|policy| self.admit(policy));
-        let Err(reason) = admitted else { return Verdict::Admitted };
-        let bytes = self.bytes + entry.closed.encoded_len() + ITEM_OVERHEAD_BYTES;
+        let Err(reason) = admitted else { return PolicyBudgetDecision::Admitted };
+        let bytes = self.bytes + entry.deny_all.encoded_len() + ITEM_OVERHEAD_BYTES;
         if bytes > MAX_NAMESPACE_BYTES {
-            return Verdict::Omitted;
+            return PolicyBudgetDecision::Omitted;
         }
         self.bytes = bytes;
-        Verdict::Closed(reason)
+        PolicyBudgetDecision::DenyAll(reason)
     }
 }
 
-impl Namespace {
-    /// Judges all policies again. Returns the groups that were in use before.
-    fn settle(&mut self, name: &str, changes: &mut PolicyChanges) -> Groups {
-        let (mut usage, mut substitute) = (Usage::default(), None::<pb::Policy>);
+impl NamespacePolicies {
+    /// Re-evaluates all policies of the namespace against its budget, and returns the groups that were in use before.
+    fn apply_budget(&mut self, name: &str, changes: &mut NetworkPolicyChanges) -> PolicyPeerGroups {
+        let (mut usage, mut substitute) = (PolicyBudgetUsage::default(), None::<pb::Policy>);
         let mut entries = Vec::from_iter(&mut self.policies);
         entries.sort_by_key(|(_, entry)| entry.created);
         for (key, entry) in entries {
-            let verdict = usage.judge(entry);
-            if verdict == Verdict::Omitted {
+            let decision = usage.decide(entry);
+            if decision == PolicyBudgetDecision::Omitted {
                 let all = substitute.get_or_insert_default();
-                all.ingress = all.ingress.take().or_else(|| entry.closed.ingress.clone());
-                all.egress = all.egress.take().or_else(|| entry.closed.egress.clone());
+                all.ingress = all.ingress.take().or_else(|| entry.deny_all.ingress.clone());
+                all.egress = all.egress.take().or_else(|| entry.deny_all.egress.clone());
             }
-            if entry.verdict.as_ref() == Some(&verdict) {
+            if entry.decision.as_ref() == Some(&decision) {
                 continue;
             }
-            let (item, warning) = match &verdict {
-                Verdict::Admitted => (entry.compiled.as_ref().ok().map(|policy| policy.item.clone()), None),
-                Verdict::Closed(reason) => {
-                    let warning = format!("the policy isolates its pods and allows nothing, because {reason}");
-                    (Some(entry.closed.clone()), Some(warning))
+            let (item, warning) = match &decision {
+                PolicyBudgetDecision::Admitted => {
+                    (entry.compiled.as_ref().ok().map(|policy| policy.item.clone()), None)
                 }
-                Verdict::Omitted => {
+                PolicyBudgetDecision::DenyAll(reason) => {
+                    let warning = format!("the policy isolates its pods and allows nothing, because {reason}");
+                    (Some(entry.deny_all.clone()), Some(warning))
+                }
+                PolicyBudgetDecision::Omitted => {
                     let warning = format!(
                         "the policy isolates all pods of its namespace and allows nothing, because the policies there \
                          exceed {MAX_NAMESPACE_BYTES} bytes"
@@ -141,37 +149,42 @@ impl Namespace {
             };
             changes.items.push((key.clone(), item));
             changes.warnings.extend(warning.map(|message| (key.clone(), message)));
-            entry.verdict = Some(verdict);
+            entry.decision = Some(decision);
         }
         changes.items.push((Key::new(control::network::GROUP, "networkpolicies", name, ""), substitute));
         std::mem::replace(&mut self.groups, usage.groups)
     }
 }
 
-impl Policies {
-    /// Replaces or removes a policy. [`Self::settle`] returns the item of one that exists.
-    pub fn set(&mut self, root: &State, key: &Key, present: Option<&Record>) {
+impl NetworkPolicyIndex {
+    /// Replaces or removes a NetworkPolicy. The next `apply_budgets` returns the item of a policy that exists.
+    pub fn set(&mut self, state: &State, key: &Key, current: Option<&Record>) {
         self.changed.insert(key.namespace.clone());
         let policies = &mut self.namespaces.entry(key.namespace.clone()).or_default().policies;
-        let Some(present) = present else {
+        let Some(current) = current else {
             policies.remove(key);
             return;
         };
-        let policy = record::parse(present);
-        let compiled = super::contain(key, || groups::policy(root, &policy));
+        let policy = record::parse(current);
+        let compiled = super::catch_panic(key, || groups::compile_policy(state, &policy));
         let compiled = compiled.unwrap_or_else(|| Err("an internal error occurred".to_owned()));
-        let entry = Entry { created: present.created, compiled, closed: groups::deny_all(&policy), verdict: None };
+        let entry = TrackedNetworkPolicy {
+            created: current.created,
+            compiled,
+            deny_all: groups::deny_all(&policy),
+            decision: None,
+        };
         policies.insert(key.clone(), entry);
     }
 
     /// Applies the budget to each namespace in which a policy has changed.
-    pub fn settle(&mut self, root: &State) -> PolicyChanges {
-        let mut changes = PolicyChanges::default();
-        // The groups that came or went, by their namespace.
-        let mut toggled = BTreeMap::<String, Vec<Arc<Group>>>::new();
+    pub fn apply_budgets(&mut self, state: &State) -> NetworkPolicyChanges {
+        let mut changes = NetworkPolicyChanges::default();
+        // The groups that were added or removed, by their namespace.
+        let mut toggled = BTreeMap::<String, Vec<Arc<PolicyPeerGroup>>>::new();
         for name in std::mem::take(&mut self.changed) {
             let Some(namespace) = self.namespaces.get_mut(&name) else { continue };
-            let before = namespace.settle(&name, &mut changes);
+            let before = namespace.apply_budget(&name, &mut changes);
             for (id, group) in namespace.groups.iter().filter(|(id, _)| !before.contains_key(*id)) {
                 let (_, users) = self.groups.entry((group.namespace.clone(), *id)).or_insert_with(|| {
                     toggled.entry(group.namespace.clone()).or_default().push(group.clone());
@@ -195,10 +208,10 @@ impl Policies {
         }
         for (namespace, groups) in &toggled {
             if groups.len() > MAX_SEARCHED_GROUPS {
-                let pods = root.list("", "pods", Some(namespace.as_str()).filter(|name| !name.is_empty()));
+                let pods = state.list("", "pods", Some(namespace.as_str()).filter(|name| !name.is_empty()));
                 changes.pods.extend(pods.map(|(key, _)| key.clone()));
             } else {
-                changes.pods.extend(groups.iter().flat_map(|group| group.candidates(root)));
+                changes.pods.extend(groups.iter().flat_map(|group| group.candidates(state)));
             }
         }
         changes
@@ -206,7 +219,7 @@ impl Policies {
 
     /// Returns the groups that a pod is in, and whether [`MAX_POD_GROUPS`] left some out. `pod` is `None` for one that
     /// is gone or has no address.
-    pub fn groups_of(&mut self, root: &State, key: &Key, pod: Option<&Record>) -> (Vec<pb::InGroup>, bool) {
+    pub fn groups_of(&mut self, state: &State, key: &Key, pod: Option<&Record>) -> (Vec<pb::InGroup>, bool) {
         let Some(pod) = pod else {
             self.ports.remove(key);
             return (Vec::new(), false);
@@ -216,7 +229,7 @@ impl Policies {
         }
         // A lookup in the header is linear in the number of labels.
         let labels = BTreeMap::from_iter(pod.header.labels.iter());
-        let home = root.get(&Key::namespace(&key.namespace));
+        let home = state.get(&Key::namespace(&key.namespace));
         let mut ports = self.ports.remove(key).filter(|(revision, _)| *revision == pod.revision);
         let [mut all, mut own] = ["", key.namespace.as_str()].map(|namespace| {
             let groups = self.groups.range((namespace.to_owned(), 0)..=(namespace.to_owned(), u64::MAX));

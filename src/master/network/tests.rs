@@ -1,19 +1,19 @@
-//! Tenants against each other: budgets, the ownership of hosts, and extreme objects.
+//! Tests of tenant isolation in the network feed: budgets, ownership of Ingress hosts, and extreme objects.
 
-use control::admission::{self, Operation};
-use control::ingress_claims::{CLAIMS_ANNOTATION, SHARE_ANNOTATION};
+use control::admission::{self, AdmissionOperation};
+use control::network::ingress_claims::{CLAIMS_ANNOTATION, SHARE_ANNOTATION};
 use control::network::{GROUP, INGRESS_CONTROLLER};
 use prost::Message as _;
 use rpc::pb::feed_item::Item;
 use serde_json::{Value, json};
-use state::{EntryId, Op};
+use state::{CommandOp, RaftEntryId};
 
 use super::*;
 
-/// A state with a compiler that follows it.
-struct Cluster {
+/// A cluster state with a network feed compiler that follows it.
+struct NetworkFeedFixture {
     root: State,
-    compiler: Compiler,
+    compiler: NetworkFeedCompiler,
 }
 
 fn named(name: &str, mut object: Value) -> Value {
@@ -29,10 +29,10 @@ fn rules(routes: &[(&str, &str)]) -> Value {
     json!({"spec": {"ingressClassName": "hactl", "rules": Value::from_iter(routes.iter().copied().map(rule))}})
 }
 
-impl Cluster {
+impl NetworkFeedFixture {
     fn new() -> Self {
-        let root = State::default();
-        let mut cluster = Self { compiler: Compiler::new(&root, Arc::default()), root };
+        let state = State::default();
+        let mut cluster = Self { compiler: NetworkFeedCompiler::new(&state, Arc::default()), root: state };
         for namespace in ["a", "b", "c", "default"] {
             cluster.store("", "namespaces", named(namespace, json!({})));
         }
@@ -40,11 +40,11 @@ impl Cluster {
         cluster
     }
 
-    fn apply(&mut self, op: Op) {
-        let entry = EntryId { term: 1, index: self.root.applied().index + 1 };
+    fn apply(&mut self, op: CommandOp) {
+        let entry = RaftEntryId { term: 1, index: self.root.applied().index + 1 };
         let applied = self.root.apply(entry, &Command { ops: vec![op], ..Command::default() });
-        assert_eq!(applied.outcome.refusal, None);
-        self.compiler.follow(&self.root);
+        assert_eq!(applied.outcome.rejection, None);
+        self.compiler.update(&self.root);
     }
 
     /// Writes an object without admission, as a master of an older version did for an Ingress.
@@ -52,7 +52,7 @@ impl Cluster {
         object["metadata"]["uid"] =
             format!("{resource}/{}/{}", objects::meta::namespace(&object), objects::meta::name(&object)).into();
         let kind = emit::kind(group, resource).expect("a kind");
-        self.apply(Op::put(record::put(kind, &object).expect("complete")));
+        self.apply(CommandOp::put(record::put(kind, &object).expect("complete")));
     }
 
     /// Creates or replaces an Ingress as the API does.
@@ -60,10 +60,10 @@ impl Cluster {
         let (kind, mut object) = (emit::kind(GROUP, "ingresses").expect("a kind"), named(name, ingress));
         let key = record::key(kind, objects::meta::namespace(&object), objects::meta::name(&object));
         let old = self.root.get(&key).map(|old| record::parse(old));
-        let mut request = admission::Request {
+        let mut request = admission::AdmissionRequest {
             kind,
             subresource: "",
-            operation: if old.is_some() { Operation::Update } else { Operation::Create },
+            operation: if old.is_some() { AdmissionOperation::Update } else { AdmissionOperation::Create },
             object: &mut object,
             old: old.as_ref(),
             user: &Default::default(),
@@ -96,7 +96,7 @@ impl Cluster {
 
     /// Takes the warnings, and checks that a master that starts now would compile the same items.
     fn warnings(&mut self) -> Vec<String> {
-        assert_eq!(self.compiler.items.digest, Compiler::new(&self.root, Arc::default()).items.digest);
+        assert_eq!(self.compiler.items.digest, NetworkFeedCompiler::new(&self.root, Arc::default()).items.digest);
         let all = std::mem::take(&mut self.compiler.warnings).into_values().flatten();
         let mut all = Vec::from_iter(all.map(|one| format!("{}/{} {}", one.key.namespace, one.key.name, one.reason)));
         all.dedup();
@@ -107,7 +107,7 @@ impl Cluster {
 #[test]
 fn a_host_stays_with_the_namespace_that_claimed_it_first() {
     for route in [("shop.example", "/"), ("shop.example", "/login"), ("x.wild.example", "/"), ("", "/app/login")] {
-        let mut cluster = Cluster::new();
+        let mut cluster = NetworkFeedFixture::new();
         cluster.admit("a/old", rules(&[("own.example", "/")]));
         cluster.admit("b/shop", rules(&[("shop.example", "/"), ("*.wild.example", "/"), ("", "/app")]));
         let mut takeover = rules(&[("own.example", "/"), ("", "/other"), route]);
@@ -122,28 +122,28 @@ fn a_host_stays_with_the_namespace_that_claimed_it_first() {
 
 #[test]
 fn a_host_passes_on_only_when_its_namespace_shares_or_releases_it() {
-    let (mut cluster, shop) = (Cluster::new(), rules(&[("shop.example", "/")]));
+    let (mut cluster, shop) = (NetworkFeedFixture::new(), rules(&[("shop.example", "/")]));
     let mut other_class = shop.clone();
     other_class["spec"]["ingressClassName"] = "nginx".into();
     cluster.admit("c/shop", other_class);
     for name in ["b/first", "a/shop", "c/shop", "b/second"] {
         cluster.admit(name, shop.clone());
     }
-    let served = |cluster: &Cluster| ["a/shop", "c/shop"].map(|name| cluster.routes(name).len());
-    cluster.apply(Op::delete(Key::new(GROUP, "ingresses", "b", "first")));
+    let served = |cluster: &NetworkFeedFixture| ["a/shop", "c/shop"].map(|name| cluster.routes(name).len());
+    cluster.apply(CommandOp::delete(Key::new(GROUP, "ingresses", "b", "first")));
     assert_eq!((served(&cluster), cluster.routes("b/second").len()), ([0, 0], 1));
     let mut shared = shop;
     shared["metadata"]["annotations"] = json!({SHARE_ANNOTATION: "x, c"});
     cluster.admit("b/second", shared);
     assert_eq!(served(&cluster), [0, 1]);
-    cluster.apply(Op::delete(Key::new(GROUP, "ingresses", "b", "second")));
+    cluster.apply(CommandOp::delete(Key::new(GROUP, "ingresses", "b", "second")));
     assert_eq!(served(&cluster), [1, 0]);
     cluster.warnings();
 }
 
 #[test]
 fn an_upgrade_unroutes_nothing_and_an_annotation_forged_before_it_gains_nothing() {
-    let mut cluster = Cluster::new();
+    let mut cluster = NetworkFeedFixture::new();
     let mut forged = rules(&[("own.example", "/")]);
     forged["metadata"]["annotations"] = json!({CLAIMS_ANNOTATION: r#"{"shop.example":0}"#});
     cluster.store(GROUP, "ingresses", named("c/old", forged));
@@ -157,7 +157,7 @@ fn an_upgrade_unroutes_nothing_and_an_annotation_forged_before_it_gains_nothing(
 
 #[test]
 fn a_later_wildcard_certificate_and_default_backend_serve_only_their_own_hosts() {
-    let mut cluster = Cluster::new();
+    let mut cluster = NetworkFeedFixture::new();
     for namespace in ["a", "b"] {
         let mut ingress = rules(&[(&format!("{namespace}.example"), "/")]);
         ingress["spec"]["tls"] = json!([{"hosts": ["*.example"], "secretName": "s"}]);
@@ -174,7 +174,7 @@ fn a_later_wildcard_certificate_and_default_backend_serve_only_their_own_hosts()
 
 #[test]
 fn a_policy_over_budget_allows_nothing_and_affects_no_other() {
-    let mut cluster = Cluster::new();
+    let mut cluster = NetworkFeedFixture::new();
     let env = Value::from_iter((0..10_000).map(|index| json!({"name": format!("V{index}"), "value": "x"})));
     let container = json!({"env": env, "ports": [{"name": "p7", "containerPort": 80}]});
     let pod = json!({"spec": {"containers": [container]}, "status": {"podIP": "10.0.0.1"}});
@@ -200,14 +200,14 @@ fn a_policy_over_budget_allows_nothing_and_affects_no_other() {
     assert_eq!(cluster.warnings(), ["a/huge PolicyTooLarge", "a/more PolicyTooLarge"]);
     assert!(matches!(cluster.item("pod/a/wide"), Some(Item::Pod(peer)) if peer.groups.len() == 1));
     for name in ["first", "same"] {
-        cluster.apply(Op::delete(Key::new(GROUP, "networkpolicies", "a", name)));
+        cluster.apply(CommandOp::delete(Key::new(GROUP, "networkpolicies", "a", name)));
     }
     assert_eq!(cluster.allowed("a/more"), 1);
 }
 
 #[test]
 fn the_newest_services_of_a_namespace_over_budget_are_left_out() {
-    let mut cluster = Cluster::new();
+    let mut cluster = NetworkFeedFixture::new();
     let ports = Value::from_iter((1..=60).map(|port| json!({"port": port})));
     let affinity = json!({"clientIP": {"timeoutSeconds": 1}});
     let spec = json!({"clusterIPs": ["10.96.0.5"], "ports": ports, "sessionAffinityConfig": affinity});
@@ -219,10 +219,10 @@ fn the_newest_services_of_a_namespace_over_budget_are_left_out() {
         let slice = named(name, json!({"metadata": metadata, "endpoints": endpoints}));
         cluster.store("discovery.k8s.io", "endpointslices", slice);
     }
-    let served = |cluster: &Cluster| names.map(|name| cluster.item(&format!("service/{name}")).is_some());
+    let served = |cluster: &NetworkFeedFixture| names.map(|name| cluster.item(&format!("service/{name}")).is_some());
     assert_eq!(served(&cluster), [true, true, true, true, false, true]);
     assert_eq!(cluster.warnings(), ["a/s1 NetworkLimitExceeded"]);
-    cluster.apply(Op::delete(Key::new("discovery.k8s.io", "endpointslices", "a", "s5")));
+    cluster.apply(CommandOp::delete(Key::new("discovery.k8s.io", "endpointslices", "a", "s5")));
     assert_eq!(served(&cluster), [true; 6]);
 }
 
@@ -236,29 +236,29 @@ fn endpoints_lead_neither_to_the_node_itself_nor_into_a_metric() {
 
 #[test]
 fn a_panic_fails_one_object() {
-    assert_eq!(contain(&Key::default(), || -> u8 { panic!("a fault") }), None);
+    assert_eq!(catch_panic(&Key::default(), || -> u8 { panic!("a fault") }), None);
 }
 
 #[test]
 fn extreme_objects_compile_to_bounded_items_and_rules() {
     let resources = ["nodes", "pods", "services", "endpointslices", "networkpolicies", "ingresses", "secrets"];
     for seed in objects::extreme::seeds(0..4) {
-        let mut cluster = Cluster::new();
+        let mut cluster = NetworkFeedFixture::new();
         for extreme in objects::extreme::scene_of(seed, &resources) {
             let mut object = extreme.object.clone();
             if extreme.kind.plural == "ingresses" {
                 object["spec"]["ingressClassName"] = "hactl".into();
             }
             let (before, entry) = (cluster.compiler.items.clone(), cluster.root.applied().index + 1);
-            let ops = vec![Op::put(record::put(extreme.kind, &object).expect("complete"))];
+            let ops = vec![CommandOp::put(record::put(extreme.kind, &object).expect("complete"))];
             // Another object may hold the same address.
-            cluster.root.apply(EntryId { term: 1, index: entry }, &Command { ops, ..Command::default() });
-            cluster.compiler.follow(&cluster.root);
-            let bytes: usize = cluster.compiler.items.since(&before).iter().map(|entry| entry.item.len()).sum();
+            cluster.root.apply(RaftEntryId { term: 1, index: entry }, &Command { ops, ..Command::default() });
+            cluster.compiler.update(&cluster.root);
+            let bytes: usize = cluster.compiler.items.diff_from(&before).iter().map(|entry| entry.item.len()).sum();
             assert!(bytes <= 4 << 20, "{bytes} bytes for {extreme}");
         }
         assert!(!cluster.warnings().iter().any(|warning| warning.ends_with("InternalError")), "seed {seed}");
-        let entries = cluster.compiler.items.since(&Items::default());
+        let entries = cluster.compiler.items.diff_from(&NetworkFeedItems::default());
         let script = proxy::bench::rules_for(pb::FeedUpdate { entries, full: true, position: None }, "default");
         assert!(script.expect("no rule panics").len() <= 32 << 20, "seed {seed}");
     }

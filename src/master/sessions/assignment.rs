@@ -1,5 +1,5 @@
-//! What one node shall run, as the difference between what was sent and what a root says. Level, not edge: a wake-up only
-//! means "compare again".
+//! Computes a node's assignment, the pods that it must run and the objects that they need, as the diff between what was
+//! sent and the current state. It is level-triggered: a wake-up only causes another comparison.
 //!
 //! Each namespace has its own limits (`budget`) and its own rate of updates, so a tenant delays only its own pods.
 //!
@@ -9,102 +9,104 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use apiserver::rate::{Rate, RateLimiter};
-use control::seal::{self, Sealer};
+use apiserver::filters::rate_limit::{KeyedRateLimiter, TokenBucketRate};
+use control::object::encryption::{self, SecretEncryptor};
 use control::storage;
 use prost::Message as _;
 use rpc::pb;
 use serde_json::json;
-use state::{Key, Pairs, Record, Revision, State};
+use state::{CompactStringMap, Key, Record, Revision, State};
 use tokio::time::Instant;
 
-use super::budget::{self, ReferenceCache, Selection};
+use super::budget::{self, AssignmentSelection, PodReferenceCache};
 use super::node_fit;
 
-/// The rate of changes that one namespace sends to one node.
-const NAMESPACE_RATE: Rate = Rate { bytes_per_second: 4 << 20, burst_bytes: 32 << 20 };
+/// Rate limit for the assignment updates of one namespace to one node.
+const NAMESPACE_RATE: TokenBucketRate = TokenBucketRate { bytes_per_second: 4 << 20, burst_bytes: 32 << 20 };
 /// Each key that a comparison looks up is charged as this many bytes.
 const LOOKUP_COST_BYTES: usize = 16;
-/// A changed ConfigMap or Secret makes the kubelet refresh all volumes of its namespace. That is charged within these
-/// bounds.
+/// Minimum and maximum charge, in bytes, for a changed ConfigMap or Secret, which makes the kubelet refresh all volumes
+/// of its namespace.
 const REFRESH_COST_BYTES: (usize, usize) = (256 << 10, 4 << 20);
-/// The resource under which a node learns that objects of a pod are withheld. See `AssignedObject` in `node.proto`.
+/// The pseudo-resource through which a node learns that objects of a pod are withheld. See `AssignedObject` in
+/// `node.proto`.
 const OVER_BUDGET: &str = "overbudgetpods";
 
-/// The objects that one node was sent.
-pub struct Assigned {
-    /// The entry `""` has the objects that belong to no pod's namespace.
+/// Tracks the objects that were sent to one node, and computes the updates to its assignment.
+pub struct NodeAssignmentTracker {
+    /// The sent objects by namespace. The entry `""` holds the objects that belong to no pod's namespace.
     namespaces: BTreeMap<String, NamespaceAssignment>,
-    rate: RateLimiter<String>,
+    rate: KeyedRateLimiter<String>,
     deferred_until: Option<Instant>,
     pod_count: usize,
     pod_cidr: String,
-    sealer: Option<Arc<dyn Sealer>>,
+    encryptor: Option<Arc<dyn SecretEncryptor>>,
     /// The labels that the kubelet reported when it opened the session.
-    pub reported_labels: Pairs,
+    pub reported_labels: CompactStringMap,
 }
 
 #[derive(Default)]
 struct NamespaceAssignment {
-    sent: BTreeMap<Key, Sent>,
-    cache: ReferenceCache,
-    selection: Selection,
+    sent: BTreeMap<Key, SentObjectVersion>,
+    cache: PodReferenceCache,
+    selection: AssignmentSelection,
 }
 
-struct Sent {
+struct SentObjectVersion {
     name: pb::ObjectName,
     revision: Revision,
 }
 
-/// An assignment whose objects are not serialized yet. [`Assigned::next_part`] turns it into messages.
-pub struct Update {
-    /// Everything but the objects and the removals.
+/// An assignment update whose objects are not serialized yet. `NodeAssignmentTracker::next_part` turns it into
+/// messages.
+pub struct PendingAssignmentUpdate {
+    /// The assignment message without its objects and removals.
     header: pb::Assignment,
     removed: VecDeque<pb::ObjectName>,
-    objects: VecDeque<(Key, Content)>,
+    objects: VecDeque<(Key, AssignedObjectContent)>,
     node: (String, Option<Arc<Record>>),
 }
 
-enum Content {
+enum AssignedObjectContent {
     Stored(Arc<Record>),
     /// A pod, and the reason why some of its objects are withheld.
     OverBudget(Arc<Record>, String),
 }
 
-impl Default for Assigned {
+impl Default for NodeAssignmentTracker {
     fn default() -> Self {
         Self::new(None)
     }
 }
 
-impl Assigned {
-    /// `sealer` opens the Secrets.
-    pub fn new(sealer: Option<Arc<dyn Sealer>>) -> Self {
+impl NodeAssignmentTracker {
+    /// Creates a tracker to which nothing has been sent. `encryptor` decrypts Secrets.
+    pub fn new(encryptor: Option<Arc<dyn SecretEncryptor>>) -> Self {
         Self {
             namespaces: BTreeMap::new(),
-            rate: RateLimiter::new(NAMESPACE_RATE),
+            rate: KeyedRateLimiter::new(NAMESPACE_RATE),
             deferred_until: None,
             pod_count: 0,
             pod_cidr: String::new(),
-            sealer,
-            reported_labels: Pairs::default(),
+            encryptor,
+            reported_labels: CompactStringMap::default(),
         }
     }
 
-    /// The complete assignment of `node` at this root.
-    pub fn full(&mut self, root: &State, node: &str, epoch: u64) -> Update {
-        *self = Self { reported_labels: std::mem::take(&mut self.reported_labels), ..Self::new(self.sealer.take()) };
-        let mut update = self.difference(root, node, epoch);
+    /// Resets the tracker and returns the complete assignment of `node` in the given state.
+    pub fn full(&mut self, state: &State, node: &str, epoch: u64) -> PendingAssignmentUpdate {
+        *self = Self { reported_labels: std::mem::take(&mut self.reported_labels), ..Self::new(self.encryptor.take()) };
+        let mut update = self.diff(state, node, epoch);
         update.header.full = true;
-        // No namespace starts a session in debt.
-        self.rate = RateLimiter::new(NAMESPACE_RATE);
+        // The full assignment does not count against any namespace's rate.
+        self.rate = KeyedRateLimiter::new(NAMESPACE_RATE);
         update
     }
 
-    /// What changed since the last call; `None` when nothing did.
-    pub fn changes(&mut self, root: &State, node: &str, epoch: u64) -> Option<Update> {
+    /// Returns the changes to the node's assignment since the last call, or `None` if there are none.
+    pub fn changes(&mut self, state: &State, node: &str, epoch: u64) -> Option<PendingAssignmentUpdate> {
         let cidr = self.pod_cidr.clone();
-        let update = self.difference(root, node, epoch);
+        let update = self.diff(state, node, epoch);
         (!update.objects.is_empty() || !update.removed.is_empty() || self.pod_cidr != cidr).then_some(update)
     }
 
@@ -113,12 +115,12 @@ impl Assigned {
         self.namespaces.values().flat_map(|namespace| &namespace.selection.referenced).collect()
     }
 
-    /// Returns the unfinished pods that the node does not get.
+    /// Returns the unfinished pods that are not sent to the node because they exceed a limit.
     pub fn withheld_pods(&self) -> impl Iterator<Item = &Key> {
         self.namespaces.values().flat_map(|namespace| &namespace.selection.withheld_pods)
     }
 
-    /// Whether a pod, or an object of an unfinished pod, exceeds a budget.
+    /// Returns whether a pod, or an object of an unfinished pod, is withheld because it exceeds a limit.
     pub fn withholds_anything(&self) -> bool {
         self.withheld_pods().next().is_some()
             || self.namespaces.values().any(|namespace| !namespace.selection.over_budget.is_empty())
@@ -134,17 +136,17 @@ impl Assigned {
         self.pod_count
     }
 
-    fn difference(&mut self, root: &State, node: &str, epoch: u64) -> Update {
-        self.pod_cidr = pod_cidr(root, node);
-        let (revision, pod_cidr) = (root.revision(), self.pod_cidr.clone());
-        let mut update = Update {
+    fn diff(&mut self, state: &State, node: &str, epoch: u64) -> PendingAssignmentUpdate {
+        self.pod_cidr = pod_cidr(state, node);
+        let (revision, pod_cidr) = (state.revision(), self.pod_cidr.clone());
+        let mut update = PendingAssignmentUpdate {
             header: pb::Assignment { epoch, revision, pod_cidr, ..Default::default() },
             removed: VecDeque::new(),
             objects: VecDeque::new(),
-            node: (node.to_owned(), root.get(&Key::node(node)).cloned()),
+            node: (node.to_owned(), state.get(&Key::node(node)).cloned()),
         };
         let mut pods = BTreeMap::<&str, Vec<&Key>>::new();
-        root.on_node(node).for_each(|pod| pods.entry(&pod.namespace).or_default().push(pod));
+        state.on_node(node).for_each(|pod| pods.entry(&pod.namespace).or_default().push(pod));
         self.pod_count = pods.values().map(Vec::len).sum();
         for namespace in pods.keys() {
             self.namespaces.entry((*namespace).to_owned()).or_default();
@@ -158,34 +160,34 @@ impl Assigned {
                 continue;
             }
             namespace.selection = match pods.get(name.as_str()) {
-                Some(pods) => budget::select(root, name, pods, &mut namespace.cache),
-                None => Selection::default(),
+                Some(pods) => budget::select(state, name, pods, &mut namespace.cache),
+                None => AssignmentSelection::default(),
             };
             namespace.selection.objects.remove(&api_service);
-            let bytes = namespace.compare(root, name, &mut update);
+            let bytes = namespace.compare(state, name, &mut update);
             self.rate.charge(name.clone(), bytes + namespace.selection.lookups * LOOKUP_COST_BYTES);
         }
         self.namespaces.retain(|name, namespace| pods.contains_key(name.as_str()) || !namespace.sent.is_empty());
 
-        let mut selection = Selection::default();
+        let mut selection = AssignmentSelection::default();
         for key in self.referenced() {
             if key.resource == storage::CLAIMS {
-                selection.referenced.extend(root.get(key).and_then(|claim| storage::volume_of(claim)));
+                selection.referenced.extend(state.get(key).and_then(|claim| storage::volume_of(claim)));
             } else if key.namespace.is_empty() {
                 selection.referenced.insert(key.clone());
             }
         }
-        selection.objects.extend(storage::to_reclaim(root, node).into_iter().map(|(key, _)| key.clone()));
-        // Pods of every namespace are told where the API is.
+        selection.objects.extend(storage::to_reclaim(state, node).into_iter().map(|(key, _)| key.clone()));
+        // Pods of every namespace get environment variables for the `kubernetes` Service.
         selection.objects.extend((!self.namespaces.is_empty()).then_some(api_service));
         cluster.selection = selection;
-        cluster.compare(root, "", &mut update);
+        cluster.compare(state, "", &mut update);
         self.namespaces.insert(String::new(), cluster);
         update
     }
 
-    /// Takes the next message out of `update`. It ends with the object that brings it to `part_bytes`.
-    pub fn next_part(&mut self, update: &mut Update, part_bytes: usize) -> pb::Assignment {
+    /// Takes the next message out of `update`. The message ends with the object that brings it to `part_bytes`.
+    pub fn next_part(&mut self, update: &mut PendingAssignmentUpdate, part_bytes: usize) -> pb::Assignment {
         let (mut part, mut bytes) = (update.header.clone(), 0);
         while bytes < part_bytes {
             if let Some(name) = update.removed.pop_front() {
@@ -199,9 +201,9 @@ impl Assigned {
                     bytes += object.encoded_len();
                     part.objects.push(object);
                 }
-                // The pods that need it wait, here or at a master that can open it.
-                Err(why) => {
-                    tracing::error!(%key, why, "a Secret cannot be sent to a node");
+                // The pods that need the Secret wait until this or another master can decrypt it.
+                Err(reason) => {
+                    tracing::error!(%key, reason, "failed to decrypt a Secret for a node");
                     let sent = self.namespaces.get_mut(&key.namespace).and_then(|all| all.sent.get_mut(&key));
                     // The next comparison tries again.
                     sent.into_iter().for_each(|sent| sent.revision = 0);
@@ -215,23 +217,24 @@ impl Assigned {
     fn serialize(
         &self,
         key: &Key,
-        content: &Content,
+        content: &AssignedObjectContent,
         (node_name, node): &(String, Option<Arc<Record>>),
     ) -> Result<pb::AssignedObject, String> {
         let (record, json) = match content {
-            Content::OverBudget(pod, reason) => (pod, json!(reason).to_string().into_bytes()),
-            // A tenant can inflate the rest of a claim at any time, and the kubelet reads only this.
-            Content::Stored(claim) if key.resource == storage::CLAIMS => {
+            AssignedObjectContent::OverBudget(pod, reason) => (pod, json!(reason).to_string().into_bytes()),
+            // Send only the fields that the kubelet reads, because a tenant can inflate the rest of a
+            // PersistentVolumeClaim.
+            AssignedObjectContent::Stored(claim) if key.resource == storage::CLAIMS => {
                 let metadata = json!({"name": key.name, "namespace": key.namespace, "uid": claim.header.uid});
                 let spec = json!({"volumeName": storage::volume_of(claim).map(|volume| volume.name)});
                 (claim, json!({"metadata": metadata, "spec": spec}).to_string().into_bytes())
             }
-            Content::Stored(record) => {
-                let opened = seal::open(record, self.sealer.as_deref())?.into_owned();
-                (record, Record { managed_fields: Default::default(), ..opened }.json())
+            AssignedObjectContent::Stored(record) => {
+                let decrypted = encryption::decrypt_record(record, self.encryptor.as_deref())?.into_owned();
+                (record, Record { managed_fields: Default::default(), ..decrypted }.json())
             }
         };
-        let check = |node| super::contain(key, || node_fit::check(record, node_name, node, &self.reported_labels));
+        let check = |node| super::catch_panic(key, || node_fit::check(record, node_name, node, &self.reported_labels));
         Ok(pb::AssignedObject {
             node_fit: node.as_deref().filter(|_| key.resource == "pods").and_then(check).flatten(),
             name: Some(name_of(key, record)),
@@ -243,38 +246,38 @@ impl Assigned {
 
 impl NamespaceAssignment {
     /// Adds to `update` how the selected objects differ from those that were sent. Returns the cost in bytes.
-    fn compare(&mut self, root: &State, namespace: &str, update: &mut Update) -> usize {
-        let Selection { objects, referenced, over_budget, refresh_bytes, .. } = &self.selection;
+    fn compare(&mut self, state: &State, namespace: &str, update: &mut PendingAssignmentUpdate) -> usize {
+        let AssignmentSelection { objects, referenced, over_budget, refresh_bytes, .. } = &self.selection;
         let keys = objects.iter().chain(referenced.iter().filter(|key| key.namespace == namespace));
-        let mut wanted = BTreeMap::from_iter(keys.filter_map(|key| Some((key, (root.get(key)?, None)))));
+        let mut desired = BTreeMap::from_iter(keys.filter_map(|key| Some((key, (state.get(key)?, None)))));
         let markers = Vec::from_iter(over_budget.keys().map(|pod| Key::new("", OVER_BUDGET, namespace, &pod.name)));
         for (marker, (pod, reason)) in markers.iter().zip(over_budget) {
-            wanted.extend(root.get(pod).map(|pod| (marker, (pod, Some(reason)))));
+            desired.extend(state.get(pod).map(|pod| (marker, (pod, Some(reason)))));
         }
 
         let (mut bytes, mut configuration_changed, mut pods_changed) = (0, false, false);
         self.sent.retain(|key, sent| {
-            // With another uid it is another object under the same name.
-            let stays = wanted.get(key).is_some_and(|(record, _)| record.header.uid == sent.name.uid);
+            // A different UID means a different object with the same name.
+            let stays = desired.get(key).is_some_and(|(record, _)| record.header.uid == sent.name.uid);
             if !stays {
                 update.removed.push_back(sent.name.clone());
-                configuration_changed |= budget::is_configuration(key);
+                configuration_changed |= budget::is_config_map_or_secret(key);
                 pods_changed |= key.resource == "pods";
             }
             stays
         });
-        for (key, (record, reason)) in wanted {
+        for (key, (record, reason)) in desired {
             let revision = revision_of(key, record);
             if self.sent.get(key).is_some_and(|sent| sent.revision == revision) {
                 continue;
             }
-            let sent = Sent { name: name_of(key, record), revision };
+            let sent = SentObjectVersion { name: name_of(key, record), revision };
             pods_changed |= self.sent.insert(key.clone(), sent).is_none() && key.resource == "pods";
-            configuration_changed |= budget::is_configuration(key);
+            configuration_changed |= budget::is_config_map_or_secret(key);
             bytes += record.body.len();
             let content = match reason {
-                Some(reason) => Content::OverBudget(record.clone(), reason.clone()),
-                None => Content::Stored(record.clone()),
+                Some(reason) => AssignedObjectContent::OverBudget(record.clone(), reason.clone()),
+                None => AssignedObjectContent::Stored(record.clone()),
             };
             update.objects.push_back((key.clone(), content));
         }
@@ -286,20 +289,23 @@ impl NamespaceAssignment {
     }
 }
 
-/// The CIDR that the leader allotted to the node; empty until then.
-pub fn pod_cidr(root: &State, node: &str) -> String {
-    root.get(&Key::node(node)).map(|record| control::emit::field(record, "spec.podCIDR").to_owned()).unwrap_or_default()
+/// Returns the pod CIDR that the leader allocated to the node, or an empty string if there is none yet.
+pub fn pod_cidr(state: &State, node: &str) -> String {
+    state
+        .get(&Key::node(node))
+        .map(|record| control::object::emit::field(record, "spec.podCIDR").to_owned())
+        .unwrap_or_default()
 }
 
-/// The marker of a pod does not change with the pod.
+/// Returns the revision under which an object is sent. A pod's over-budget marker does not change when the pod does.
 fn revision_of(key: &Key, record: &Record) -> Revision {
     if key.resource == OVER_BUDGET { record.created } else { record.revision }
 }
 
 fn name_of(key: &Key, record: &Record) -> pb::ObjectName {
     pb::ObjectName {
-        // A mirror is shown, not run.
-        resource: if control::emit::is_mirror(record) { "mirrorpods".to_owned() } else { key.resource.clone() },
+        // Mirror pods are only for display, and the kubelet must not run them.
+        resource: if control::object::emit::is_mirror(record) { "mirrorpods".to_owned() } else { key.resource.clone() },
         namespace: key.namespace.clone(),
         name: key.name.clone(),
         uid: record.header.uid.clone(),
@@ -311,15 +317,15 @@ mod tests {
     use super::*;
     use objects::Kinds;
     use serde_json::{Value, json};
-    use state::{Command, EntryId, Op};
+    use state::{Command, CommandOp, RaftEntryId};
 
-    fn put(root: &mut State, resource: &str, object: Value) {
+    fn put(state: &mut State, resource: &str, object: Value) {
         let group = if resource == "runtimeclasses" { "node.k8s.io" } else { "" };
         let kind = Kinds::builtin().by_resource(group, resource).unwrap();
-        let put = control::record::put(kind, &object).unwrap();
-        let command = Command { ops: vec![Op::put(put)], ..Command::default() };
-        let applied = root.apply(EntryId { term: 1, index: root.revision() + 1 }, &command);
-        assert_eq!(applied.outcome.refusal, None);
+        let put = control::object::record::put(kind, &object).unwrap();
+        let command = Command { ops: vec![CommandOp::put(put)], ..Command::default() };
+        let applied = state.apply(RaftEntryId { term: 1, index: state.revision() + 1 }, &command);
+        assert_eq!(applied.outcome.rejection, None);
     }
 
     fn pod(name: &str, uid: &str, node: &str) -> Value {
@@ -331,20 +337,24 @@ mod tests {
     }
 
     fn base() -> State {
-        let mut root = State::default();
-        put(&mut root, "namespaces", json!({"metadata": {"name": "default", "uid": "ns"}}));
-        put(&mut root, "nodes", json!({"metadata": {"name": "n1", "uid": "n1"}, "spec": {"podCIDR": "10.244.1.0/24"}}));
-        put(&mut root, "nodes", json!({"metadata": {"name": "n2", "uid": "n2"}}));
-        root
+        let mut state = State::default();
+        put(&mut state, "namespaces", json!({"metadata": {"name": "default", "uid": "ns"}}));
+        put(
+            &mut state,
+            "nodes",
+            json!({"metadata": {"name": "n1", "uid": "n1"}, "spec": {"podCIDR": "10.244.1.0/24"}}),
+        );
+        put(&mut state, "nodes", json!({"metadata": {"name": "n2", "uid": "n2"}}));
+        state
     }
 
-    fn full(assigned: &mut Assigned, root: &State, node: &str, epoch: u64) -> pb::Assignment {
-        let mut update = assigned.full(root, node, epoch);
+    fn full(assigned: &mut NodeAssignmentTracker, state: &State, node: &str, epoch: u64) -> pb::Assignment {
+        let mut update = assigned.full(state, node, epoch);
         assigned.next_part(&mut update, usize::MAX)
     }
 
-    fn changed(assigned: &mut Assigned, root: &State) -> Option<pb::Assignment> {
-        let mut update = assigned.changes(root, "n1", 3)?;
+    fn changed(assigned: &mut NodeAssignmentTracker, state: &State) -> Option<pb::Assignment> {
+        let mut update = assigned.changes(state, "n1", 3)?;
         Some(assigned.next_part(&mut update, usize::MAX))
     }
 
@@ -358,39 +368,40 @@ mod tests {
 
     #[test]
     fn a_node_gets_its_pods_with_what_they_refer_to_and_then_only_changes() {
-        let mut root = base();
+        let mut state = base();
         put(
-            &mut root,
+            &mut state,
             "configmaps",
             json!({"metadata": {"name": "settings", "namespace": "default", "uid": "cm"}, "data": {"a": "1"}}),
         );
-        put(&mut root, "configmaps", json!({"metadata": {"name": "other", "namespace": "default", "uid": "cm2"}}));
-        put(&mut root, "pods", pod("a", "a", "n1"));
-        put(&mut root, "pods", pod("b", "b", "n2"));
-        let mut assigned = Assigned::default();
-        let full = full(&mut assigned, &root, "n1", 3);
+        put(&mut state, "configmaps", json!({"metadata": {"name": "other", "namespace": "default", "uid": "cm2"}}));
+        put(&mut state, "pods", pod("a", "a", "n1"));
+        put(&mut state, "pods", pod("b", "b", "n2"));
+        let mut assigned = NodeAssignmentTracker::default();
+        let full = full(&mut assigned, &state, "n1", 3);
         assert_eq!(names(&full), (vec!["configmaps/settings".into(), "pods/a".into()], vec![]));
         assert_eq!(
             (full.full, full.epoch, full.revision, full.pod_cidr.as_str()),
-            (true, 3, root.revision(), "10.244.1.0/24")
+            (true, 3, state.revision(), "10.244.1.0/24")
         );
-        assert_eq!(changed(&mut assigned, &root), None);
+        assert_eq!(changed(&mut assigned, &state), None);
 
-        // A Secret that comes into being later, and a changed ConfigMap.
-        put(&mut root, "secrets", json!({"metadata": {"name": "key", "namespace": "default", "uid": "s"}}));
+        // Create a referenced Secret later, and change a ConfigMap.
+        put(&mut state, "secrets", json!({"metadata": {"name": "key", "namespace": "default", "uid": "s"}}));
         put(
-            &mut root,
+            &mut state,
             "configmaps",
             json!({"metadata": {"name": "settings", "namespace": "default", "uid": "cm"}, "data": {"a": "2"}}),
         );
-        let changes = changed(&mut assigned, &root).unwrap();
+        let changes = changed(&mut assigned, &state).unwrap();
         assert_eq!(names(&changes), (vec!["configmaps/settings".into(), "secrets/key".into()], vec![]));
         assert!(!changes.full);
 
-        // The pod goes, and so does what only it referred to.
-        let delete = Command { ops: vec![Op::delete(Key::new("", "pods", "default", "a"))], ..Command::default() };
-        root.apply(EntryId { term: 1, index: 99 }, &delete);
-        let changes = changed(&mut assigned, &root).unwrap();
+        // Deleting the pod also removes the objects that only it referred to.
+        let delete =
+            Command { ops: vec![CommandOp::delete(Key::new("", "pods", "default", "a"))], ..Command::default() };
+        state.apply(RaftEntryId { term: 1, index: 99 }, &delete);
+        let changes = changed(&mut assigned, &state).unwrap();
         assert_eq!(
             names(&changes),
             (vec![], vec!["configmaps/settings".into(), "pods/a".into(), "secrets/key".into()])
@@ -399,7 +410,7 @@ mod tests {
 
     #[test]
     fn a_pending_pod_is_checked_against_the_labels_and_taints_of_its_node() {
-        let mut root = base();
+        let mut state = base();
         let taint = |key: &str, effect: &str| json!({"key": key, "effect": effect});
         let taints = [
             taint("dedicated", "NoExecute"),
@@ -407,7 +418,7 @@ mod tests {
             taint("node.kubernetes.io/unreachable", "NoExecute"),
         ];
         let metadata = json!({"name": "n3", "uid": "n3", "labels": {"disk": "ssd"}});
-        put(&mut root, "nodes", json!({"metadata": metadata, "spec": {"taints": taints}}));
+        put(&mut state, "nodes", json!({"metadata": metadata, "spec": {"taints": taints}}));
         let cases = [
             ("a", json!({"disk": "ssd"}), "dedicated", "Pending", Some("")),
             ("b", json!({"disk": "hdd"}), "dedicated", "Pending", Some("NodeAffinity")),
@@ -420,37 +431,42 @@ mod tests {
             pod["spec"]["nodeSelector"] = selector.clone();
             pod["spec"]["tolerations"] = json!([{"key": tolerated, "operator": "Exists"}]);
             pod["status"] = json!({"phase": phase});
-            put(&mut root, "pods", pod);
+            put(&mut state, "pods", pod);
         }
         let hello = json!({"metadata": {"labels": {"kubernetes.io/arch": "arm64"}}}).to_string();
-        let mut assigned =
-            Assigned { reported_labels: node_fit::reported_labels("n3", hello.as_bytes()), ..Assigned::default() };
-        let full = full(&mut assigned, &root, "n3", 1);
+        let mut assigned = NodeAssignmentTracker {
+            reported_labels: node_fit::reported_labels("n3", hello.as_bytes()),
+            ..NodeAssignmentTracker::default()
+        };
+        let full = full(&mut assigned, &state, "n3", 1);
         let reasons = full.objects.iter().map(|object| object.node_fit.as_ref().map(|fit| fit.reason.as_str()));
         assert_eq!(Vec::from_iter(reasons), cases.map(|case| case.4));
     }
 
     #[test]
     fn a_runtime_class_comes_with_its_pods() {
-        let mut root = base();
-        put(&mut root, "runtimeclasses", json!({"metadata": {"name": "sealed", "uid": "rc"}, "handler": "runsc"}));
+        let mut state = base();
+        put(&mut state, "runtimeclasses", json!({"metadata": {"name": "sealed", "uid": "rc"}, "handler": "runsc"}));
         let mut sealed = pod("a", "a", "n1");
         sealed["spec"]["runtimeClassName"] = "sealed".into();
-        put(&mut root, "pods", sealed);
-        let full = full(&mut Assigned::default(), &root, "n1", 1);
+        put(&mut state, "pods", sealed);
+        let full = full(&mut NodeAssignmentTracker::default(), &state, "n1", 1);
         assert_eq!(names(&full).0, ["pods/a", "runtimeclasses/sealed"]);
     }
 
     #[test]
     fn a_pod_replaced_under_its_name_is_removed_and_sent() {
-        let mut root = base();
-        put(&mut root, "pods", pod("a", "old", "n1"));
-        let mut assigned = Assigned::default();
-        assigned.full(&root, "n1", 1);
+        let mut state = base();
+        put(&mut state, "pods", pod("a", "old", "n1"));
+        let mut assigned = NodeAssignmentTracker::default();
+        assigned.full(&state, "n1", 1);
         let key = Key::new("", "pods", "default", "a");
-        root.apply(EntryId { term: 1, index: 98 }, &Command { ops: vec![Op::delete(key)], ..Command::default() });
-        put(&mut root, "pods", pod("a", "new", "n1"));
-        let changes = changed(&mut assigned, &root).unwrap();
+        state.apply(
+            RaftEntryId { term: 1, index: 98 },
+            &Command { ops: vec![CommandOp::delete(key)], ..Command::default() },
+        );
+        put(&mut state, "pods", pod("a", "new", "n1"));
+        let changes = changed(&mut assigned, &state).unwrap();
         assert_eq!(changes.removed[0].uid, "old");
         assert_eq!(changes.objects[0].name.as_ref().unwrap().uid, "new");
     }

@@ -10,26 +10,30 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use control::{emit, storage};
+use control::object::emit;
+use control::storage;
 use state::{Key, Record, Revision, State};
 
-/// The ConfigMaps and Secrets of one pod, in bytes of JSON.
+/// Maximum JSON size of the ConfigMaps and Secrets that one pod refers to, in bytes.
 pub const MAX_POD_REFERENCED_BYTES: usize = 16 << 20;
-/// The ConfigMaps and Secrets of one namespace on one node, in bytes of JSON. A shared one counts once.
+/// Maximum JSON size of one namespace's ConfigMaps and Secrets on one node, in bytes. An object that pods share counts
+/// once.
 pub const MAX_NAMESPACE_REFERENCED_BYTES: usize = 32 << 20;
-/// The pods of one namespace on one node, in bytes of JSON.
+/// Maximum JSON size of one namespace's pods on one node, in bytes.
 pub const MAX_NAMESPACE_POD_BYTES: usize = 24 << 20;
-/// The Services of one namespace, in bytes of JSON. Pods get no `*_SERVICE_HOST` variables for further ones.
+/// Maximum JSON size of one namespace's Services that are sent to a node, in bytes. Pods get no `*_SERVICE_HOST`
+/// variables for further ones.
 const MAX_NAMESPACE_SERVICE_BYTES: usize = 4 << 20;
-/// A smaller or absent object counts as this many bytes, for the memory that tracks it.
+/// Minimum size charged for a referenced object, even an absent one, in bytes. It covers the memory that tracks the
+/// object.
 const MIN_REFERENCE_BYTES: usize = 4 << 10;
 const MIN_POD_BYTES: usize = 8 << 10;
 const MIN_SERVICE_BYTES: usize = 512;
 
-/// The objects of one namespace that a node gets.
+/// The objects of one namespace that are selected to be sent to a node.
 #[derive(Default)]
-pub struct Selection {
-    /// The pods and the Services.
+pub struct AssignmentSelection {
+    /// The keys of the selected pods and Services.
     pub objects: BTreeSet<Key>,
     /// The objects that the pods refer to, whether they exist or not.
     pub referenced: BTreeSet<Key>,
@@ -43,53 +47,53 @@ pub struct Selection {
     pub lookups: usize,
 }
 
-/// The references of the selected pods, each with the revision of the pod that was parsed.
+/// Caches the objects that each selected pod refers to, with the revision of the pod that was parsed.
 #[derive(Default)]
-pub struct ReferenceCache(BTreeMap<Key, (Revision, Vec<Key>)>);
+pub struct PodReferenceCache(BTreeMap<Key, (Revision, Vec<Key>)>);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Stage {
+enum PodLifecycleStage {
     Started,
     Deleting,
     Waiting,
     Finished,
 }
 
-fn stage(pod: &Record) -> Stage {
+fn stage(pod: &Record) -> PodLifecycleStage {
     let has_started = emit::field(pod, "status.phase") == "Running" || !emit::field(pod, "status.podIP").is_empty();
     if emit::is_finished(pod) && pod.header.deletion_ms == 0 {
-        Stage::Finished
+        PodLifecycleStage::Finished
     } else if (has_started && !emit::is_finished(pod)) || emit::is_mirror(pod) {
-        Stage::Started
+        PodLifecycleStage::Started
     } else if pod.header.deletion_ms != 0 {
-        Stage::Deleting
+        PodLifecycleStage::Deleting
     } else {
-        Stage::Waiting
+        PodLifecycleStage::Waiting
     }
 }
 
 /// Selects among `pods`, which are those of `namespace` on one node, and among the objects that they need.
-pub fn select(root: &State, namespace: &str, pods: &[&Key], cache: &mut ReferenceCache) -> Selection {
-    let mut selection = Selection { lookups: pods.len(), ..Selection::default() };
-    let pods = select_pods(root, pods, &mut selection);
+pub fn select(state: &State, namespace: &str, pods: &[&Key], cache: &mut PodReferenceCache) -> AssignmentSelection {
+    let mut selection = AssignmentSelection { lookups: pods.len(), ..AssignmentSelection::default() };
+    let pods = select_pods(state, pods, &mut selection);
     cache.0.retain(|key, _| selection.objects.contains(key));
     for (_, key, pod) in &pods {
         if cache.0.get(*key).is_none_or(|(revision, _)| *revision != pod.revision) {
-            let found = super::contain(*key, || references(key, pod)).unwrap_or_default();
+            let found = super::catch_panic(*key, || references(key, pod)).unwrap_or_default();
             cache.0.insert((*key).clone(), (pod.revision, found));
         }
     }
-    let mut budget = ReferenceBudget { root, used_bytes: 0, selection };
-    // Started pods that fit come first, so that one whose objects grew takes nothing from its neighbours.
+    let mut budget = PodReferenceBudget { root: state, used_bytes: 0, selection };
+    // Started pods that fit come first, so that a pod whose objects grew takes nothing from the others.
     let mut partial = Vec::new();
     for group in pods.chunk_by(|one, other| one.0 == other.0) {
         for (stage, key, _) in group {
             let Some((_, references)) = cache.0.get(*key) else { continue };
             let Err(reason) = budget.add_all(references) else { continue };
-            if *stage != Stage::Finished {
+            if *stage != PodLifecycleStage::Finished {
                 budget.selection.over_budget.insert((*key).clone(), reason);
             }
-            if *stage == Stage::Started {
+            if *stage == PodLifecycleStage::Started {
                 partial.push(references);
             }
         }
@@ -97,7 +101,7 @@ pub fn select(root: &State, namespace: &str, pods: &[&Key], cache: &mut Referenc
     }
     let mut selection = budget.selection;
     let mut used_bytes = 0;
-    for (key, service) in root.list("", "services", Some(namespace)) {
+    for (key, service) in state.list("", "services", Some(namespace)) {
         selection.lookups += 1;
         let bytes = used_bytes + service.body.len().max(MIN_SERVICE_BYTES);
         if bytes <= MAX_NAMESPACE_SERVICE_BYTES {
@@ -110,17 +114,19 @@ pub fn select(root: &State, namespace: &str, pods: &[&Key], cache: &mut Referenc
 
 /// Returns the pods that fit, in the order in which they are served.
 fn select_pods<'a>(
-    root: &'a State,
+    state: &'a State,
     pods: &[&'a Key],
-    selection: &mut Selection,
-) -> Vec<(Stage, &'a Key, &'a Arc<Record>)> {
-    let mut pods = Vec::from_iter(pods.iter().filter_map(|key| root.get(key).map(|pod| (stage(pod), *key, pod))));
+    selection: &mut AssignmentSelection,
+) -> Vec<(PodLifecycleStage, &'a Key, &'a Arc<Record>)> {
+    let mut pods = Vec::from_iter(pods.iter().filter_map(|key| state.get(key).map(|pod| (stage(pod), *key, pod))));
     // Among finished pods, the logs of the newest are the most useful.
-    pods.sort_by_key(|(stage, _, pod)| (*stage, if *stage == Stage::Finished { !pod.created } else { pod.created }));
+    pods.sort_by_key(|(stage, _, pod)| {
+        (*stage, if *stage == PodLifecycleStage::Finished { !pod.created } else { pod.created })
+    });
     let mut used_bytes = 0;
     pods.retain(|(stage, key, pod)| {
         let bytes = used_bytes + pod.body.len().max(MIN_POD_BYTES);
-        let is_selected = *stage == Stage::Started || bytes <= MAX_NAMESPACE_POD_BYTES;
+        let is_selected = *stage == PodLifecycleStage::Started || bytes <= MAX_NAMESPACE_POD_BYTES;
         if is_selected {
             used_bytes = bytes;
             selection.objects.insert((*key).clone());
@@ -132,15 +138,15 @@ fn select_pods<'a>(
     pods
 }
 
-struct ReferenceBudget<'a> {
+struct PodReferenceBudget<'a> {
     root: &'a State,
     used_bytes: usize,
-    selection: Selection,
+    selection: AssignmentSelection,
 }
 
-impl ReferenceBudget<'_> {
+impl PodReferenceBudget<'_> {
     fn bytes(&self, key: &Key) -> usize {
-        let stored = self.root.get(key).filter(|_| is_configuration(key));
+        let stored = self.root.get(key).filter(|_| is_config_map_or_secret(key));
         stored.map_or(0, |record| record.body.len()).max(MIN_REFERENCE_BYTES)
     }
 
@@ -178,7 +184,7 @@ impl ReferenceBudget<'_> {
             pod_bytes += bytes;
             let fits =
                 pod_bytes <= MAX_POD_REFERENCED_BYTES && self.used_bytes + bytes <= MAX_NAMESPACE_REFERENCED_BYTES;
-            if (fits || !is_configuration(key)) && self.selection.referenced.insert(key.clone()) {
+            if (fits || !is_config_map_or_secret(key)) && self.selection.referenced.insert(key.clone()) {
                 self.used_bytes += bytes;
                 self.selection.refresh_bytes += bytes;
             }
@@ -186,14 +192,14 @@ impl ReferenceBudget<'_> {
     }
 }
 
-/// Whether the key is that of a ConfigMap or a Secret.
-pub fn is_configuration(key: &Key) -> bool {
+/// Returns whether the key is that of a ConfigMap or a Secret.
+pub fn is_config_map_or_secret(key: &Key) -> bool {
     matches!(key.resource.as_str(), "configmaps" | "secrets")
 }
 
 /// Returns the RuntimeClass, claims, ConfigMaps and Secrets that a pod names, up to one more than can fit its budget.
 fn references(pod: &Key, record: &Record) -> Vec<Key> {
-    let found = objects::kinds::pod_references(&control::record::parse(record));
+    let found = objects::kinds::pod_references(&control::object::record::parse(record));
     let key = |resource: &'static str| move |name: String| Key::new("", resource, &pod.namespace, name);
     let class = found.runtime_class.map(|name| Key::new("node.k8s.io", "runtimeclasses", "", name));
     let claims = found.claims.into_iter().map(key(storage::CLAIMS));

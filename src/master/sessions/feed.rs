@@ -7,80 +7,84 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::{emit, record};
+use control::object::{emit, record};
 use futures::stream::{AbortHandle, BoxStream, SelectAll};
 use futures::{FutureExt as _, StreamExt as _};
 use replica::Replica;
-use replica::watch::Filter;
+use replica::watch::WatchFilter;
 use rpc::pb;
 use state::{Command, Key, Revision, State};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::assignment::{Assigned, Update};
-use super::{Sessions, budget, due, signals};
+use super::assignment::{NodeAssignmentTracker, PendingAssignmentUpdate};
+use super::{NodeSessionManager, budget, change_signals, sleep_until_some};
 
-/// A message is closed when its objects have this many bytes. One object can add up to 1.5 MiB.
+/// Size at which an assignment message is ended, in bytes. Its last object can add up to 1.5 MiB.
 const PART_BYTES: usize = 256 << 10;
-/// A node that takes no message for this long loses its session.
+/// Timeout for a node to read an assignment message, after which its session is closed.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
-/// Withheld objects are not watched. They are checked again at this interval.
+/// Interval at which objects withheld from a node are checked again, because they are not watched.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The limit of Events about withheld pods per node and interval.
+/// Maximum number of Events about withheld pods per node and recheck interval.
 const MAX_EVENTS_PER_RECHECK: usize = 16;
-/// After each comparison the task rests for a millisecond per this many pods, which bounds its share of a processor.
+/// After each comparison the assignment task sleeps one millisecond per this many pods, which limits its CPU use.
 const PODS_PER_PAUSE_MS: usize = 250;
 
-/// The task that keeps one node's assignment current.
+/// The task that keeps one node's pod assignment up to date.
 pub(super) struct AssignmentFeed {
-    pub sessions: Sessions,
+    /// The session manager, which provides the replica and the epoch.
+    pub sessions: NodeSessionManager,
+    /// Name of the node that receives the assignment.
     pub node: String,
-    pub assigned: Assigned,
-    /// See [`pb::Hello::accepts_parts`].
+    /// The objects that were already sent to the node.
+    pub tracker: NodeAssignmentTracker,
+    /// Whether the kubelet accepts an assignment that is split into several messages (`Hello.accepts_parts`).
     pub accepts_parts: bool,
+    /// The queue of assignment messages to the node.
     pub down: mpsc::Sender<pb::Assignment>,
 }
 
 impl AssignmentFeed {
-    /// Runs until the node stops taking messages. `root` must be confirmed by a read index.
-    pub async fn run(mut self, root: Arc<State>) -> Option<()> {
-        let (replica, epoch) = (self.sessions.replica().clone(), self.sessions.0.parts.epoch);
-        let mut watches = Watches::new(&replica, &self.node, root.revision());
-        let mut update = Some(self.assigned.full(&root, &self.node, epoch));
-        let mut revision = root.revision();
-        drop(root);
+    /// Sends assignments until the node stops reading them. `state` must be confirmed by a read index.
+    pub async fn run(mut self, state: Arc<State>) -> Option<()> {
+        let (replica, epoch) = (self.sessions.replica().clone(), self.sessions.0.deps.epoch);
+        let mut watches = AssignmentWatches::new(&replica, &self.node, state.revision());
+        let mut update = Some(self.tracker.full(&state, &self.node, epoch));
+        let mut revision = state.revision();
+        drop(state);
         let (mut recheck_at, mut reported) = (None, BTreeSet::new());
         loop {
-            watches.follow(&replica, self.assigned.referenced(), revision);
+            watches.set_referenced(&replica, self.tracker.referenced(), revision);
             if let Some(update) = update {
                 self.send(update).await?;
             }
-            let pause_ms = self.assigned.pod_count() / PODS_PER_PAUSE_MS;
+            let pause_ms = self.tracker.pod_count() / PODS_PER_PAUSE_MS;
             if pause_ms > 0 {
                 tokio::time::sleep(Duration::from_millis(pause_ms as u64)).await;
             }
-            if self.assigned.withholds_anything() {
+            if self.tracker.withholds_anything() {
                 recheck_at.get_or_insert_with(|| Instant::now() + RECHECK_INTERVAL);
             }
             tokio::select! {
                 Some(()) = watches.signals.next() => {}
-                () = due(self.assigned.deferred_until()) => {}
-                () = due(recheck_at) => {
+                () = sleep_until_some(self.tracker.deferred_until()) => {}
+                () = sleep_until_some(recheck_at) => {
                     recheck_at = None;
                     self.report_withheld_pods(&mut reported);
                 }
             }
             watches.drain();
-            let root = replica.root();
-            (update, revision) = (self.assigned.changes(&root, &self.node, epoch), root.revision());
+            let state = replica.local_state();
+            (update, revision) = (self.tracker.changes(&state, &self.node, epoch), state.revision());
         }
     }
 
-    async fn send(&mut self, mut update: Update) -> Option<()> {
+    async fn send(&mut self, mut update: PendingAssignmentUpdate) -> Option<()> {
         let part_bytes = if self.accepts_parts { PART_BYTES } else { usize::MAX };
         loop {
             let permit = tokio::time::timeout(SEND_TIMEOUT, self.down.reserve()).await.ok()?.ok()?;
-            let part = self.assigned.next_part(&mut update, part_bytes);
+            let part = self.tracker.next_part(&mut update, part_bytes);
             let is_last = !part.is_partial;
             permit.send(part);
             if is_last {
@@ -89,12 +93,12 @@ impl AssignmentFeed {
         }
     }
 
-    /// Writes an Event for pods that the node does not get, because its kubelet cannot. `reported` has those that have
-    /// one.
+    /// Records an Event for each pod that is withheld from the node, because the kubelet cannot report on it.
+    /// `reported` holds the pods that already have one.
     fn report_withheld_pods(&self, reported: &mut BTreeSet<Key>) {
-        let withheld = BTreeSet::from_iter(self.assigned.withheld_pods());
+        let withheld = BTreeSet::from_iter(self.tracker.withheld_pods());
         reported.retain(|key| withheld.contains(key));
-        let (root, mut cx) = (self.sessions.root(), self.sessions.context());
+        let (state, mut cx) = (self.sessions.state(), self.sessions.context());
         let message = format!(
             "The pods of this namespace on node {} exceed the limit of {} MiB; this pod waits until others are gone",
             self.node,
@@ -102,8 +106,8 @@ impl AssignmentFeed {
         );
         let new = withheld.into_iter().filter(|key| reported.insert((*key).clone())).take(MAX_EVENTS_PER_RECHECK);
         let events = Vec::from_iter(new.filter_map(|key| {
-            let pod = record::parse(root.get(key)?);
-            emit::warn_once(&root, &pod, ("node-controller", "AssignmentDelayed"), &message, &mut cx)
+            let pod = record::parse(state.get(key)?);
+            emit::warn_once(&state, &pod, ("node-controller", "AssignmentDelayed"), &message, &mut cx)
         }));
         for event in events {
             let (replica, event) = (self.sessions.replica().clone(), Command { time_ms: cx.now_ms(), ..event });
@@ -117,20 +121,20 @@ impl AssignmentFeed {
 }
 
 /// The watches on a node's pods, on its Node, and on each object that the pods refer to.
-struct Watches {
+struct AssignmentWatches {
     signals: SelectAll<BoxStream<'static, ()>>,
     referenced: BTreeMap<Key, AbortHandle>,
 }
 
-impl Watches {
+impl AssignmentWatches {
     fn new(replica: &Replica, node: &str, after: Revision) -> Self {
-        let filters = [Filter::resource("", "pods").on_node(node), Filter::resource("", "nodes").named(node)];
-        let signals = futures::stream::select_all(filters.map(|filter| signals(replica, filter, after)));
+        let filters = [WatchFilter::resource("", "pods").on_node(node), WatchFilter::resource("", "nodes").named(node)];
+        let signals = futures::stream::select_all(filters.map(|filter| change_signals(replica, filter, after)));
         Self { signals, referenced: BTreeMap::new() }
     }
 
     /// Watches exactly `keys` besides the pods and the Node.
-    fn follow(&mut self, replica: &Replica, mut keys: BTreeSet<&Key>, after: Revision) {
+    fn set_referenced(&mut self, replica: &Replica, mut keys: BTreeSet<&Key>, after: Revision) {
         self.referenced.retain(|key, watch| {
             let stays = keys.remove(key);
             if !stays {
@@ -139,8 +143,8 @@ impl Watches {
             stays
         });
         for key in keys {
-            let filter = Filter::resource(&key.group, &key.resource).in_namespace(&key.namespace).named(&key.name);
-            let (stream, watch) = futures::stream::abortable(signals(replica, filter, after));
+            let filter = WatchFilter::resource(&key.group, &key.resource).in_namespace(&key.namespace).named(&key.name);
+            let (stream, watch) = futures::stream::abortable(change_signals(replica, filter, after));
             self.signals.push(stream.boxed());
             self.referenced.insert(key.clone(), watch);
         }

@@ -1,18 +1,20 @@
 //! The checks of kubelet admission that need the Node object: node affinity and `NoExecute` taints. The master runs them when it
 //! sends a pending pod, and the kubelet applies the result only to a pod that it has never admitted.
 
-use control::admission::nodes;
-use control::{emit, json, placement, record};
+use control::admission::node_restriction;
+use control::node::placement;
+use control::object::{emit, json, record};
 use objects::{meta, names, quantity};
 use rpc::pb;
-use state::{Pairs, Record};
+use state::{CompactStringMap, Record};
 
-/// These taints are outdated for a node that reconnects. The node controller evicts pods if they remain.
+/// The taints that admission ignores, because they are outdated for a node that reconnects. The node controller evicts
+/// pods if they remain.
 const NODE_FAILURE_TAINTS: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
 /// Checks a pod against its node. `reported_labels` are the labels in the kubelet's Hello, which may not be stored yet. Returns
 /// `None` for a pod that is past admission.
-pub fn check(pod: &Record, name: &str, node: &Record, reported_labels: &Pairs) -> Option<pb::NodeFit> {
+pub fn check(pod: &Record, name: &str, node: &Record, reported_labels: &CompactStringMap) -> Option<pb::NodeFit> {
     if !matches!(emit::field(pod, "status.phase"), "" | "Pending") {
         return None;
     }
@@ -26,9 +28,9 @@ pub fn check(pod: &Record, name: &str, node: &Record, reported_labels: &Pairs) -
     let matches_after_registration = || {
         let mut labels = node.header.labels.clone();
         reported_labels.iter().for_each(|(key, value)| labels.insert(key, value));
-        placement::is_for(spec, name, &labels)
+        placement::matches_node(spec, name, &labels)
     };
-    if !placement::is_for(spec, name, &node.header.labels) && !matches_after_registration() {
+    if !placement::matches_node(spec, name, &node.header.labels) && !matches_after_registration() {
         return Some(rejection("NodeAffinity", "node(s) didn't match Pod's node affinity/selector"));
     }
     let mut taints = placement::taints(node);
@@ -50,8 +52,11 @@ pub fn check(pod: &Record, name: &str, node: &Record, reported_labels: &Pairs) -
 }
 
 /// Returns the labels that registering this Node object will set.
-pub fn reported_labels(name: &str, node_json: &[u8]) -> Pairs {
-    // The registration reports an object that cannot be parsed.
-    let node = super::writes::object(node_json).unwrap_or_default();
-    meta::labels(&node).into_iter().filter(|(key, value)| nodes::may_set_label(name, key, Some(value))).collect()
+pub fn reported_labels(name: &str, node_json: &[u8]) -> CompactStringMap {
+    // Ignore an object that cannot be parsed; the registration reports that error.
+    let node = super::writes::parse_object(node_json).unwrap_or_default();
+    meta::labels(&node)
+        .into_iter()
+        .filter(|(key, value)| node_restriction::may_set_label(name, key, Some(value)))
+        .collect()
 }

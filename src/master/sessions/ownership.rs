@@ -1,4 +1,4 @@
-//! Decides which machine has a Node when several have its certificate, as after cloning a VM.
+//! Decides which machine owns a Node when several hold its certificate, as after cloning a VM.
 //!
 //! The annotation [`MACHINE`] of the Node names its machine, so all masters and all later leaders agree on it. A Hello is compared
 //! with it:
@@ -18,70 +18,74 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use control::{emit, json, nodelife, record};
+use control::node::node_health;
+use control::object::{emit, json, record};
 use rpc::pb;
 use rpc::pb::rejection::Kind;
-use rpc::peer::{Lane, PeerClients};
+use rpc::peer::{PeerClients, PeerTrafficClass};
 use state::{Command, Key, Record, State};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::Sessions;
-use crate::addresses::Addresses;
+use super::NodeSessionManager;
+use crate::membership::addresses::MemberAddresses;
 
 /// The annotation of a Node that names its machine, as `<id>@<address>`.
 const MACHINE: &str = "hactl.io/machine";
 const ANNOTATIONS: &str = "metadata.annotations";
 const MAX_FIELD_BYTES: usize = 64;
-/// A session that has been silent for this long has missed a heartbeat.
+/// Time without a heartbeat after which a session counts as having missed one.
 const MISSED_HEARTBEAT: Duration = Duration::from_secs(2);
-/// A heartbeat counts as sent after a claim only if it arrived this much later.
+/// Allowance for a heartbeat's transit time. A heartbeat counts as sent after a machine's claim only if it arrived this
+/// much later.
 const HEARTBEAT_TRANSIT: Duration = Duration::from_secs(1);
-/// A running node without a session has opened a new one within this time.
+/// Time within which a running node that lost its session has opened a new one.
 const RECONNECT_TIME: Duration = Duration::from_secs(3);
 /// The time that an Unknown Node stays with its machine if its pods may still be running there.
 const RUNNING_PODS_DELAY: Duration = Duration::from_secs(30);
-/// The time that an Unknown Node stays with its machine if an unrelated one claims it, so that a reboot does not lose it to a clone.
+/// Time for which an Unknown Node stays with its machine when an unrelated one claims it, in milliseconds, so that a
+/// reboot does not lose it to a clone.
 const REBOOT_TIME_MS: i64 = 120_000;
-/// Added to the longest fencing lease, for the guard's delay. One percent more covers the drift of clocks.
+/// Margin added to the longest fencing lease for the guard process's delay. A further one percent covers clock drift.
 const LEASE_MARGIN: Duration = Duration::from_secs(2);
-/// A machine that has not asked again within this time is forgotten.
+/// Time after which a machine's pending claim to a Node is dropped unless it is repeated.
 const CLAIM_TTL: Duration = Duration::from_secs(20);
-/// The limit of waiting machines per Node.
+/// Maximum number of machines with a pending claim to one Node.
 const MAX_CLAIMS_PER_NODE: usize = 8;
-/// A master that takes longer than this plus two round trips to report a session counts as not responding. A node that holds
+/// Timeout for another master to report a node's session, in addition to two round trips. A node that holds fencing
 /// leases waits only a little longer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The other masters, which are asked whether a node has a session with them.
-pub struct OtherMasters {
+/// The clients and addresses of the other masters, used to ask whether a node has a session with them.
+pub struct OtherMasterClients {
     pub(crate) own_id: u64,
     pub(crate) clients: PeerClients,
-    pub(crate) addresses: Addresses,
+    pub(crate) addresses: MemberAddresses,
 }
 
-/// A machine that asks this master for a Node that another machine has.
-struct PendingClaim {
-    /// See [`pb::Machine::sessions`].
+/// A machine's pending request to take over a Node that another machine owns.
+struct PendingNodeClaim {
+    /// The number of sessions that the claiming machine has had (`Machine.sessions`).
     sessions: u64,
-    first_asked: Instant,
-    last_asked: Instant,
+    first_attempt: Instant,
+    last_attempt: Instant,
     /// The revision of the Node while it is Unknown, and when this master first saw that revision.
     unknown: Option<(state::Revision, Instant)>,
     /// The line for `cluster status`, unless the machine is probably the Node's own.
     problem: Option<String>,
 }
 
-/// The pending claims by node name and by machine.
+/// The pending requests to take over Nodes, keyed by node name and machine.
 #[derive(Default)]
-pub(super) struct PendingClaims(Mutex<BTreeMap<String, BTreeMap<String, PendingClaim>>>);
+pub(super) struct PendingNodeClaims(Mutex<BTreeMap<String, BTreeMap<String, PendingNodeClaim>>>);
 
-impl PendingClaims {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, BTreeMap<String, PendingClaim>>> {
+impl PendingNodeClaims {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, BTreeMap<String, PendingNodeClaim>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records an attempt. Returns how long the machine has been asking, and how long the Node has been Unknown meanwhile.
+    /// Records a machine's attempt. Returns how long it has been trying, and how long the Node has been Unknown
+    /// meanwhile.
     fn record(
         &self,
         name: &str,
@@ -92,17 +96,17 @@ impl PendingClaims {
         let claims = all.entry(name.to_owned()).or_default();
         // A machine whose address flaps has had a session since it last asked, and those heartbeats were its own.
         claims.retain(|known, claim| {
-            claim.last_asked.elapsed() < CLAIM_TTL && (known.as_str() != machine || claim.sessions == sessions)
+            claim.last_attempt.elapsed() < CLAIM_TTL && (known.as_str() != machine || claim.sessions == sessions)
         });
         if claims.len() >= MAX_CLAIMS_PER_NODE && !claims.contains_key(machine) {
             return Err(Status::resource_exhausted(format!("too many machines claim to be node {name}")));
         }
-        let new = PendingClaim { sessions, first_asked: now, last_asked: now, unknown: None, problem: None };
+        let new = PendingNodeClaim { sessions, first_attempt: now, last_attempt: now, unknown: None, problem: None };
         let claim = claims.entry(machine.to_owned()).or_insert(new);
-        claim.last_asked = now;
+        claim.last_attempt = now;
         let unchanged = claim.unknown.filter(|(revision, _)| *revision == node.revision);
         claim.unknown = (emit::field(node, "ready") == "unknown").then(|| unchanged.unwrap_or((node.revision, now)));
-        Ok((now - claim.first_asked, claim.unknown.map(|(_, since)| now - since)))
+        Ok((now - claim.first_attempt, claim.unknown.map(|(_, since)| now - since)))
     }
 
     fn set_problem(&self, name: &str, machine: &str, problem: Option<String>) {
@@ -121,33 +125,35 @@ impl PendingClaims {
     }
 }
 
-/// The outcome of a Hello.
-pub(super) enum Admission {
+/// The decision whether a machine may open a session for a Node.
+pub(super) enum NodeSessionAdmission {
     /// The session may begin. It lasts for as long as the Node's annotation has this value, if there is one.
     Admitted(Option<String>),
     Rejected(pb::Rejection),
 }
 
-/// The facts about the machine that has the Node, at the time of another machine's claim.
+/// The observed state of the machine that owns a Node, at the time of another machine's claim.
 #[derive(Clone, Copy, Debug, Default)]
-struct HolderObservation {
-    /// The time since its last heartbeat; `None` if no master that responded has a session with it.
-    silence: Option<Duration>,
+struct NodeOwnerObservation {
+    /// The time since the owner's last heartbeat, or `None` if no master that responded has a session with it.
+    heartbeat_age: Option<Duration>,
     all_masters_responded: bool,
-    /// How long the other machine has been asking.
+    /// How long the claiming machine has been trying.
     waited: Duration,
     /// Whether the Node has been Unknown for [`takeover_delay`].
     has_failed: bool,
     /// Whether the Node has been Unknown for less than [`REBOOT_TIME_MS`], and the claim comes from a data dir that was in use.
     may_be_rebooting: bool,
-    /// Whether it has announced a restart and still counts as alive, and the claim comes from another boot.
+    /// Whether the owner has announced a restart and still counts as alive, and the claim comes from another boot.
     is_restarting: bool,
 }
 
 /// Returns why `claim` does not get the Node from the machine `(id, address)`, or `None` if it does.
-fn decide((id, address): (&str, &str), claim: &pb::Machine, holder: HolderObservation) -> Option<Kind> {
-    let recent_heartbeat = holder.silence.filter(|silence| *silence < MISSED_HEARTBEAT);
-    if claim.duplicate || recent_heartbeat.is_some_and(|silence| silence + HEARTBEAT_TRANSIT < holder.waited) {
+fn decide((id, address): (&str, &str), claim: &pb::Machine, holder: NodeOwnerObservation) -> Option<Kind> {
+    let recent_heartbeat = holder.heartbeat_age.filter(|heartbeat_age| *heartbeat_age < MISSED_HEARTBEAT);
+    if claim.duplicate
+        || recent_heartbeat.is_some_and(|heartbeat_age| heartbeat_age + HEARTBEAT_TRANSIT < holder.waited)
+    {
         return Some(Kind::Duplicate);
     }
     let is_unrelated = claim.id != id && claim.address != address;
@@ -158,8 +164,8 @@ fn decide((id, address): (&str, &str), claim: &pb::Machine, holder: HolderObserv
         return (!holder.has_failed || recent_heartbeat.is_some()).then_some(Kind::Waiting);
     }
     let closed_own_session = claim.previous_address == address && holder.all_masters_responded;
-    let is_gone = match holder.silence {
-        Some(silence) => silence >= MISSED_HEARTBEAT,
+    let is_gone = match holder.heartbeat_age {
+        Some(heartbeat_age) => heartbeat_age >= MISSED_HEARTBEAT,
         None => closed_own_session || holder.waited >= RECONNECT_TIME,
     };
     (!is_gone).then_some(Kind::Checking)
@@ -168,14 +174,15 @@ fn decide((id, address): (&str, &str), claim: &pb::Machine, holder: HolderObserv
 /// Returns how long a Node must be Unknown before an unrelated machine gets it. An Unknown Node gets no leases.
 fn takeover_delay(state: &State, name: &str, node: &Record) -> Duration {
     let pods = || state.on_node(name).filter_map(|key| state.get(key));
-    let extension = nodelife::restarting_instance(node).map_or(Duration::ZERO, |_| nodelife::RESTART_GRACE);
-    let lease = pods().filter_map(|pod| control::grants::duration(pod)).max().map(|lease| lease + extension);
+    let extension = node_health::restarting_instance(node).map_or(Duration::ZERO, |_| node_health::RESTART_GRACE);
+    let lease =
+        pods().filter_map(|pod| control::node::fencing_lease::duration(pod)).max().map(|lease| lease + extension);
     let lease = lease.map_or(Duration::ZERO, |lease| lease + lease / 100 + LEASE_MARGIN);
-    let may_run = nodelife::unreachable_since_ms(node).is_none() && pods().any(|pod| !emit::is_finished(pod));
+    let may_run = node_health::unreachable_since_ms(node).is_none() && pods().any(|pod| !emit::is_finished(pod));
     if may_run { lease.max(RUNNING_PODS_DELAY) } else { lease }
 }
 
-/// Whether the Node in a Hello names another boot id than the stored `node`. One that names none does not.
+/// Returns whether the Node in a Hello has a different boot ID than the stored `node`. A missing ID counts as equal.
 fn is_other_boot(node: &serde_json::Value, reported_json: &[u8]) -> bool {
     const BOOT_ID: &str = "status.nodeInfo.bootID";
     let Ok(reported) = serde_json::from_slice::<serde_json::Value>(reported_json) else { return false };
@@ -183,13 +190,13 @@ fn is_other_boot(node: &serde_json::Value, reported_json: &[u8]) -> bool {
     !stored.is_empty() && !reported.is_empty() && stored != reported
 }
 
-/// Whether a session that was admitted with the annotation `machine` may go on.
+/// Returns whether a session that was admitted with the annotation `machine` may continue.
 pub(super) fn is_holder(state: &State, name: &str, machine: Option<&str>) -> bool {
     let is_recorded = |node: &Record| json::entry(&record::parse(node), ANNOTATIONS, MACHINE) == machine;
     machine.is_none() || state.get(&Key::node(name)).is_some_and(|node| is_recorded(node))
 }
 
-impl Sessions {
+impl NodeSessionManager {
     /// Decides whether `claim` may open a session for the Node, and records it on the Node if it is new there. `state` must be
     /// confirmed by a read index.
     ///
@@ -201,7 +208,7 @@ impl Sessions {
         name: &str,
         claim: &pb::Machine,
         hello: &pb::Hello,
-    ) -> Result<Admission, Status> {
+    ) -> Result<NodeSessionAdmission, Status> {
         if [&claim.id, &claim.address].iter().any(|field| field.len() > MAX_FIELD_BYTES || field.contains('@')) {
             return Err(Status::invalid_argument("machine: the id or the address is malformed"));
         }
@@ -211,30 +218,33 @@ impl Sessions {
         let holder = json::entry(&node, ANNOTATIONS, MACHINE).map(str::to_owned);
         if holder.as_ref() == Some(&machine) {
             self.0.claims.remove(name, &machine);
-            return Ok(Admission::Admitted(Some(machine)));
+            return Ok(NodeSessionAdmission::Admitted(Some(machine)));
         }
         if holder.is_none() && (claim.contested || claim.duplicate) {
             // `kubectl replace` drops the annotation by accident. The Node's machine gets the time to record itself again.
             let vacant = format!("{machine}@vacant");
             let (waited, _) = self.0.claims.record(name, (vacant.as_str(), claim.sessions), current)?;
             if waited < 2 * RECONNECT_TIME {
-                return Ok(Admission::Rejected(pb::Rejection { kind: Kind::Checking.into(), ..Default::default() }));
+                return Ok(NodeSessionAdmission::Rejected(pb::Rejection {
+                    kind: Kind::Checking.into(),
+                    ..Default::default()
+                }));
             }
         }
         if let Some((id, address)) = holder.as_deref().and_then(|holder| holder.split_once('@')) {
             let (waited, unknown_for) = self.0.claims.record(name, (machine.as_str(), claim.sessions), current)?;
-            let (silence, all_masters_responded) = self.silence_anywhere(name).await;
+            let (heartbeat_age, all_masters_responded) = self.cluster_heartbeat_age(name).await;
             let has_failed = unknown_for.is_some_and(|time| time >= takeover_delay(state, name, current));
             let since_ms = json::condition(&node, "Ready").and_then(|ready| json::time_ms(ready, "lastTransitionTime"));
             let is_recent = since_ms.is_some_and(|since| self.now().as_millisecond() - since < REBOOT_TIME_MS);
             // The node of a restored master has followed no revision yet, and is no clone.
             let may_be_rebooting = is_recent && hello.revision != 0;
             let is_restarting = unknown_for.is_none()
-                && nodelife::restarting_instance(current).is_some()
-                && !nodelife::pod_addresses(state, name).addresses.is_empty()
+                && node_health::restarting_instance(current).is_some()
+                && !node_health::pod_addresses(state, name).addresses.is_empty()
                 && is_other_boot(&node, &hello.node_json);
-            let observed = HolderObservation {
-                silence,
+            let observed = NodeOwnerObservation {
+                heartbeat_age,
                 all_masters_responded,
                 waited,
                 has_failed,
@@ -251,7 +261,7 @@ impl Sessions {
                 if let Some(problem) = problem.filter(|_| kind == Kind::Duplicate) {
                     self.record_duplicate_event(state, &node, &problem).await;
                 }
-                return Ok(Admission::Rejected(pb::Rejection {
+                return Ok(NodeSessionAdmission::Rejected(pb::Rejection {
                     kind: kind.into(),
                     holder_address: address.to_owned(),
                 }));
@@ -262,24 +272,24 @@ impl Sessions {
         let time_ms = self.now().as_millisecond();
         let command =
             emit::update(&key, current, &node).ok_or_else(|| Status::internal("the Node cannot be written"))?;
-        match self.replica().propose(Command { time_ms, system: true, ..command }).await.map(|done| done.refusal) {
+        match self.replica().propose(Command { time_ms, system: true, ..command }).await.map(|done| done.rejection) {
             Ok(None) => {
                 self.0.claims.remove(name, &machine);
-                Ok(Admission::Admitted(Some(machine)))
+                Ok(NodeSessionAdmission::Admitted(Some(machine)))
             }
-            Ok(Some(state::Refusal::Conflict(_))) => {
-                Ok(Admission::Rejected(pb::Rejection { kind: Kind::Checking.into(), ..Default::default() }))
+            Ok(Some(state::ApplyError::Conflict(_))) => {
+                Ok(NodeSessionAdmission::Rejected(pb::Rejection { kind: Kind::Checking.into(), ..Default::default() }))
             }
-            // A full store or disk must not keep out a node that nobody else claims. Its next session tries again.
+            // A full store or disk must not lock out a node that no other machine claims. Its next session retries.
             failure if holder.is_none() => {
                 tracing::warn!(node = name, ?failure, "failed to record the node's machine");
-                Ok(Admission::Admitted(None))
+                Ok(NodeSessionAdmission::Admitted(None))
             }
             failure => Err(Status::unavailable(format!("failed to record the node's new machine: {failure:?}"))),
         }
     }
 
-    /// Writes the Event, unless it exists.
+    /// Records the `DuplicateNode` Event, unless it exists.
     async fn record_duplicate_event(&self, state: &State, node: &serde_json::Value, problem: &str) {
         let mut cx = self.context();
         let message = format!("A master {problem}");
@@ -293,7 +303,7 @@ impl Sessions {
     }
 
     /// Returns the time since the last heartbeat of the node's session with this master, if it has one.
-    pub fn session_silence(&self, node: &str) -> Option<Duration> {
+    pub fn heartbeat_age(&self, node: &str) -> Option<Duration> {
         let last_heartbeat = *self.connected().get(node)?.last_heartbeat.borrow();
         Some(last_heartbeat.elapsed())
     }
@@ -303,14 +313,14 @@ impl Sessions {
         *self.0.master_round_trip.lock().unwrap_or_else(PoisonError::into_inner) = round_trip;
     }
 
-    /// Returns the least [`Self::session_silence`] of all masters, and whether all of them responded.
-    async fn silence_anywhere(&self, node: &str) -> (Option<Duration>, bool) {
+    /// Returns the age of the node's most recent heartbeat on any master, and whether all masters responded.
+    async fn cluster_heartbeat_age(&self, node: &str) -> (Option<Duration>, bool) {
         let round_trip = *self.0.master_round_trip.lock().unwrap_or_else(PoisonError::into_inner);
         let timeout = QUERY_TIMEOUT + 2 * round_trip;
         let mut queries = Vec::new();
-        if let Some(others) = &self.0.parts.other_masters {
+        if let Some(others) = &self.0.deps.other_masters {
             for member in others.addresses.members().into_iter().filter(|member| member.id != others.own_id) {
-                let mut client = others.clients.client(member.id, &member.peer_address, Lane::General);
+                let mut client = others.clients.client(member.id, &member.peer_address, PeerTrafficClass::General);
                 let request = pb::SessionSilenceRequest { node: node.to_owned() };
                 queries.push(async move {
                     let response = tokio::time::timeout(timeout, client.session_silence(request)).await;
@@ -319,15 +329,16 @@ impl Sessions {
             }
         }
         let responses = futures::future::join_all(queries).await;
-        let silence = responses.iter().copied().flatten().flatten().chain(self.session_silence(node)).min();
-        (silence, responses.iter().all(Option::is_some))
+        let heartbeat_age = responses.iter().copied().flatten().flatten().chain(self.heartbeat_age(node)).min();
+        (heartbeat_age, responses.iter().all(Option::is_some))
     }
 
-    /// Returns a line for `cluster status` about each second machine that has lately asked this master. The subject is the master.
+    /// Returns a `cluster status` line for each duplicate machine that recently contacted this master. Each line
+    /// follows the master's name.
     pub fn duplicate_problems(&self) -> Vec<String> {
         let mut all = self.0.claims.lock();
         all.retain(|_, claims| {
-            claims.retain(|_, claim| claim.last_asked.elapsed() < CLAIM_TTL);
+            claims.retain(|_, claim| claim.last_attempt.elapsed() < CLAIM_TTL);
             !claims.is_empty()
         });
         all.values().flat_map(BTreeMap::values).filter_map(|claim| claim.problem.clone()).collect()
@@ -357,33 +368,33 @@ mod tests {
     fn a_node_goes_to_another_machine_only_when_its_own_is_gone() {
         let machine =
             |id: &str, address: &str| pb::Machine { id: id.into(), address: address.into(), ..Default::default() };
-        let seen = |silence_ms: Option<u64>, waited_ms| HolderObservation {
-            silence: silence_ms.map(Duration::from_millis),
+        let observed = |silence_ms: Option<u64>, waited_ms| NodeOwnerObservation {
+            heartbeat_age: silence_ms.map(Duration::from_millis),
             all_masters_responded: true,
             waited: Duration::from_millis(waited_ms),
-            ..HolderObservation::default()
+            ..NodeOwnerObservation::default()
         };
-        let failed = HolderObservation { has_failed: true, ..seen(None, 0) };
-        let rebooting = HolderObservation { may_be_rebooting: true, ..failed };
-        let restarting = HolderObservation { is_restarting: true, ..seen(None, 9000) };
-        let partial = HolderObservation { all_masters_responded: false, ..seen(None, 0) };
+        let failed = NodeOwnerObservation { has_failed: true, ..observed(None, 0) };
+        let rebooting = NodeOwnerObservation { may_be_rebooting: true, ..failed };
+        let restarting = NodeOwnerObservation { is_restarting: true, ..observed(None, 9000) };
+        let partial = NodeOwnerObservation { all_masters_responded: false, ..observed(None, 0) };
         let (rebooted, moved_dir, clone) = (machine("id", "new"), machine("other", "old"), machine("other", "new"));
         let running = pb::Machine { previous_address: "old".into(), ..rebooted.clone() };
         let contested = pb::Machine { contested: true, ..running.clone() };
         let duplicate = pb::Machine { duplicate: true, ..clone.clone() };
         for (case, claim, holder, expected) in [
-            ("new address, old session open", &running, seen(Some(900), 0), Some(Kind::Checking)),
-            ("new address, heartbeat in flight", &running, seen(Some(100), 600), Some(Kind::Checking)),
-            ("new address, old session silent", &running, seen(Some(2000), 1100), None),
-            ("new address, old session closed", &running, seen(None, 0), None),
+            ("new address, old session open", &running, observed(Some(900), 0), Some(Kind::Checking)),
+            ("new address, heartbeat in flight", &running, observed(Some(100), 600), Some(Kind::Checking)),
+            ("new address, old session silent", &running, observed(Some(2000), 1100), None),
+            ("new address, old session closed", &running, observed(None, 0), None),
             ("new address, a master is away", &running, partial, Some(Kind::Checking)),
-            ("reboot with a new address", &rebooted, seen(None, 0), Some(Kind::Checking)),
-            ("the same, later", &rebooted, seen(None, 3000), None),
-            ("moved data dir", &moved_dir, seen(None, 3000), None),
-            ("clone with memory", &running, seen(Some(300), 1500), Some(Kind::Duplicate)),
-            ("the same while the original changes master", &contested, seen(None, 9000), Some(Kind::Waiting)),
-            ("clone", &clone, seen(Some(300), 1500), Some(Kind::Duplicate)),
-            ("clone while the original restarts", &clone, seen(None, 60_000), Some(Kind::Waiting)),
+            ("reboot with a new address", &rebooted, observed(None, 0), Some(Kind::Checking)),
+            ("the same, later", &rebooted, observed(None, 3000), None),
+            ("moved data dir", &moved_dir, observed(None, 3000), None),
+            ("clone with memory", &running, observed(Some(300), 1500), Some(Kind::Duplicate)),
+            ("the same while the original changes master", &contested, observed(None, 9000), Some(Kind::Waiting)),
+            ("clone", &clone, observed(Some(300), 1500), Some(Kind::Duplicate)),
+            ("clone while the original restarts", &clone, observed(None, 60_000), Some(Kind::Waiting)),
             ("clone while the original reboots", &clone, rebooting, Some(Kind::Waiting)),
             ("clone with the same id while the original restarts", &rebooted, restarting, Some(Kind::Waiting)),
             ("restored backup", &clone, failed, None),

@@ -10,25 +10,26 @@ use rpc::pb;
 use state::Key;
 use tokio::sync::oneshot;
 
-use super::{Connected, Down, Sessions};
+use super::{Down, NodeSessionHandle, NodeSessionManager};
 
-/// The minimum time between two exchanges with the leader.
+/// Minimum time between two exchanges of ping targets and results with the leader.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
-/// A node pings for less than a second. Its round trip is added to this.
+/// Timeout for a node's ping response, in addition to its round trip. A node pings for less than a second.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The number of this master's nodes that ping the same target.
 const NODES_PER_TARGET: usize = 3;
-/// Keeps the packets of one request within a socket's send buffer while they wait for ARP.
+/// Maximum number of targets in one ping request. It keeps the packets within a socket's send buffer while they wait
+/// for ARP.
 const MAX_TARGETS_PER_REQUEST: usize = 16;
 
-/// The requests that await a response, by session serial and request id.
+/// The ping requests to nodes that await a response, keyed by session serial and request ID.
 #[derive(Default)]
-pub(super) struct PendingPings(Mutex<Responders>);
+pub(super) struct PendingPings(Mutex<PingResponders>);
 
-type Responders = BTreeMap<(u64, u64), oneshot::Sender<Vec<pb::PingResult>>>;
+type PingResponders = BTreeMap<(u64, u64), oneshot::Sender<Vec<pb::PingResult>>>;
 
 impl PendingPings {
-    fn lock(&self) -> MutexGuard<'_, Responders> {
+    fn lock(&self) -> MutexGuard<'_, PingResponders> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -41,8 +42,9 @@ impl PendingPings {
     }
 }
 
-impl Sessions {
-    /// Runs until it is dropped. `exchange` passes results to the leader and returns its next targets, or none without a leader.
+impl NodeSessionManager {
+    /// Runs ping rounds until the future is dropped. `exchange` passes results to the leader and returns its next
+    /// targets, or none without a leader.
     pub async fn run_pings<F>(&self, exchange: impl Fn(Vec<pb::PingResult>) -> F)
     where
         F: Future<Output = Vec<pb::PingTarget>>,
@@ -55,17 +57,17 @@ impl Sessions {
         }
     }
 
-    /// One round. `next_node` rotates, so that a node with a broken network is not asked every time.
+    /// Runs one round of pings. `next_node` rotates, so that a node with a broken network is not chosen every time.
     async fn ping(&self, targets: &[pb::PingTarget], next_node: &mut usize) -> Vec<pb::PingResult> {
         if targets.is_empty() {
             return Vec::new();
         }
-        let state = self.root();
+        let state = self.state();
         let is_healthy = |name: &str| {
-            state.get(&Key::node(name)).is_some_and(|node| control::emit::is_ready(node))
+            state.get(&Key::node(name)).is_some_and(|node| control::object::emit::is_ready(node))
                 && targets.binary_search_by(|target| target.node.as_str().cmp(name)).is_err()
         };
-        let nodes: Vec<Connected> = {
+        let nodes: Vec<NodeSessionHandle> = {
             let connected = self.connected();
             connected
                 .iter()
@@ -83,9 +85,9 @@ impl Sessions {
         requests.concat().await
     }
 
-    /// Returns no results if the node is busy or does not respond in time.
-    async fn request_ping(&self, node: &Connected, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
-        let id = self.0.serial.fetch_add(1, Ordering::Relaxed);
+    /// Asks one node to ping the targets. Returns no results if the node is busy or times out.
+    async fn request_ping(&self, node: &NodeSessionHandle, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
+        let id = self.0.next_serial.fetch_add(1, Ordering::Relaxed);
         let (responder, response) = oneshot::channel();
         self.0.pings.lock().insert((node.serial, id), responder);
         let request = Down::Ping(pb::PingRequest { id, targets: targets.to_vec() });

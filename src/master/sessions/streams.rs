@@ -1,21 +1,24 @@
-//! Streams of nodes through whichever master holds the node's session: logs here, everything else in `links`.
+//! Opens streams to a node through whichever master holds its session. Log streams are handled here, and exec, attach
+//! and port-forward in `exec`.
 //!
 //! ```text
-//! API request ─▶ session here? ── yes ─▶ StreamRequest(id) down ─▶ the node dials `Stream` with the id ─▶ frames
+//! API request ─▶ session here? ── yes ─▶ send StreamRequest(id) ─▶ the node dials `Stream` with the id ─▶ frames
 //!                     └── no ─▶ Relay to each other master until one holds it; authorized again there
-//!                               └── nobody does ─▶ once more for a moment, unless the node is known to be silent
+//!                               └── none does ─▶ retry briefly, unless the node is known to be unresponsive
 //! ```
 //!
-//! **Invariant:** bulk never travels on a control connection, and a stream nobody took within its time is forgotten. Who asks
-//! for a node that is not there hears so at once, and is not told to try again.
+//! **Invariant:** bulk data never travels on a control connection, and a stream request that the node does not accept
+//! in time is dropped. A request for an unreachable node fails at once and is not marked as retryable.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use apiserver::{Link, LogOptions, LogStream, PodRef, Session, StreamError, Streams};
+use apiserver::{
+    NodeStreamError, NodeStreams, PodLogOptions, PodLogStream, PodStream, PodStreamRequest, StreamTargetPod,
+};
 use bytes::Bytes;
-use control::authz::User;
+use control::auth::authorizer::UserIdentity;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use rpc::pb;
@@ -24,78 +27,83 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::{Sessions, links};
+use super::{NodeSessionManager, exec};
 
-/// How long a node has to dial back for a stream.
-const DIAL_LIMIT: Duration = Duration::from_secs(10);
-/// How old a node's last sign of life may be: it gives one each second. Beyond it nothing is asked of it.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// How long a node that no master is connected to may take to come back: it does within a second when its master ended.
-const RECONNECT_LIMIT: Duration = Duration::from_secs(2);
-const RECONNECT_LOOK: Duration = Duration::from_millis(100);
-/// Frames in flight towards a slow reader.
-const FRAMES_MAX: usize = 16;
-/// Streams of one master that nodes have not dialled back for yet.
-const WAITING_MAX: usize = 1024;
-/// One node's share of them, so that a node that never dials back does not block the streams of the others.
-const MAX_WAITING_PER_NODE: usize = 256;
+/// Timeout for a node to connect back for a requested stream.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum age of a node's last heartbeat for a stream to be requested from it. A node sends one per second.
+const MAX_HEARTBEAT_AGE: Duration = Duration::from_secs(3);
+/// Time to wait for a node that has no session with any master. A node reconnects within a second when its master
+/// stops.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of stream frames buffered for a slow reader.
+const MAX_BUFFERED_FRAMES: usize = 16;
+/// Maximum number of requested streams on one master that nodes have not yet opened.
+const MAX_PENDING_STREAMS: usize = 1024;
+/// Maximum number of pending streams of one node, so that a node that never connects back does not block the others.
+const MAX_PENDING_STREAMS_PER_NODE: usize = 256;
 
-/// What a node sends for one stream.
-pub type Uplink = BoxStream<'static, Result<pb::StreamFrame, Status>>;
-/// What it is sent.
-pub type Downlink = mpsc::Sender<Result<pb::StreamFrame, Status>>;
+/// The frames that a node sends on one log, exec or port-forward stream.
+pub type FramesFromNode = BoxStream<'static, Result<pb::StreamFrame, Status>>;
+/// The sender for frames to a node on one log, exec or port-forward stream.
+pub type FramesToNode = mpsc::Sender<Result<pb::StreamFrame, Status>>;
 
-/// Both directions of an open stream. It ends when `down` is dropped.
-pub struct Dialled {
-    pub up: Uplink,
-    pub down: Downlink,
+/// Both directions of an open log, exec or port-forward stream to a node. It ends when `down` is dropped.
+pub struct OpenNodeStream {
+    /// The frames that the node sends.
+    pub up: FramesFromNode,
+    /// The sender for frames to the node.
+    pub down: FramesToNode,
 }
 
-/// Streams asked for that the node has not dialled back for yet, by id.
+/// The streams that were requested from nodes and not yet opened by them, keyed by stream ID.
 #[derive(Default)]
-pub(super) struct Waiting(Mutex<BTreeMap<String, (String, oneshot::Sender<Dialled>)>>);
+pub(super) struct PendingNodeStreams(Mutex<BTreeMap<String, (String, oneshot::Sender<OpenNodeStream>)>>);
 
-/// Takes a stream off the waiting ones when it is opened or given up.
-struct Forget<'a> {
-    waiting: &'a Waiting,
+/// Removes a stream from the pending streams when it is opened or abandoned.
+struct PendingStreamGuard<'a> {
+    pending: &'a PendingNodeStreams,
     id: &'a str,
 }
 
-impl Drop for Forget<'_> {
+impl Drop for PendingStreamGuard<'_> {
     fn drop(&mut self) {
-        self.waiting.0.lock().unwrap_or_else(PoisonError::into_inner).remove(self.id);
+        self.pending.0.lock().unwrap_or_else(PoisonError::into_inner).remove(self.id);
     }
 }
 
-/// The way to the other masters.
+/// Opens streams to nodes whose session another master holds.
 #[async_trait::async_trait]
-pub trait Relay: Send + Sync + 'static {
-    /// Opens the stream at whichever other master holds the node's session; `None`: no master does.
-    async fn open(&self, open: pb::StreamOpen) -> Result<Option<Dialled>, StreamError>;
+pub trait NodeStreamRelay: Send + Sync + 'static {
+    /// Opens the stream through whichever other master holds the node's session. Returns `None` if no master does.
+    async fn open(&self, open: pb::StreamOpen) -> Result<Option<OpenNodeStream>, NodeStreamError>;
 }
 
-impl Sessions {
-    /// Opens a stream of a node whose session this master holds; `None` when it does not.
-    pub async fn open_stream(&self, open: pb::StreamOpen) -> Option<Result<Dialled, Status>> {
+impl NodeSessionManager {
+    /// Opens a stream to a node through its session on this master. Returns `None` if it has no session here.
+    pub async fn open_stream(&self, open: pb::StreamOpen) -> Option<Result<OpenNodeStream, Status>> {
         let connected = self.connected().get(&open.node).cloned()?;
-        if let Some(silence) = self.0.parts.heard.silence(&open.node).filter(|silence| *silence > SILENCE_MAX) {
+        if let Some(heartbeat_age) =
+            self.0.deps.heartbeats.age(&open.node).filter(|heartbeat_age| *heartbeat_age > MAX_HEARTBEAT_AGE)
+        {
             return Some(Err(Status::deadline_exceeded(format!(
-                "node {} cannot be reached: it has said nothing for {} s",
+                "node {} cannot be reached: it has sent no heartbeat for {} s",
                 open.node,
-                silence.as_secs()
+                heartbeat_age.as_secs()
             ))));
         }
         let id = self.uid();
-        let (taken, dialled) = oneshot::channel();
-        // Whoever asked may go away at any time.
-        let _forgotten = Forget { waiting: &self.0.waiting, id: &id };
+        let (sender, stream) = oneshot::channel();
+        // The caller may cancel the request at any time.
+        let _forgotten = PendingStreamGuard { pending: &self.0.pending_streams, id: &id };
         {
-            let mut waiting = self.0.waiting.0.lock().unwrap_or_else(PoisonError::into_inner);
-            let of_node = waiting.values().filter(|(node, _)| *node == open.node).count();
-            if waiting.len() >= WAITING_MAX || of_node >= MAX_WAITING_PER_NODE {
+            let mut pending = self.0.pending_streams.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let of_node = pending.values().filter(|(node, _)| *node == open.node).count();
+            if pending.len() >= MAX_PENDING_STREAMS || of_node >= MAX_PENDING_STREAMS_PER_NODE {
                 return Some(Err(Status::resource_exhausted("too many streams are being opened")));
             }
-            waiting.insert(id.clone(), (open.node.clone(), taken));
+            pending.insert(id.clone(), (open.node.clone(), sender));
         }
         let node = open.node.clone();
         let request = pb::StreamRequest { id: id.clone(), open: Some(open) };
@@ -103,93 +111,107 @@ impl Sessions {
         let opened = async {
             connected
                 .down
-                .send_timeout(Ok(message), DIAL_LIMIT)
+                .send_timeout(Ok(message), DIAL_TIMEOUT)
                 .await
-                .map_err(|_| Status::unavailable(format!("node {node} went away")))?;
-            tokio::time::timeout(DIAL_LIMIT, dialled)
+                .map_err(|_| Status::unavailable(format!("node {node} disconnected")))?;
+            tokio::time::timeout(DIAL_TIMEOUT, stream)
                 .await
                 .map_err(|_| {
                     Status::deadline_exceeded(format!(
                         "node {node} did not open the stream in {} s",
-                        DIAL_LIMIT.as_secs()
+                        DIAL_TIMEOUT.as_secs()
                     ))
                 })?
-                .map_err(|_| Status::unavailable(format!("node {node} went away")))
+                .map_err(|_| Status::unavailable(format!("node {node} disconnected")))
         }
         .await;
         Some(opened)
     }
 
-    /// The node dialled back for stream `id`, and gets what is for it.
+    /// Accepts the connection that a node opened for the stream `id`, and returns the frames to send to it.
     ///
     /// # Errors
-    /// `NOT_FOUND` when nobody waits for that stream of that node (any more).
-    pub fn dialled(
+    /// `NOT_FOUND` if no request is waiting for that stream of that node.
+    pub fn accept_stream(
         &self,
         node: &str,
         id: &str,
-        up: Uplink,
+        up: FramesFromNode,
     ) -> Result<ReceiverStream<Result<pb::StreamFrame, Status>>, Status> {
-        let mut waiting = self.0.waiting.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let ours = waiting.get(id).is_some_and(|(whose, _)| whose == node);
-        let taken = if ours { waiting.remove(id) } else { None };
-        drop(waiting);
-        let (_, taken) = taken.ok_or_else(|| Status::not_found("nobody waits for this stream"))?;
-        let (down, stream) = mpsc::channel(FRAMES_MAX);
-        taken.send(Dialled { up, down }).map_err(|_| Status::not_found("nobody waits for this stream any more"))?;
+        let mut pending = self.0.pending_streams.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let ours = pending.get(id).is_some_and(|(whose, _)| whose == node);
+        let sender = if ours { pending.remove(id) } else { None };
+        drop(pending);
+        let (_, sender) = sender.ok_or_else(|| Status::not_found("no request is waiting for this stream"))?;
+        let (down, stream) = mpsc::channel(MAX_BUFFERED_FRAMES);
+        sender
+            .send(OpenNodeStream { up, down })
+            .map_err(|_| Status::not_found("the request for this stream was cancelled"))?;
         Ok(ReceiverStream::new(stream))
     }
 }
 
-/// Streams for the API server: from the node's session here, or through the master that holds it.
-pub struct NodeStreams {
-    pub sessions: Sessions,
-    pub relay: Arc<dyn Relay>,
+/// Opens log, exec and port-forward streams for the API server, through the local session or the master that holds it.
+pub struct NodeStreamDialer {
+    /// The sessions of the nodes connected to this master.
+    pub sessions: NodeSessionManager,
+    /// The route to nodes that are connected to other masters.
+    pub relay: Arc<dyn NodeStreamRelay>,
 }
 
 #[async_trait::async_trait]
-impl Streams for NodeStreams {
-    async fn logs(&self, user: &User, pod: PodRef, options: LogOptions) -> Result<LogStream, StreamError> {
+impl NodeStreams for NodeStreamDialer {
+    async fn logs(
+        &self,
+        user: &UserIdentity,
+        pod: StreamTargetPod,
+        options: PodLogOptions,
+    ) -> Result<PodLogStream, NodeStreamError> {
         let open = open_logs(user, pod, options);
         log_stream(self.dial(open).await?).await
     }
 
-    async fn open(&self, user: &User, pod: PodRef, session: Session) -> Result<Link, StreamError> {
-        links::link(self.dial(links::open(user, pod, session)).await?).await
+    async fn open(
+        &self,
+        user: &UserIdentity,
+        pod: StreamTargetPod,
+        session: PodStreamRequest,
+    ) -> Result<PodStream, NodeStreamError> {
+        exec::connect(self.dial(exec::open_request(user, pod, session)).await?).await
     }
 }
 
-impl NodeStreams {
-    async fn dial(&self, open: pb::StreamOpen) -> Result<Dialled, StreamError> {
+impl NodeStreamDialer {
+    async fn dial(&self, open: pb::StreamOpen) -> Result<OpenNodeStream, NodeStreamError> {
         let since = Instant::now();
         loop {
             if let Some(opened) = self.sessions.open_stream(open.clone()).await {
-                return opened.map_err(refused);
+                return opened.map_err(open_error);
             }
             if let Some(opened) = self.relay.open(open.clone()).await? {
                 return Ok(opened);
             }
-            if !super::may_come_back(&self.sessions.root(), &open.node) || since.elapsed() > RECONNECT_LIMIT {
-                return Err(StreamError::Unreachable(format!(
+            if !super::may_reconnect(&self.sessions.state(), &open.node) || since.elapsed() > RECONNECT_TIMEOUT {
+                return Err(NodeStreamError::Unreachable(format!(
                     "node {} cannot be reached: it is connected to no master; is its machine up, and `hactl run` running there?",
                     open.node
                 )));
             }
-            tokio::time::sleep(RECONNECT_LOOK).await;
+            tokio::time::sleep(RECONNECT_POLL_INTERVAL).await;
         }
     }
 }
 
-/// Why a node that has a session did not open the stream.
-fn refused(status: Status) -> StreamError {
-    let why = status.message().to_owned();
+/// Converts the reason why a connected node did not open a stream into an API server error.
+fn open_error(status: Status) -> NodeStreamError {
+    let reason = status.message().to_owned();
     match status.code() {
-        tonic::Code::DeadlineExceeded => StreamError::Unreachable(why),
-        _ => StreamError::Unavailable(why),
+        tonic::Code::DeadlineExceeded => NodeStreamError::Unreachable(reason),
+        _ => NodeStreamError::Unavailable(reason),
     }
 }
 
-fn open_logs(user: &User, pod: PodRef, options: LogOptions) -> pb::StreamOpen {
+fn open_logs(user: &UserIdentity, pod: StreamTargetPod, options: PodLogOptions) -> pb::StreamOpen {
     pb::StreamOpen {
         node: pod.node,
         user: user.name.clone(),
@@ -212,78 +234,81 @@ fn open_logs(user: &User, pod: PodRef, options: LogOptions) -> pb::StreamOpen {
     }
 }
 
-/// Waits for the first frame, so that a failure becomes a proper HTTP answer, and turns the rest into bytes.
-async fn log_stream(mut dialled: Dialled) -> Result<LogStream, StreamError> {
-    let first = match dialled.up.next().await {
+/// Waits for the first frame, so that a failure becomes a proper HTTP response, and then streams the log bytes.
+async fn log_stream(mut stream: OpenNodeStream) -> Result<PodLogStream, NodeStreamError> {
+    let first = match stream.up.next().await {
         None => return Ok(futures::stream::empty().boxed()),
-        Some(frame) => data(frame)?,
+        Some(frame) => frame_data(frame)?,
     };
     let ended = first.is_none();
     let first = futures::stream::iter(first.map(Ok));
     if ended {
         return Ok(first.boxed());
     }
-    Ok(first.chain(until_end(dialled)).boxed())
+    Ok(first.chain(until_end(stream)).boxed())
 }
 
-fn until_end(dialled: Dialled) -> impl Stream<Item = Result<Bytes, StreamError>> + Send {
-    futures::stream::unfold(Some(dialled), |dialled| async move {
-        let mut dialled = dialled?;
-        match dialled.up.next().await.map(data) {
+fn until_end(stream: OpenNodeStream) -> impl Stream<Item = Result<Bytes, NodeStreamError>> + Send {
+    futures::stream::unfold(Some(stream), |stream| async move {
+        let mut stream = stream?;
+        match stream.up.next().await.map(frame_data) {
             None | Some(Ok(None)) => None,
-            Some(Ok(Some(bytes))) => Some((Ok(bytes), Some(dialled))),
+            Some(Ok(Some(bytes))) => Some((Ok(bytes), Some(stream))),
             Some(Err(error)) => Some((Err(error), None)),
         }
     })
 }
 
-/// The bytes of a frame; `None` at the end.
-fn data(frame: Result<pb::StreamFrame, Status>) -> Result<Option<Bytes>, StreamError> {
-    let frame = frame.map_err(broke)?;
+/// Returns the payload of a frame, or `None` at the end of the stream.
+fn frame_data(frame: Result<pb::StreamFrame, Status>) -> Result<Option<Bytes>, NodeStreamError> {
+    let frame = frame.map_err(transport_error)?;
     match frame.error {
-        Some(error) => Err(said(error)),
+        Some(error) => Err(node_error(error)),
         None if frame.eof && frame.data.is_empty() => Ok(None),
         None => Ok(Some(frame.data)),
     }
 }
 
-pub(super) fn broke(status: Status) -> StreamError {
-    StreamError::Unavailable(format!("the node's stream broke: {}", status.message()))
+pub(super) fn transport_error(status: Status) -> NodeStreamError {
+    NodeStreamError::Unavailable(format!("the node's stream broke: {}", status.message()))
 }
 
-/// What a node says of its failure.
-pub(super) fn said(error: pb::StreamError) -> StreamError {
+/// Converts an error that a node reported on a stream into an API server error.
+pub(super) fn node_error(error: pb::StreamError) -> NodeStreamError {
     match error.code {
-        400 => StreamError::BadRequest(error.message),
-        404 => StreamError::NotFound(error.message),
-        503 => StreamError::Unavailable(error.message),
-        _ => StreamError::Internal(error.message),
+        400 => NodeStreamError::BadRequest(error.message),
+        404 => NodeStreamError::NotFound(error.message),
+        503 => NodeStreamError::Unavailable(error.message),
+        _ => NodeStreamError::Internal(error.message),
     }
 }
 
-/// Answers a Relay call of another master: the node's frames as they come, and for the node those that master sends.
-pub fn relayed(dialled: Dialled, from: Uplink) -> ReceiverStream<Result<pb::StreamFrame, Status>> {
-    let (answer, stream) = mpsc::channel(FRAMES_MAX);
-    let Dialled { up, down } = dialled;
+/// Serves another master's `Relay` call by forwarding frames in both directions between it and the node.
+pub fn forward_to_master(
+    dialled: OpenNodeStream,
+    from: FramesFromNode,
+) -> ReceiverStream<Result<pb::StreamFrame, Status>> {
+    let (response, stream) = mpsc::channel(MAX_BUFFERED_FRAMES);
+    let OpenNodeStream { up, down } = dialled;
     let downwards = async move {
-        if carry(from, &down).await.is_err() {
-            // The node takes no more; what it has said is still on its way.
+        if forward_frames(from, &down).await.is_err() {
+            // The node no longer reads, but frames that it has sent may still be in flight.
             std::future::pending::<()>().await;
         }
     };
     tokio::spawn(async move {
-        // A quiet stream ends with either side too, not only with the next frame.
+        // End an idle stream as soon as either side closes, without waiting for the next frame.
         tokio::select! {
-            () = answer.closed() => {}
-            _ = carry(up, &answer) => {}
+            () = response.closed() => {}
+            _ = forward_frames(up, &response) => {}
             () = downwards => {}
         }
     });
     ReceiverStream::new(stream)
 }
 
-/// Until there are no more frames; an error: nobody takes them.
-async fn carry(mut frames: Uplink, to: &Downlink) -> Result<(), ()> {
+/// Forwards frames until the source ends. Fails if the receiver is dropped.
+async fn forward_frames(mut frames: FramesFromNode, to: &FramesToNode) -> Result<(), ()> {
     while let Some(frame) = frames.next().await {
         to.send(frame).await.map_err(|_| ())?;
     }
@@ -297,70 +322,73 @@ mod tests {
     use std::sync::atomic::{AtomicBool, AtomicUsize};
 
     use serde_json::json;
-    use state::{Command, EntryId, Op, State};
+    use state::{Command, CommandOp, RaftEntryId, State};
     use tokio_util::sync::CancellationToken;
 
-    use super::super::Connected;
+    use super::super::NodeSessionHandle;
     use super::*;
 
-    /// Other masters without a session of the node; how often they were asked.
+    /// A relay that finds no session on any other master, and counts its calls.
     #[derive(Default)]
-    struct Nobody(AtomicUsize);
+    struct NoSessionRelay(AtomicUsize);
 
     #[async_trait::async_trait]
-    impl Relay for Nobody {
-        async fn open(&self, _: pb::StreamOpen) -> Result<Option<Dialled>, StreamError> {
+    impl NodeStreamRelay for NoSessionRelay {
+        async fn open(&self, _: pb::StreamOpen) -> Result<Option<OpenNodeStream>, NodeStreamError> {
             self.0.fetch_add(1, Relaxed);
             Ok(None)
         }
     }
 
-    /// The sessions of a master that knows `well` to be Ready and `dead` to be silent.
-    fn sessions() -> Sessions {
-        let mut root = State::default();
+    /// Returns a session manager whose state has the Ready node `well` and the Unknown node `dead`.
+    fn sessions() -> NodeSessionManager {
+        let mut state = State::default();
         for (name, ready) in [("well", "True"), ("dead", "Unknown")] {
             let node = json!({"metadata": {"name": name, "uid": name},
                 "status": {"conditions": [{"type": "Ready", "status": ready}]}});
             let kind = objects::Kinds::builtin().by_resource("", "nodes").expect("a kind");
-            let put = control::record::put(kind, &node).expect("an object");
-            let id = EntryId { term: 1, index: root.revision() + 1 };
-            root.apply(id, &Command { ops: vec![Op::put(put)], ..Command::default() });
+            let put = control::object::record::put(kind, &node).expect("an object");
+            let id = RaftEntryId { term: 1, index: state.revision() + 1 };
+            state.apply(id, &Command { ops: vec![CommandOp::put(put)], ..Command::default() });
         }
-        super::super::tests::sessions(root).0
+        super::super::tests::sessions(state).0
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_node_without_a_session_is_waited_for_only_while_it_may_come_back() {
         for (node, again) in [("well", true), ("dead", false), ("none", false)] {
-            let relay = Arc::new(Nobody::default());
-            let streams = NodeStreams { sessions: sessions(), relay: relay.clone() };
-            let answer = streams.dial(pb::StreamOpen { node: node.into(), ..Default::default() }).await;
-            let Err(StreamError::Unreachable(why)) = answer.map(drop) else { panic!("{node} was reached") };
-            assert!(why.starts_with(&format!("node {node} cannot be reached: it is connected to no master")), "{why}");
+            let relay = Arc::new(NoSessionRelay::default());
+            let streams = NodeStreamDialer { sessions: sessions(), relay: relay.clone() };
+            let response = streams.dial(pb::StreamOpen { node: node.into(), ..Default::default() }).await;
+            let Err(NodeStreamError::Unreachable(reason)) = response.map(drop) else { panic!("{node} was reached") };
+            assert!(
+                reason.starts_with(&format!("node {node} cannot be reached: it is connected to no master")),
+                "{reason}"
+            );
             assert_eq!(relay.0.load(Relaxed) > 1, again, "{node}");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_is_asked_of_a_node_that_fell_silent_on_an_open_connection() {
+    async fn no_stream_is_requested_from_a_connected_node_without_heartbeats() {
         let sessions = sessions();
-        let (down, mut asked) = tokio::sync::mpsc::channel(1);
+        let (down, mut requested) = tokio::sync::mpsc::channel(1);
         let last_heartbeat = tokio::sync::watch::Sender::new(tokio::time::Instant::now());
         let ended = CancellationToken::new();
-        let connected = Connected { serial: 1, down, ended, can_ping: true, round_trip_us: 0, last_heartbeat };
+        let connected = NodeSessionHandle { serial: 1, down, ended, can_ping: true, round_trip_us: 0, last_heartbeat };
         sessions.connected().insert("well".into(), connected);
-        sessions.0.parts.heard.heard("well", SILENCE_MAX + Duration::from_secs(1));
-        let streams = NodeStreams { sessions, relay: Arc::new(Nobody::default()) };
-        let answer = streams.dial(pb::StreamOpen { node: "well".into(), ..Default::default() }).await;
-        let Err(StreamError::Unreachable(why)) = answer.map(drop) else { panic!("it was reached") };
-        assert_eq!(why, "node well cannot be reached: it has said nothing for 4 s");
-        assert!(asked.try_recv().is_err());
+        sessions.0.deps.heartbeats.record("well", MAX_HEARTBEAT_AGE + Duration::from_secs(1));
+        let streams = NodeStreamDialer { sessions, relay: Arc::new(NoSessionRelay::default()) };
+        let response = streams.dial(pb::StreamOpen { node: "well".into(), ..Default::default() }).await;
+        let Err(NodeStreamError::Unreachable(reason)) = response.map(drop) else { panic!("it was reached") };
+        assert_eq!(reason, "node well cannot be reached: it has sent no heartbeat for 4 s");
+        assert!(requested.try_recv().is_err());
     }
 
-    /// A stream without frames that notes its end.
-    struct Quiet(Arc<AtomicBool>);
+    /// Sets a flag when it is dropped, to show that a stream has ended.
+    struct SetFlagOnDrop(Arc<AtomicBool>);
 
-    impl Drop for Quiet {
+    impl Drop for SetFlagOnDrop {
         fn drop(&mut self) {
             self.0.store(true, Relaxed);
         }
@@ -369,23 +397,23 @@ mod tests {
     #[tokio::test]
     async fn a_relayed_stream_that_is_quiet_ends_with_its_reader() {
         let ended = Arc::new(AtomicBool::new(false));
-        let quiet = Quiet(ended.clone());
+        let quiet = SetFlagOnDrop(ended.clone());
         let frames = futures::stream::once(async move {
             let _quiet = quiet;
             std::future::pending().await
         });
-        let dialled = Dialled { up: frames.boxed(), down: mpsc::channel(1).0 };
-        drop(relayed(dialled, futures::stream::pending().boxed()));
+        let stream = OpenNodeStream { up: frames.boxed(), down: mpsc::channel(1).0 };
+        drop(forward_to_master(stream, futures::stream::pending().boxed()));
         while !ended.load(Relaxed) {
             tokio::task::yield_now().await;
         }
     }
 
     #[test]
-    fn a_stream_that_was_given_up_no_longer_waits() {
-        let waiting = Waiting::default();
-        waiting.0.lock().unwrap().insert("1".into(), ("n1".into(), oneshot::channel().0));
-        drop(Forget { waiting: &waiting, id: "1" });
-        assert!(waiting.0.lock().unwrap().is_empty());
+    fn an_abandoned_stream_request_is_removed() {
+        let pending = PendingNodeStreams::default();
+        pending.0.lock().unwrap().insert("1".into(), ("n1".into(), oneshot::channel().0));
+        drop(PendingStreamGuard { pending: &pending, id: "1" });
+        assert!(pending.0.lock().unwrap().is_empty());
     }
 }

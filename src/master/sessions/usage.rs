@@ -1,7 +1,7 @@
-//! What the nodes of this master use, as they told last.
+//! Caches the latest resource usage and traffic report of each node connected to this master.
 //!
-//! **Invariant:** in memory only, one message for each node, none older than [`AGE_MAX`]: a node that tells nothing is
-//! absent, whether it runs or not.
+//! **Invariant:** the cache is in memory only and holds one report per node, none of which is served after
+//! `MAX_USAGE_AGE`. A node that stops reporting is absent, whether or not it runs.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -11,17 +11,17 @@ use prost::Message;
 use rpc::pb;
 use tokio::time::Instant;
 
-use super::Sessions;
+use super::NodeSessionManager;
 
-/// A node tells every 15 s.
-const AGE_MAX: Duration = Duration::from_secs(60);
-/// Of one node's message; some thousand containers.
-const BYTES_MAX: usize = 1 << 20;
+/// Age after which a node's usage report is no longer served. A node reports every 15 s.
+const MAX_USAGE_AGE: Duration = Duration::from_secs(60);
+/// Maximum size of one node's usage report, in bytes. It fits several thousand containers.
+const MAX_REPORT_BYTES: usize = 1 << 20;
 
-/// A proxy tells every 3 s.
-const TRAFFIC_AGE_MAX: Duration = Duration::from_secs(10);
+/// Age after which a proxy's traffic report is no longer served. A proxy reports every 3 s.
+const MAX_TRAFFIC_AGE: Duration = Duration::from_secs(10);
 
-/// The limits of a plausible report. A container or a flow that exceeds one is ignored.
+/// Highest plausible CPU usage, in nanocores. A container or flow that exceeds this or a following limit is ignored.
 const MAX_CPU_NANOS: u64 = 4096 * 1_000_000_000;
 const MAX_MEMORY_BYTES: u64 = 64 << 40;
 const MAX_REQUESTS_PER_SECOND: u64 = 10_000_000;
@@ -39,40 +39,40 @@ fn is_plausible_flow(flow: &pb::Flow, window_ms: u32) -> bool {
         && flow.latency_us <= MAX_LATENCY_US.saturating_mul(flow.requests.max(1))
 }
 
-/// By node, with when it came.
+/// The latest usage or traffic report of each node, with the time at which it arrived.
 #[derive(Default)]
-pub(super) struct Held(Mutex<BTreeMap<String, (Instant, pb::HeldUsage)>>);
+pub(super) struct NodeUsageCache(Mutex<BTreeMap<String, (Instant, pb::HeldUsage)>>);
 
-impl Held {
-    /// In the place of what the node told before.
-    pub fn keep(&self, node: &str, uid: &str, usage: pb::NodeUsage) {
+impl NodeUsageCache {
+    /// Stores a node's usage report, replacing the previous one.
+    pub fn insert_usage(&self, node: &str, uid: &str, usage: pb::NodeUsage) {
         self.put(pb::HeldUsage { node: node.into(), uid: uid.into(), usage: Some(usage), ..Default::default() });
     }
 
-    fn put(&self, told: pb::HeldUsage) {
-        if told.encoded_len() > BYTES_MAX {
-            tracing::debug!(node = told.node, bytes = told.encoded_len(), "what the node tells is left out: too long");
+    fn put(&self, report: pb::HeldUsage) {
+        if report.encoded_len() > MAX_REPORT_BYTES {
+            tracing::debug!(node = report.node, bytes = report.encoded_len(), "dropping node usage report: too large");
             return;
         }
-        let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if held.insert(told.node.clone(), (Instant::now(), told)).is_none() {
-            held.retain(|_, (at, _)| at.elapsed() <= AGE_MAX);
+        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if cache.insert(report.node.clone(), (Instant::now(), report)).is_none() {
+            cache.retain(|_, (at, _)| at.elapsed() <= MAX_USAGE_AGE);
         }
     }
 
-    fn tell(&self, asked: &pb::UsagesRequest) -> Vec<pb::HeldUsage> {
-        let held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let age_max = if asked.traffic { TRAFFIC_AGE_MAX } else { AGE_MAX };
-        let within = |namespace: &str| asked.namespace.is_empty() || asked.namespace == namespace;
-        let fresh = held.values().filter(|(at, _)| at.elapsed() <= age_max).map(|(at, told)| pb::HeldUsage {
-            node: told.node.clone(),
-            uid: told.uid.clone(),
+    fn query(&self, query: &pb::UsagesRequest) -> Vec<pb::HeldUsage> {
+        let cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let age_max = if query.traffic { MAX_TRAFFIC_AGE } else { MAX_USAGE_AGE };
+        let within = |namespace: &str| query.namespace.is_empty() || query.namespace == namespace;
+        let fresh = cache.values().filter(|(at, _)| at.elapsed() <= age_max).map(|(at, report)| pb::HeldUsage {
+            node: report.node.clone(),
+            uid: report.uid.clone(),
             age_ms: u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX),
-            usage: told.usage.as_ref().map(|usage| pb::NodeUsage {
-                pods: usage.pods.iter().filter(|pod| asked.pods && within(&pod.namespace)).cloned().collect(),
+            usage: report.usage.as_ref().map(|usage| pb::NodeUsage {
+                pods: usage.pods.iter().filter(|pod| query.pods && within(&pod.namespace)).cloned().collect(),
                 ..*usage
             }),
-            traffic: told.traffic.as_ref().map(|traffic| pb::Traffic {
+            traffic: report.traffic.as_ref().map(|traffic| pb::Traffic {
                 flows: traffic.flows.iter().filter(|flow| within(&flow.namespace)).cloned().collect(),
                 ..*traffic
             }),
@@ -81,32 +81,32 @@ impl Held {
     }
 }
 
-impl Sessions {
-    /// What the nodes told this master that are, or were a moment ago, connected to it.
-    pub fn usages(&self, asked: &pb::UsagesRequest) -> Vec<pb::HeldUsage> {
-        if asked.traffic { &self.0.traffic } else { &self.0.usages }.tell(asked)
+impl NodeSessionManager {
+    /// Returns the recent usage or traffic reports of the nodes that are, or recently were, connected to this master.
+    pub fn usages(&self, query: &pb::UsagesRequest) -> Vec<pb::HeldUsage> {
+        if query.traffic { &self.0.traffic } else { &self.0.usages }.query(query)
     }
 
-    /// Keeps the plausible figures of the node and of the pods that are bound to it. They steer autoscalers.
-    pub(super) fn keep_usage(&self, node: &str, uid: &str, mut usage: pb::NodeUsage) {
-        let root = self.root();
+    /// Stores the plausible usage figures of a node and of the pods bound to it. Autoscalers act on them.
+    pub(super) fn record_usage(&self, node: &str, uid: &str, mut usage: pb::NodeUsage) {
+        let state = self.state();
         usage.node = usage.node.filter(|used| is_plausible_usage(Some(*used)));
         usage.pods.retain(|pod| {
-            super::writes::own_pod(&root, node, &pod.namespace, &pod.name, &pod.uid).is_ok()
+            super::writes::pod_on_node(&state, node, &pod.namespace, &pod.name, &pod.uid).is_ok()
                 && pod.containers.iter().all(|container| is_plausible_usage(container.used))
         });
         // A short message of empty entries decodes to hundreds of megabytes, which the size limit would no longer see.
         usage.pods.shrink_to_fit();
-        self.0.usages.keep(node, uid, usage);
+        self.0.usages.insert_usage(node, uid, usage);
     }
 
-    /// Keeps the plausible flows to Services that exist. Traffic is counted where it enters, so any node reports any
-    /// Service.
-    pub fn keep_traffic(&self, node: &str, uid: &str, mut traffic: pb::Traffic) {
-        let (root, window_ms) = (self.root(), traffic.window_ms);
+    /// Stores the plausible traffic flows to existing Services. Traffic is counted where it enters, so any node may
+    /// report any Service.
+    pub fn record_traffic(&self, node: &str, uid: &str, mut traffic: pb::Traffic) {
+        let (state, window_ms) = (self.state(), traffic.window_ms);
         traffic.flows.retain(|flow| {
             is_plausible_flow(flow, window_ms)
-                && root.get(&state::Key::new("", "services", &flow.namespace, &flow.service)).is_some()
+                && state.get(&state::Key::new("", "services", &flow.namespace, &flow.service)).is_some()
         });
         traffic.flows.shrink_to_fit();
         self.0.traffic.put(pb::HeldUsage {
@@ -117,10 +117,10 @@ impl Sessions {
         });
     }
 
-    /// Whether a proxy follows this master's network feed.
-    pub fn feeds_any(&self) -> bool {
-        let held = self.0.traffic.0.lock().unwrap_or_else(PoisonError::into_inner);
-        held.values().any(|(at, _)| at.elapsed() <= TRAFFIC_AGE_MAX)
+    /// Returns whether any proxy has recently reported traffic to this master, and so follows its network feed.
+    pub fn has_connected_proxies(&self) -> bool {
+        let cache = self.0.traffic.0.lock().unwrap_or_else(PoisonError::into_inner);
+        cache.values().any(|(at, _)| at.elapsed() <= MAX_TRAFFIC_AGE)
     }
 }
 
@@ -138,29 +138,30 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_newest_is_told_until_it_is_old() {
-        let held = Held::default();
-        let asked = |pods, namespace: &str| pb::UsagesRequest { pods, namespace: namespace.to_owned(), traffic: false };
-        let names = |asked: &pb::UsagesRequest| -> Vec<(String, u32, Vec<String>)> {
-            let told = held.tell(asked).into_iter();
-            told.map(|held| {
-                let usage = held.usage.unwrap_or_default();
-                (held.node, usage.window_ms, usage.pods.into_iter().map(|pod| pod.name).collect())
-            })
-            .collect()
+    async fn the_latest_report_is_served_until_it_expires() {
+        let cache = NodeUsageCache::default();
+        let query = |pods, namespace: &str| pb::UsagesRequest { pods, namespace: namespace.to_owned(), traffic: false };
+        let names = |query: &pb::UsagesRequest| -> Vec<(String, u32, Vec<String>)> {
+            let report = cache.query(query).into_iter();
+            report
+                .map(|cache| {
+                    let usage = cache.usage.unwrap_or_default();
+                    (cache.node, usage.window_ms, usage.pods.into_iter().map(|pod| pod.name).collect())
+                })
+                .collect()
         };
-        held.keep("n1", "u1", usage(1, &[]));
-        held.keep("n1", "u1", usage(2, &[("a", "x"), ("b", "y")]));
-        tokio::time::advance(AGE_MAX / 2).await;
-        held.keep("n2", "u2", usage(3, &[("b", "z")]));
-        assert_eq!(names(&asked(false, "")), [("n1".into(), 2, vec![]), ("n2".into(), 3, vec![])]);
+        cache.insert_usage("n1", "u1", usage(1, &[]));
+        cache.insert_usage("n1", "u1", usage(2, &[("a", "x"), ("b", "y")]));
+        tokio::time::advance(MAX_USAGE_AGE / 2).await;
+        cache.insert_usage("n2", "u2", usage(3, &[("b", "z")]));
+        assert_eq!(names(&query(false, "")), [("n1".into(), 2, vec![]), ("n2".into(), 3, vec![])]);
         let of_b = [("n1".into(), 2, vec!["y".into()]), ("n2".into(), 3, vec!["z".into()])];
-        assert_eq!(names(&asked(true, "b")), of_b);
-        assert_eq!(held.tell(&asked(false, ""))[0].age_ms, 30_000);
-        tokio::time::advance(AGE_MAX / 2 + Duration::from_secs(1)).await;
-        assert_eq!(names(&asked(false, "")), [("n2".into(), 3, vec![])], "n1 told nothing for too long");
-        let pods: Vec<_> = (0..BYTES_MAX / 4).map(|_| ("a", "x")).collect();
-        held.keep("n3", "u3", usage(4, &pods));
-        assert_eq!(names(&asked(false, "")).len(), 1, "too long");
+        assert_eq!(names(&query(true, "b")), of_b);
+        assert_eq!(cache.query(&query(false, ""))[0].age_ms, 30_000);
+        tokio::time::advance(MAX_USAGE_AGE / 2 + Duration::from_secs(1)).await;
+        assert_eq!(names(&query(false, "")), [("n2".into(), 3, vec![])], "the report of n1 has expired");
+        let pods: Vec<_> = (0..MAX_REPORT_BYTES / 4).map(|_| ("a", "x")).collect();
+        cache.insert_usage("n3", "u3", usage(4, &pods));
+        assert_eq!(names(&query(false, "")).len(), 1, "too long");
     }
 }

@@ -1,4 +1,5 @@
-//! What a node asks to be written: its own status, the status of its pods, their end, and Events about them.
+//! Handles the writes that a kubelet requests: its Node's status, the status and final deletion of its pods, and Events
+//! about them.
 //!
 //! **Invariant:** a node writes nothing but its own Node's labels and status, and about pods that are bound to it under
 //! the uid it names; a pod's phase only advances. Every object passes the API's decoding, validation and node
@@ -6,164 +7,172 @@
 
 use std::time::Duration;
 
-use control::admission::nodes::{self, CERTIFICATE};
-use control::admission::{self, Operation};
-use control::authz::User;
-use control::{Context, emit, record};
-use objects::{Kind, Kinds, Part, meta, names};
+use control::ReconcileContext;
+use control::admission::node_restriction::{self, CERTIFICATE_ANNOTATION};
+use control::admission::{self, AdmissionOperation};
+use control::auth::authorizer::UserIdentity;
+use control::object::{emit, record};
+use objects::{Kind, Kinds, UpdateTarget, meta, names};
 use prost::Message as _;
 use rpc::pb;
-use rpc::pb::write::Write as Ask;
+use rpc::pb::write::Write as NodeWrite;
 use serde_json::{Value, json};
-use state::{Command, Expect, Key, Op, Record, Refusal, State};
+use state::{ApplyError, Command, CommandOp, Key, Precondition, Record, State};
 
-use super::{Sessions, WriteClass};
+use super::{NodeSessionManager, NodeWriteClass};
 
-/// How often a write that lost to another one is made again.
-const TRIES: usize = 8;
-/// Writes of all nodes that one master has under way; others wait in their sessions.
-pub const AT_ONCE: usize = 256;
-/// The status of a `hostNetwork` pod can overtake the Node status with the same new address. It waits this often for
-/// it.
+/// Maximum number of attempts for a node's write when it conflicts with other writes.
+const MAX_ATTEMPTS: usize = 8;
+/// Maximum number of in-flight writes of all nodes on one master. Further writes wait in their sessions.
+pub const MAX_CONCURRENT_WRITES: usize = 256;
+/// Number of times that the status of a `hostNetwork` pod waits for its Node to report the same new address, because it
+/// can arrive first.
 const NODE_ADDRESS_CHECKS: usize = 20;
 const NODE_ADDRESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The limit for the conditions in one status, and for the bytes of an error that is returned to the node.
+/// Maximum number of conditions in one pod or Node status.
 const MAX_CONDITIONS: usize = 256;
 const MAX_ERROR_BYTES: usize = 1024;
-/// A longer message of an Event is truncated. Kubelets of earlier builds send messages of any length.
+/// Length at which the message of a node's Event is truncated, in bytes. Kubelets of earlier builds send messages of
+/// any length.
 const MAX_EVENT_MESSAGE_BYTES: usize = 2048;
 /// The length of a WireGuard key in base64.
 const WIREGUARD_KEY_BYTES: usize = 44;
 
-/// What a kubelet says of its pods; other conditions are others' to write, and it may know old ones.
+/// The pod conditions that the kubelet owns. Other components write the rest, and the kubelet's copy of them may be
+/// stale.
 const POD_CONDITIONS: &[&str] =
     &["ContainersReady", "Initialized", "PodReadyToStartContainers", "PodScheduled", "Ready"];
-/// And those that are there only while it says so.
-const PASSING_CONDITIONS: &[&str] = &["PodResizeInProgress", "PodResizePending"];
+/// The pod conditions that exist only for as long as the kubelet reports them.
+const TRANSIENT_CONDITIONS: &[&str] = &["PodResizeInProgress", "PodResizePending"];
 
-/// Whether a condition is the kubelet's to write: of disruptions its own evictions alone.
-fn is_kubelets(condition: &Value) -> bool {
+/// Returns whether the kubelet may write a pod condition. It owns `DisruptionTarget` only for its own evictions.
+fn is_kubelet_condition(condition: &Value) -> bool {
     match meta::text(condition, &["type"]) {
         "DisruptionTarget" => meta::text(condition, &["reason"]) == "TerminationByKubelet",
-        other => POD_CONDITIONS.contains(&other) || PASSING_CONDITIONS.contains(&other),
+        other => POD_CONDITIONS.contains(&other) || TRANSIENT_CONDITIONS.contains(&other),
     }
 }
 
-/// A refusal as HTTP status code and message.
+/// The rejection of a node's write, as an HTTP status code and a message.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Refused(pub u32, pub String);
+pub struct NodeWriteError(pub u32, pub String);
 
-/// What to propose for a write, decided from one root. `Ok(None)`: nothing to do.
-pub type Decision = Result<Option<Command>, Refused>;
+/// The command to propose for a node's write, decided from one state snapshot. `Ok(None)` means that nothing needs to
+/// be written.
+pub type NodeWriteDecision = Result<Option<Command>, NodeWriteError>;
 
-impl Sessions {
-    /// Carries a write out; what the node is answered.
+impl NodeSessionManager {
+    /// Performs a node's write, retrying on conflicts, and returns the result for the node.
     pub(super) async fn write(&self, node: &str, uid: &str, write: pb::Write) -> pb::WriteResult {
         let id = write.id;
-        let answer = |code, mut message: String| {
+        let respond = |code, mut message: String| {
             message.truncate(message.floor_char_boundary(MAX_ERROR_BYTES));
             pb::WriteResult { id, code, message }
         };
-        let Some(ask) = write.write else {
-            return answer(400, "write: empty".into());
+        let Some(request) = write.write else {
+            return respond(400, "write: empty".into());
         };
-        let class = WriteClass::of(&ask);
-        let is_busy = class == WriteClass::Event && self.0.writing.available_permits() < AT_ONCE / 2;
-        if is_busy || !self.try_charge(node, class, ask.encoded_len()) {
-            if class != WriteClass::Event {
-                return answer(429, format!("node {node} has exceeded its write rate"));
+        let class = NodeWriteClass::for_write(&request);
+        let is_busy =
+            class == NodeWriteClass::Event && self.0.write_permits.available_permits() < MAX_CONCURRENT_WRITES / 2;
+        if is_busy || !self.try_charge(node, class, request.encoded_len()) {
+            if class != NodeWriteClass::Event {
+                return respond(429, format!("node {node} has exceeded its write rate"));
             }
             metrics::counter!("hactl_node_events_dropped_total").increment(1);
-            return answer(200, String::new());
+            return respond(200, String::new());
         }
-        if let Ask::PodStatus(status) = &ask
-            && let Some(ip) = unknown_host_address(&self.root(), node, status)
+        if let NodeWrite::PodStatus(status) = &request
+            && let Some(ip) = unknown_host_address(&self.state(), node, status)
         {
             for _ in 0..NODE_ADDRESS_CHECKS {
-                if nodes::may_assign_pod_ip(&self.root(), node, true, &ip) {
+                if node_restriction::may_assign_pod_ip(&self.state(), node, true, &ip) {
                     break;
                 }
                 tokio::time::sleep(NODE_ADDRESS_CHECK_INTERVAL).await;
             }
         }
-        let _place = if class == WriteClass::Node { None } else { self.0.writing.acquire().await.ok() };
-        for _ in 0..TRIES {
+        let _place = if class == NodeWriteClass::Node { None } else { self.0.write_permits.acquire().await.ok() };
+        for _ in 0..MAX_ATTEMPTS {
             let mut rejected_address = None;
-            let decision = super::contain(&node, || {
-                let (root, cx) = (self.root(), &mut self.context());
-                match &ask {
-                    Ask::NodeStatus(json) => node_status(&root, (node, uid), json, cx, &mut rejected_address),
-                    Ask::PodStatus(status) => pod_status(&root, node, status, cx),
-                    Ask::PodGone(gone) => pod_gone(&root, node, gone),
-                    Ask::VolumeGone(uid) => Ok(control::storage::reclaimed(&root, node, uid)),
-                    Ask::Event(json) => event(&root, node, json, cx),
-                    Ask::Mirror(asked) => super::mirrors::mirror(&root, (node, uid), asked, cx),
+            let decision = super::catch_panic(&node, || {
+                let (state, cx) = (self.state(), &mut self.context());
+                match &request {
+                    NodeWrite::NodeStatus(json) => node_status(&state, (node, uid), json, cx, &mut rejected_address),
+                    NodeWrite::PodStatus(status) => pod_status(&state, node, status, cx),
+                    NodeWrite::PodGone(gone) => pod_gone(&state, node, gone),
+                    NodeWrite::VolumeGone(uid) => Ok(control::storage::finish_reclaim(&state, node, uid)),
+                    NodeWrite::Event(json) => event(&state, node, json, cx),
+                    NodeWrite::Mirror(requested) => {
+                        super::mirrors::reconcile_mirror_pod(&state, (node, uid), requested, cx)
+                    }
                 }
             });
             // A kubelet would repeat the write for ever after a code of 500 or above.
-            let decision = decision.unwrap_or_else(|| Err(Refused(422, "internal error; see the master's log".into())));
-            let done = || rejected_address.clone().map_or(answer(200, String::new()), |why| answer(409, why));
+            let decision =
+                decision.unwrap_or_else(|| Err(NodeWriteError(422, "internal error; see the master's log".into())));
+            let done = || rejected_address.clone().map_or(respond(200, String::new()), |reason| respond(409, reason));
             let mut command = match decision {
                 Ok(Some(command)) => command,
                 Ok(None) => return done(),
-                Err(Refused(code, message)) => return answer(code, message),
+                Err(NodeWriteError(code, message)) => return respond(code, message),
             };
             // A short status can rewrite a large pod.
-            self.charge_excess(node, class, ask.encoded_len(), command.encoded_len());
+            self.charge_excess(node, class, request.encoded_len(), command.encoded_len());
             command.time_ms = self.now().as_millisecond();
-            // Events are the first that a full store does without.
-            let system = !matches!(ask, Ask::Event(_) | Ask::Mirror(_));
+            // Events and mirror pods are the first writes that a full store rejects.
+            let system = !matches!(request, NodeWrite::Event(_) | NodeWrite::Mirror(_));
             command.system = system;
             match self.replica().propose(command).await {
-                Ok(outcome) => match outcome.refusal {
+                Ok(outcome) => match outcome.rejection {
                     None => return done(),
-                    // Someone else wrote first: decide again from what is there now.
-                    Some(Refusal::Conflict(_) | Refusal::NotFound(_) | Refusal::AlreadyExists(_)) => {}
-                    // What a node reports it reports until there is room.
-                    Some(Refusal::OverQuota(why)) if system => return answer(507, why),
-                    Some(Refusal::NamespaceMissing(key)) => return answer(404, format!("{key} not found")),
-                    Some(other) => return answer(403, format!("{other:?}")),
+                    // Another write came first, so decide again from the current state.
+                    Some(ApplyError::Conflict(_) | ApplyError::NotFound(_) | ApplyError::AlreadyExists(_)) => {}
+                    // The node repeats its report until the store has space.
+                    Some(ApplyError::StoreFull(reason)) if system => return respond(507, reason),
+                    Some(ApplyError::NamespaceMissing(key)) => return respond(404, format!("{key} not found")),
+                    Some(other) => return respond(403, format!("{other:?}")),
                 },
-                Err(replica::Error::TooLarge(message)) => return answer(413, message),
-                Err(error) => return answer(503, error.to_string()),
+                Err(replica::Error::TooLarge(message)) => return respond(413, message),
+                Err(error) => return respond(503, error.to_string()),
             }
         }
-        answer(409, "the object keeps changing".into())
+        respond(409, "the object keeps changing".into())
     }
 
     /// Returns the command that records the WireGuard key of `node`. There is none if the key is malformed, is recorded
     /// already or belongs to another machine, or if the node has exceeded its write rate.
     pub(crate) fn record_wireguard_key(&self, node: &str, public_key: &str) -> Option<Command> {
-        let (root, key) = (self.root(), Key::node(node));
-        let present = root.get(&key).filter(|_| public_key.len() == WIREGUARD_KEY_BYTES)?;
-        let mut object = record::parse(present);
-        if meta::annotation(&object, nodes::WIREGUARD_KEY) == public_key
-            || !self.try_charge(node, WriteClass::Node, present.body.len())
+        let (state, key) = (self.state(), Key::node(node));
+        let current = state.get(&key).filter(|_| public_key.len() == WIREGUARD_KEY_BYTES)?;
+        let mut object = record::parse(current);
+        if meta::annotation(&object, node_restriction::WIREGUARD_KEY) == public_key
+            || !self.try_charge(node, NodeWriteClass::Node, current.body.len())
         {
             return None;
         }
-        if let Some(holder) = nodes::other_holder_of_key(&root, &object, public_key) {
+        if let Some(holder) = node_restriction::other_holder_of_key(&state, &object, public_key) {
             tracing::warn!(node, holder, "ignoring a WireGuard key that a node at another address has");
             return None;
         }
-        meta::set(&mut object, &["metadata", "annotations", nodes::WIREGUARD_KEY], public_key.into());
-        emit::update(&key, present, &object)
+        meta::set(&mut object, &["metadata", "annotations", node_restriction::WIREGUARD_KEY], public_key.into());
+        emit::update(&key, current, &object)
     }
 }
 
 /// Creates or replaces an Event of the node's kubelet. Of its metadata only the name is used.
-fn event(root: &State, node: &str, json: &[u8], cx: &mut Context) -> Decision {
-    let mut event = object(json)?;
+fn event(state: &State, node: &str, json: &[u8], cx: &mut ReconcileContext) -> NodeWriteDecision {
+    let mut event = parse_object(json)?;
     let kind = kind("events")?;
     let about = |field| meta::text(&event, &["involvedObject", field]);
     let namespace = Some(about("namespace")).filter(|namespace| !namespace.is_empty()).unwrap_or("default");
     let key = record::key(kind, namespace, meta::name(&event));
-    // What is said of a static pod is found under its mirror.
-    if let Ok((_, pod)) = own_pod(root, node, about("namespace"), about("name"), about("uid")) {
+    // Events about a static pod are attached to its mirror pod.
+    if let Ok((_, pod)) = pod_on_node(state, node, about("namespace"), about("name"), about("uid")) {
         meta::set(&mut event, &["involvedObject", "uid"], pod.header.uid.as_str().into());
     }
-    let present = root.get(&key);
-    let old = present.map(|present| record::parse(present));
+    let current = state.get(&key);
+    let old = current.map(|current| record::parse(current));
     let (uid, created) = match &old {
         Some(old) => (meta::uid(old).to_owned(), meta::text(old, &["metadata", "creationTimestamp"]).to_owned()),
         None => (cx.uid(), cx.time()),
@@ -174,8 +183,8 @@ fn event(root: &State, node: &str, json: &[u8], cx: &mut Context) -> Decision {
         message.truncate(message.floor_char_boundary(MAX_EVENT_MESSAGE_BYTES));
     }
     for field in ["firstTimestamp", "lastTimestamp"] {
-        // A node with a wrong clock still reports.
-        if nodes::is_too_far_ahead(&event, &[field], cx.now) {
+        // Correct the timestamp, so that a node with a wrong clock can still record Events.
+        if node_restriction::is_too_far_ahead(&event, &[field], cx.now) {
             event[field] = cx.time().into();
         }
     }
@@ -184,40 +193,40 @@ fn event(root: &State, node: &str, json: &[u8], cx: &mut Context) -> Decision {
     if let Some(error) = kind.validate(&event, None).into_iter().next() {
         return Err(invalid(error));
     }
-    restrict(root, node, kind, &mut event, old.as_ref(), cx)?;
-    let expect = match present {
-        Some(present) => Expect::revision(key, present.revision),
-        None => Expect::absent(key),
+    restrict(state, node, kind, &mut event, old.as_ref(), cx)?;
+    let expect = match current {
+        Some(current) => Precondition::revision(key, current.revision),
+        None => Precondition::absent(key),
     };
     put(kind, &event, expect)
 }
 
 /// Applies the node restriction of the API.
 fn restrict(
-    root: &State,
+    state: &State,
     node: &str,
     kind: &Kind,
     object: &mut Value,
     old: Option<&Value>,
-    cx: &Context,
-) -> Result<(), Refused> {
-    let request = admission::Request {
+    cx: &ReconcileContext,
+) -> Result<(), NodeWriteError> {
+    let request = admission::AdmissionRequest {
         kind,
         subresource: if kind.status { "status" } else { "" },
-        operation: if old.is_some() { Operation::Update } else { Operation::Create },
+        operation: if old.is_some() { AdmissionOperation::Update } else { AdmissionOperation::Create },
         object,
         old,
-        user: &User::node(node),
+        user: &UserIdentity::node(node),
         now: cx.now,
         seed: 0,
         settings: &cx.settings,
     };
-    nodes::restrict(&request, root).map_err(|denied| Refused(403, denied.to_string()))
+    node_restriction::restrict(&request, state).map_err(|denied| NodeWriteError(403, denied.to_string()))
 }
 
 /// Validates a status update as the API does. Errors that the stored object has as well do not count.
-fn validate_status(kind: &Kind, new: &Value, old: &Value) -> Result<(), Refused> {
-    let errors = kind.validate_update(new, old, Part::Status);
+fn validate_status(kind: &Kind, new: &Value, old: &Value) -> Result<(), NodeWriteError> {
+    let errors = kind.validate_update(new, old, UpdateTarget::Status);
     if errors.is_empty() {
         return Ok(());
     }
@@ -226,9 +235,9 @@ fn validate_status(kind: &Kind, new: &Value, old: &Value) -> Result<(), Refused>
 }
 
 /// Decodes the `status` of `reported`, and returns it with the stored conditions that stay.
-fn decode_status(kind: &Kind, stored: &Value, reported: &Value) -> Result<Value, Refused> {
+fn decode_status(kind: &Kind, stored: &Value, reported: &Value) -> Result<Value, NodeWriteError> {
     if meta::list(reported, &["status", "conditions"]).len() > MAX_CONDITIONS {
-        return Err(Refused(422, format!("status.conditions: must have at most {MAX_CONDITIONS} items")));
+        return Err(NodeWriteError(422, format!("status.conditions: must have at most {MAX_CONDITIONS} items")));
     }
     let decode = |status: Value| {
         let mut object = json!({});
@@ -245,11 +254,12 @@ fn decode_status(kind: &Kind, stored: &Value, reported: &Value) -> Result<Value,
     Ok(status)
 }
 
-/// The Node of a machine that joined: created with the uid of its certificate, before it ever connects.
+/// Returns the command that creates the Node of a joining machine, with the UID of its certificate, before it first
+/// connects.
 ///
 /// # Errors
-/// When the name cannot be a Node's.
-pub fn new_node(name: &str, uid: &str, taint: Option<&str>, now: jiff::Timestamp) -> Result<Command, Refused> {
+/// Fails if the name is not a valid Node name.
+pub fn new_node(name: &str, uid: &str, taint: Option<&str>, now: jiff::Timestamp) -> Result<Command, NodeWriteError> {
     let kind = kind("nodes")?;
     let mut node = json!({
         "apiVersion": "v1", "kind": "Node",
@@ -265,40 +275,41 @@ pub fn new_node(name: &str, uid: &str, taint: Option<&str>, now: jiff::Timestamp
         return Err(invalid(error));
     }
     let key = Key::node(name);
-    put(kind, &node, Expect::absent(key))?.ok_or_else(|| Refused(500, "nothing to create".into()))
+    put(kind, &node, Precondition::absent(key))?.ok_or_else(|| NodeWriteError(500, "nothing to create".into()))
 }
 
-/// The Node's labels, certificate and status as its kubelet reports them; everything else stays. An InternalIP that the
-/// node may not have is left out, so that its conditions are still stored, and `rejected_address` gets the reason.
+/// Updates a Node's labels, certificate annotation and status from its kubelet's report, keeping all other fields. An
+/// InternalIP that the node may not have is dropped, so that its conditions are still stored, and `rejected_address`
+/// receives the reason.
 fn node_status(
-    root: &State,
+    state: &State,
     (name, uid): (&str, &str),
     json: &[u8],
-    cx: &Context,
+    cx: &ReconcileContext,
     rejected_address: &mut Option<String>,
-) -> Decision {
-    let reported = object(json)?;
+) -> NodeWriteDecision {
+    let reported = parse_object(json)?;
     let kind = kind("nodes")?;
     let key = Key::node(name);
-    let present = root.get(&key).ok_or_else(|| Refused(404, format!("node {name} was deleted")))?;
-    if present.header.uid != uid {
-        return Err(Refused(
+    let current = state.get(&key).ok_or_else(|| NodeWriteError(404, format!("node {name} was deleted")))?;
+    if current.header.uid != uid {
+        return Err(NodeWriteError(
             403,
             format!("node {name} has another uid: this machine's certificate is of a deleted node"),
         ));
     }
-    let old = record::parse(present);
+    let old = record::parse(current);
     let mut node = old.clone();
     let mut metadata = json!({"metadata": reported["metadata"]});
     kind.decode(&mut metadata).map_err(invalid)?;
     for (label, value) in meta::labels(&metadata) {
-        if nodes::may_set_label(name, &label, Some(&value)) {
+        if node_restriction::may_set_label(name, &label, Some(&value)) {
             meta::set(&mut node, &["metadata", "labels", &label], value.into());
         }
     }
-    meta::copy(&mut node, &metadata, &["metadata", "annotations", CERTIFICATE]);
+    meta::copy(&mut node, &metadata, &["metadata", "annotations", CERTIFICATE_ANNOTATION]);
     let mut status = decode_status(kind, &old, &reported)?;
-    // Only the cloud knows these.
+    // Keep the ExternalIP addresses, which only the cloud controller knows.
     let is_external = |address: &&Value| address["type"] == "ExternalIP" && address["address"].is_string();
     let external = meta::list(&old, &["status", "addresses"]).iter().filter(is_external);
     let own = meta::list(&status, &["addresses"]).iter().filter(|address| address["type"] != "ExternalIP");
@@ -306,7 +317,7 @@ fn node_status(
     if !addresses.is_empty() || status.get("addresses").is_some() {
         status["addresses"] = addresses.into();
     }
-    // These are counted by the node's owner, who writes them into its capacity.
+    // Keep extended resources, which the node's administrator writes into its capacity.
     let capacity = meta::strings(&old, &["status", "capacity"]);
     for (resource, amount) in capacity.iter().filter(|(resource, _)| names::is_extended_resource(resource)) {
         for list in ["capacity", "allocatable"] {
@@ -316,46 +327,46 @@ fn node_status(
     node["status"] = status;
     kind.default(&mut node);
     meta::copy(&mut node, &old, &["spec"]);
-    if let Err(why) = nodes::check_internal_ips(root, &old, &node) {
-        *rejected_address = Some(why);
+    if let Err(reason) = node_restriction::check_internal_ips(state, &old, &node) {
+        *rejected_address = Some(reason);
         if let Some(Value::Array(addresses)) = node.pointer_mut("/status/addresses") {
             addresses.retain(|address| address["type"] != "InternalIP");
         }
     }
     // The proxy announces the key again, and gets it once the other nodes of its machine have the new address too.
-    if nodes::moves_shared_key(root, &old, &node) {
-        meta::remove(&mut node, &["metadata", "annotations", nodes::WIREGUARD_KEY]);
+    if node_restriction::moves_shared_key(state, &old, &node) {
+        meta::remove(&mut node, &["metadata", "annotations", node_restriction::WIREGUARD_KEY]);
     }
     validate_status(kind, &node, &old)?;
-    restrict(root, name, kind, &mut node, Some(&old), cx)?;
-    unless_equal(kind, key, present, &node)
+    restrict(state, name, kind, &mut node, Some(&old), cx)?;
+    put_if_changed(kind, key, current, &node)
 }
 
 /// Returns the new address that the status gives a `hostNetwork` pod, if its Node does not have that address.
-fn unknown_host_address(root: &State, node: &str, status: &pb::PodStatus) -> Option<String> {
-    let (_, pod) = own_pod(root, node, &status.namespace, &status.name, &status.uid).ok()?;
+fn unknown_host_address(state: &State, node: &str, status: &pb::PodStatus) -> Option<String> {
+    let (_, pod) = pod_on_node(state, node, &status.namespace, &status.name, &status.uid).ok()?;
     if emit::field(pod, "spec.hostNetwork") != "true" {
         return None;
     }
-    let reported = object(&status.status_json).ok()?;
+    let reported = parse_object(&status.status_json).ok()?;
     let ip = meta::text(&reported, &["podIP"]);
     let is_new = !ip.is_empty() && ip != emit::field(pod, "status.podIP");
-    (is_new && !nodes::may_assign_pod_ip(root, node, true, ip)).then(|| ip.to_owned())
+    (is_new && !node_restriction::may_assign_pod_ip(state, node, true, ip)).then(|| ip.to_owned())
 }
 
-/// A pod's status as its kubelet reports it. Conditions that are not the kubelet's stay.
-fn pod_status(root: &State, node: &str, update: &pb::PodStatus, cx: &Context) -> Decision {
+/// Updates a pod's status from its kubelet's report, keeping the conditions that the kubelet does not own.
+fn pod_status(state: &State, node: &str, update: &pb::PodStatus, cx: &ReconcileContext) -> NodeWriteDecision {
     let kind = kind("pods")?;
-    let (key, present) = own_pod(root, node, &update.namespace, &update.name, &update.uid)?;
+    let (key, current) = pod_on_node(state, node, &update.namespace, &update.name, &update.uid)?;
     let mut reported = json!({});
-    reported["status"] = object(&update.status_json)?;
+    reported["status"] = parse_object(&update.status_json)?;
     if let Some(Value::Array(conditions)) = reported.pointer_mut("/status/conditions") {
-        conditions.retain(is_kubelets);
+        conditions.retain(is_kubelet_condition);
     }
-    let mut pod = record::parse(present);
+    let mut pod = record::parse(current);
     let phase = meta::text(&pod, &["status", "phase"]);
     if matches!(phase, "Succeeded" | "Failed") && meta::text(&reported, &["status", "phase"]) != phase {
-        return Err(Refused(409, format!("pod {}/{} has ended as {phase}", update.namespace, update.name)));
+        return Err(NodeWriteError(409, format!("pod {}/{} has ended as {phase}", update.namespace, update.name)));
     }
     let mut status = decode_status(kind, &pod, &reported)?;
     for field in ["nominatedNodeName", "qosClass"] {
@@ -364,62 +375,63 @@ fn pod_status(root: &State, node: &str, update: &pb::PodStatus, cx: &Context) ->
         }
     }
     // The Node's address was rejected. The rest of the status is still true.
-    if unknown_host_address(root, node, update).is_some() {
+    if unknown_host_address(state, node, update).is_some() {
         meta::remove(&mut status, &["podIP"]);
         meta::remove(&mut status, &["podIPs"]);
     }
     // Only the status changes, so the checks get no more of a pod, however large it is, than they need.
     let excerpt = |status: Value| {
-        let spec = json!({"nodeName": node, "hostNetwork": emit::field(present, "spec.hostNetwork") == "true"});
+        let spec = json!({"nodeName": node, "hostNetwork": emit::field(current, "spec.hostNetwork") == "true"});
         let mut excerpt = json!({"metadata": {"name": key.name, "namespace": key.namespace}, "spec": spec});
         excerpt["status"] = status;
         excerpt
     };
     let (old, mut new) = (excerpt(pod["status"].take()), excerpt(status));
     validate_status(kind, &new, &old)?;
-    restrict(root, node, kind, &mut new, Some(&old), cx)?;
+    restrict(state, node, kind, &mut new, Some(&old), cx)?;
     pod["status"] = new["status"].take();
-    unless_equal(kind, key, present, &pod)
+    put_if_changed(kind, key, current, &pod)
 }
 
-/// The containers of a pod that is being deleted have stopped: it goes, or waits for its finalizers alone.
-fn pod_gone(root: &State, node: &str, gone: &pb::PodGone) -> Decision {
-    let found = own_pod(root, node, &gone.namespace, &gone.name, &gone.uid);
-    let (key, present) = match found {
+/// Completes the deletion of a pod whose containers have stopped: deletes it, or leaves it waiting only for its
+/// finalizers.
+fn pod_gone(state: &State, node: &str, gone: &pb::PodGone) -> NodeWriteDecision {
+    let found = pod_on_node(state, node, &gone.namespace, &gone.name, &gone.uid);
+    let (key, current) = match found {
         Ok(found) => found,
-        // Gone already: what was asked for.
-        Err(Refused(404, _)) => return Ok(None),
-        Err(refused) => return Err(refused),
+        // The pod is already deleted, as requested.
+        Err(NodeWriteError(404, _)) => return Ok(None),
+        Err(rejected) => return Err(rejected),
     };
-    if present.header.deletion_ms == 0 {
-        return Err(Refused(409, format!("{key} is not being deleted")));
+    if current.header.deletion_ms == 0 {
+        return Err(NodeWriteError(409, format!("{key} is not being deleted")));
     }
-    if !present.header.finalizers.is_empty() {
-        let mut pod = record::parse(present);
+    if !current.header.finalizers.is_empty() {
+        let mut pod = record::parse(current);
         meta::set(&mut pod, &["metadata", "deletionGracePeriodSeconds"], 0.into());
-        return unless_equal(kind("pods")?, key, present, &pod);
+        return put_if_changed(kind("pods")?, key, current, &pod);
     }
-    let expects = vec![Expect::revision(key.clone(), present.revision)];
-    Ok(Some(Command { expects, ops: vec![Op::delete(key)], ..Command::default() }))
+    let preconditions = vec![Precondition::revision(key.clone(), current.revision)];
+    Ok(Some(Command { preconditions, ops: vec![CommandOp::delete(key)], ..Command::default() }))
 }
 
-/// The pod, if it is bound to the node under this uid.
-pub fn own_pod<'a>(
-    root: &'a State,
+/// Returns a pod and its key if it has this UID and is bound to the node.
+pub fn pod_on_node<'a>(
+    state: &'a State,
     node: &str,
     namespace: &str,
     name: &str,
     uid: &str,
-) -> Result<(Key, &'a Record), Refused> {
+) -> Result<(Key, &'a Record), NodeWriteError> {
     let key = Key::new("", "pods", namespace, name);
-    let present = root.get(&key).ok_or_else(|| Refused(404, format!("{key} not found")))?;
-    if emit::uid_on_node(present) != uid {
-        return Err(Refused(404, format!("{key} is another pod now: it has uid {}", present.header.uid)));
+    let current = state.get(&key).ok_or_else(|| NodeWriteError(404, format!("{key} not found")))?;
+    if emit::uid_on_node(current) != uid {
+        return Err(NodeWriteError(404, format!("{key} is another pod now: it has uid {}", current.header.uid)));
     }
-    if present.header.node != node {
-        return Err(Refused(403, format!("{key} is not bound to node {node}")));
+    if current.header.node != node {
+        return Err(NodeWriteError(403, format!("{key} is not bound to node {node}")));
     }
-    Ok((key, present))
+    Ok((key, current))
 }
 
 /// Returns the conditions of `stored` that stay although they are not among the `reported` ones.
@@ -428,53 +440,57 @@ fn kept_conditions<'a>(stored: &'a Value, reported: &'a [Value]) -> impl Iterato
         let kind = meta::text(old, &["type"]);
         // A restarted kubelet does not know which problems it had raised.
         let is_own_problem = rpc::node_problems::ProblemType::ALL.iter().any(|own| own.condition() == kind);
-        let is_dropped = is_own_problem || PASSING_CONDITIONS.contains(&kind);
+        let is_dropped = is_own_problem || TRANSIENT_CONDITIONS.contains(&kind);
         !is_dropped && !reported.iter().any(|new| meta::text(new, &["type"]) == kind)
     });
     kept.take(MAX_CONDITIONS)
 }
 
-fn unless_equal(kind: &Kind, key: Key, present: &Record, object: &Value) -> Decision {
-    let expect = Expect::revision(key, present.revision);
+fn put_if_changed(kind: &Kind, key: Key, current: &Record, object: &Value) -> NodeWriteDecision {
+    let expect = Precondition::revision(key, current.revision);
     let command = put(kind, object, expect)?;
     let same = command.as_ref().is_some_and(|command| {
         command.ops.iter().all(|op| match &op.kind {
-            Some(state::op::Kind::Put(put)) => put.body == present.body && put.header == present.header,
+            Some(state::op::OpKind::Put(put)) => put.body == current.body && put.header == current.header,
             _ => false,
         })
     });
     Ok(command.filter(|_| !same))
 }
 
-fn put(kind: &Kind, object: &Value, expect: Expect) -> Decision {
+fn put(kind: &Kind, object: &Value, expect: Precondition) -> NodeWriteDecision {
     let put = record::put(kind, object).map_err(invalid)?;
-    record::check_size(&put).map_err(|why| Refused(413, why))?;
-    Ok(Some(Command { expects: vec![expect], ops: vec![Op::put(put)], ..Command::default() }))
+    record::check_size(&put).map_err(|reason| NodeWriteError(413, reason))?;
+    Ok(Some(Command { preconditions: vec![expect], ops: vec![CommandOp::put(put)], ..Command::default() }))
 }
 
-pub fn kind(plural: &str) -> Result<&'static Kind, Refused> {
-    Kinds::builtin().by_resource("", plural).ok_or_else(|| Refused(500, format!("{plural} is no kind")))
+/// Returns the built-in kind of a core resource, such as `pods`.
+pub fn kind(plural: &str) -> Result<&'static Kind, NodeWriteError> {
+    Kinds::builtin().by_resource("", plural).ok_or_else(|| NodeWriteError(500, format!("{plural} is not a known kind")))
 }
 
-pub fn object(json: &[u8]) -> Result<Value, Refused> {
-    if json.len() > record::OBJECT_BYTES_MAX {
-        return Err(Refused(413, format!("Request entity too large: limit is {}", record::OBJECT_BYTES_MAX)));
+/// Parses a JSON object sent by a node, rejecting it if it exceeds the object size limit.
+pub fn parse_object(json: &[u8]) -> Result<Value, NodeWriteError> {
+    if json.len() > record::MAX_OBJECT_BYTES {
+        return Err(NodeWriteError(413, format!("Request entity too large: limit is {}", record::MAX_OBJECT_BYTES)));
     }
-    let value: Value = serde_json::from_slice(json).map_err(|error| Refused(400, format!("not JSON: {error}")))?;
-    if value.is_object() { Ok(value) } else { Err(Refused(400, "not a JSON object".into())) }
+    let value: Value =
+        serde_json::from_slice(json).map_err(|error| NodeWriteError(400, format!("not JSON: {error}")))?;
+    if value.is_object() { Ok(value) } else { Err(NodeWriteError(400, "not a JSON object".into())) }
 }
 
-pub fn invalid(error: objects::FieldError) -> Refused {
-    Refused(422, format!("{}: {}", error.field, error.message))
+/// Converts a validation error into a rejection with status 422.
+pub fn invalid(error: objects::FieldError) -> NodeWriteError {
+    NodeWriteError(422, format!("{}: {}", error.field, error.message))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use state::EntryId;
+    use state::RaftEntryId;
 
-    fn root() -> State {
-        let mut root = State::default();
+    fn fixture_state() -> State {
+        let mut state = State::default();
         let objects = [
             ("namespaces", json!({"metadata": {"name": "default", "uid": "ns"}})),
             (
@@ -500,13 +516,13 @@ mod tests {
         ];
         for (resource, object) in objects {
             let put = record::put(kind(resource).unwrap(), &object).unwrap();
-            let applied = root.apply(
-                EntryId { term: 1, index: root.revision() + 1 },
-                &Command { ops: vec![Op::put(put)], ..Command::default() },
+            let applied = state.apply(
+                RaftEntryId { term: 1, index: state.revision() + 1 },
+                &Command { ops: vec![CommandOp::put(put)], ..Command::default() },
             );
-            assert_eq!(applied.outcome.refusal, None, "{resource}");
+            assert_eq!(applied.outcome.rejection, None, "{resource}");
         }
-        root
+        state
     }
 
     fn status(name: &str, uid: &str, status: Value) -> pb::PodStatus {
@@ -518,48 +534,48 @@ mod tests {
         }
     }
 
-    fn context() -> Context {
-        Context::new(jiff::Timestamp::UNIX_EPOCH, 1, Default::default())
+    fn context() -> ReconcileContext {
+        ReconcileContext::new(jiff::Timestamp::UNIX_EPOCH, 1, Default::default())
     }
 
-    fn pod_status(root: &State, node: &str, status: &pb::PodStatus) -> Decision {
-        super::pod_status(root, node, status, &context())
+    fn pod_status(state: &State, node: &str, status: &pb::PodStatus) -> NodeWriteDecision {
+        super::pod_status(state, node, status, &context())
     }
 
-    fn node_status(root: &State, name: &str, uid: &str, json: &[u8]) -> Decision {
-        super::node_status(root, (name, uid), json, &context(), &mut None)
+    fn node_status(state: &State, name: &str, uid: &str, json: &[u8]) -> NodeWriteDecision {
+        super::node_status(state, (name, uid), json, &context(), &mut None)
     }
 
-    fn code(decision: Decision) -> u32 {
-        decision.err().map_or(200, |refused| refused.0)
+    fn code(decision: NodeWriteDecision) -> u32 {
+        decision.err().map_or(200, |rejected| rejected.0)
     }
 
     #[test]
-    fn what_nodes_write_is_bounded_as_every_object() {
-        let root = root();
+    fn node_writes_have_the_same_size_limit_as_all_objects() {
+        let state = fixture_state();
         let of = |bytes: usize| json!({"phase": "Running", "message": "x".repeat(bytes)});
-        assert_eq!(code(pod_status(&root, "n1", &status("mine", "p1", of(1000)))), 200);
-        let large = pod_status(&root, "n1", &status("mine", "p1", of(record::OBJECT_BYTES_MAX)));
-        let Err(Refused(code, message)) = large else { panic!("{large:?}") };
+        assert_eq!(code(pod_status(&state, "n1", &status("mine", "p1", of(1000)))), 200);
+        let large = pod_status(&state, "n1", &status("mine", "p1", of(record::MAX_OBJECT_BYTES)));
+        let Err(NodeWriteError(code, message)) = large else { panic!("{large:?}") };
         assert_eq!((code, message.as_str()), (413, "Request entity too large: limit is 1572864"));
-        let node = json!({"status": {"images": [{"names": ["x".repeat(record::OBJECT_BYTES_MAX)]}]}}).to_string();
-        assert_eq!(node_status(&root, "n1", "u1", node.as_bytes()).map_err(|refused| refused.0), Err(413));
+        let node = json!({"status": {"images": [{"names": ["x".repeat(record::MAX_OBJECT_BYTES)]}]}}).to_string();
+        assert_eq!(node_status(&state, "n1", "u1", node.as_bytes()).map_err(|rejected| rejected.0), Err(413));
     }
 
     #[test]
     fn a_node_writes_only_about_its_own_pods_and_never_backwards() {
-        let root = root();
+        let state = fixture_state();
         let running = json!({"phase": "Running"});
         let cases = [
-            ("its own pod", code(pod_status(&root, "n1", &status("mine", "p1", json!({"phase": "Failed"})))), 200),
-            ("another node's", code(pod_status(&root, "n2", &status("mine", "p1", running.clone()))), 403),
-            ("another uid", code(pod_status(&root, "n1", &status("mine", "old", running.clone()))), 404),
-            ("no such pod", code(pod_status(&root, "n1", &status("none", "p1", running.clone()))), 404),
-            ("an ended pod", code(pod_status(&root, "n1", &status("ended", "p2", running))), 409),
+            ("its own pod", code(pod_status(&state, "n1", &status("mine", "p1", json!({"phase": "Failed"})))), 200),
+            ("another node's", code(pod_status(&state, "n2", &status("mine", "p1", running.clone()))), 403),
+            ("another uid", code(pod_status(&state, "n1", &status("mine", "old", running.clone()))), 404),
+            ("no such pod", code(pod_status(&state, "n1", &status("none", "p1", running.clone()))), 404),
+            ("an ended pod", code(pod_status(&state, "n1", &status("ended", "p2", running))), 409),
             (
                 "not JSON",
                 code(pod_status(
-                    &root,
+                    &state,
                     "n1",
                     &pb::PodStatus { status_json: bytes::Bytes::from_static(b"{"), ..status("mine", "p1", json!({})) },
                 )),
@@ -568,7 +584,7 @@ mod tests {
             (
                 "gone, not being deleted",
                 code(pod_gone(
-                    &root,
+                    &state,
                     "n1",
                     &pb::PodGone { namespace: "default".into(), name: "mine".into(), uid: "p1".into() },
                 )),
@@ -577,7 +593,7 @@ mod tests {
             (
                 "gone",
                 code(pod_gone(
-                    &root,
+                    &state,
                     "n1",
                     &pb::PodGone { namespace: "default".into(), name: "going".into(), uid: "p3".into() },
                 )),
@@ -586,14 +602,14 @@ mod tests {
             (
                 "gone before",
                 code(pod_gone(
-                    &root,
+                    &state,
                     "n1",
                     &pb::PodGone { namespace: "default".into(), name: "going".into(), uid: "p0".into() },
                 )),
                 200,
             ),
-            ("node of another uid", code(node_status(&root, "n1", "u9", b"{}")), 403),
-            ("deleted node", code(node_status(&root, "n9", "u9", b"{}")), 404),
+            ("node of another uid", code(node_status(&state, "n1", "u9", b"{}")), 403),
+            ("deleted node", code(node_status(&state, "n9", "u9", b"{}")), 404),
         ];
         for (case, got, want) in cases {
             assert_eq!(got, want, "{case}");
@@ -602,9 +618,9 @@ mod tests {
 
     #[test]
     fn conditions_of_others_and_users_labels_stay() {
-        let root = root();
+        let state = fixture_state();
         let object = |command: Command| match command.ops.into_iter().next().unwrap().kind {
-            Some(state::op::Kind::Put(put)) => serde_json::from_slice::<Value>(
+            Some(state::op::OpKind::Put(put)) => serde_json::from_slice::<Value>(
                 &Record {
                     header: put.header,
                     body: put.body,
@@ -626,13 +642,13 @@ mod tests {
         ];
         let conditions = conditions.map(|(kind, reason)| json!({"type": kind, "status": "True", "reason": reason}));
         let reported = json!({"phase": "Running", "conditions": conditions});
-        let pod = object(pod_status(&root, "n1", &status("mine", "p1", reported)).unwrap().unwrap());
+        let pod = object(pod_status(&state, "n1", &status("mine", "p1", reported)).unwrap().unwrap());
         let types: Vec<_> =
             meta::list(&pod, &["status", "conditions"]).iter().map(|c| meta::text(c, &["type"])).collect();
         assert_eq!(types, ["Ready", "DisruptionTarget", "PodScheduled"]);
 
         let report = json!({"metadata": {"labels": {"kubernetes.io/os": "linux", "node-role.kubernetes.io/master": ""}}, "spec": {"taints": []}, "status": {"capacity": {"cpu": "2"}}});
-        let node = object(node_status(&root, "n1", "u1", report.to_string().as_bytes()).unwrap().unwrap());
+        let node = object(node_status(&state, "n1", "u1", report.to_string().as_bytes()).unwrap().unwrap());
         assert_eq!(meta::labels(&node).get("disk").map(String::as_str), Some("ssd"));
         assert_eq!(meta::labels(&node).get("kubernetes.io/os").map(String::as_str), Some("linux"));
         assert!(!meta::labels(&node).contains_key("node-role.kubernetes.io/master"));

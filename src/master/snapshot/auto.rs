@@ -1,13 +1,13 @@
-//! Automatic snapshots: the leader saves one every so often, and keeps the newest of its own.
+//! Automatic snapshots: the leader saves one periodically and deletes the oldest ones.
 //!
 //! ```text
-//!   leading ─▶ due? ─▶ note the try (fenced by the term) ─▶ save ─▶ note it ─▶ remove the oldest beyond `snapshot-keep`
+//!   leading ─▶ due? ─▶ record the attempt (fenced by term) ─▶ save ─▶ record it ─▶ delete the oldest beyond `snapshot-keep`
 //! ```
 //!
-//! When a snapshot was saved stands in the replicated state, so that a new leader goes on where the one before ended.
+//! The time of the last snapshot is stored in the replicated state, so that a new leader continues the schedule.
 //!
-//! **Invariant:** only a leader that could note its try saves, so there is at most one at a time; only files with this
-//! cluster's automatic names are ever removed.
+//! **Invariant:** only a leader that could record its attempt saves a snapshot, so there is at most one at a time. Only
+//! files with this cluster's automatic snapshot names are ever deleted.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -15,33 +15,37 @@ use std::time::Duration;
 use replica::Term;
 use tokio_util::sync::CancellationToken;
 
-use super::target::Target;
+use super::target::SnapshotDestination;
 use crate::Error;
-use crate::records::{self, AutomaticSnapshot};
-use crate::service::{Shared, snapshots::Material};
+use crate::grpc::MasterContext;
+use crate::grpc::snapshots::SnapshotSource;
+use crate::storage::records::{self, AutomaticSnapshotRecord};
 
-/// How long after one that failed, or broke off, the next is tried.
-const RETRY_AFTER: Duration = Duration::from_secs(60);
-/// How often it is looked whether one is due, at most.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
+/// Delay before a failed or interrupted automatic snapshot is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Maximum interval between checks whether an automatic snapshot is due.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-const PAUSE: Duration = Duration::from_secs(1);
+const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the settings say.
+/// The schedule, retention and destination of automatic snapshots.
 #[derive(Clone, Debug)]
-pub struct Plan {
-    pub every: Duration,
-    /// How many stay.
+pub struct AutoSnapshotConfig {
+    /// Interval between automatic snapshots.
+    pub interval: Duration,
+    /// Number of automatic snapshots to keep; older ones are deleted.
     pub keep: usize,
-    pub target: Target,
+    /// The directory or S3 bucket to which automatic snapshots are saved.
+    pub target: SnapshotDestination,
 }
 
-/// What the status shows of the last try here; nothing is wrong when it is empty.
+/// The error of this master's last automatic snapshot, if it failed. It is shown by `cluster status`.
 #[derive(Clone, Debug, Default)]
-pub struct Trouble(Arc<Mutex<Option<String>>>);
+pub struct AutoSnapshotFailure(Arc<Mutex<Option<String>>>);
 
-impl Trouble {
-    pub fn now(&self) -> Option<String> {
+impl AutoSnapshotFailure {
+    /// Returns the error of the last automatic snapshot, or `None` if it succeeded.
+    pub fn get(&self) -> Option<String> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -50,82 +54,86 @@ impl Trouble {
     }
 }
 
-/// Runs until `shutdown`; does something while this member leads.
-pub async fn run(shared: Arc<Shared>, plan: Plan, shutdown: CancellationToken) {
+/// Saves automatic snapshots whenever this member leads, until `shutdown`.
+pub async fn run(shared: Arc<MasterContext>, config: AutoSnapshotConfig, shutdown: CancellationToken) {
     let mut leadership = shared.replica.leadership();
     loop {
         let leading = leadership.borrow_and_update().leading;
         let wait = match leading {
             None => {
-                // Whoever leads now says what is wrong.
-                shared.trouble.set(None);
+                // The current leader reports snapshot failures.
+                shared.snapshot_failure.set(None);
                 Duration::MAX
             }
-            Some(_) => due(records::automatic_snapshot(&shared.replica.root()), shared.unix(), plan.every),
+            Some(_) => time_until_next(
+                records::automatic_snapshot(&shared.replica.local_state()),
+                shared.unix_now(),
+                config.interval,
+            ),
         };
         if let (Some(term), true) = (leading, wait.is_zero()) {
             tokio::select! {
                 () = shutdown.cancelled() => return,
-                () = attempt(&shared, &plan, term) => {}
+                () = attempt(&shared, &config, term) => {}
             }
-            // Should even the try not have been noted.
-            tokio::time::sleep(PAUSE).await;
+            // Avoid spinning if even the attempt could not be recorded.
+            tokio::time::sleep(MIN_ATTEMPT_INTERVAL).await;
             continue;
         }
         tokio::select! {
             () = shutdown.cancelled() => return,
             changed = leadership.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(wait.min(LOOK_EVERY)) => {}
+            () = tokio::time::sleep(wait.min(MAX_CHECK_INTERVAL)) => {}
         }
     }
 }
 
-/// How long until the next.
-fn due(last: Option<AutomaticSnapshot>, now: i64, every: Duration) -> Duration {
+/// Returns the time until the next automatic snapshot is due.
+fn time_until_next(last: Option<AutomaticSnapshotRecord>, now: i64, interval: Duration) -> Duration {
     let Some(last) = last else { return Duration::ZERO };
     let seconds = |duration: Duration| i64::try_from(duration.as_secs()).unwrap_or(i64::MAX);
-    let retry = last.tried.saturating_add(seconds(RETRY_AFTER.min(every)));
-    let regular = last.saved.saturating_add(seconds(every));
-    // The clock of another master, or this one's before it was set, may have been ahead.
-    let next = regular.max(retry).min(now.saturating_add(seconds(every)));
+    let retry = last.tried.saturating_add(seconds(RETRY_DELAY.min(interval)));
+    let regular = last.saved.saturating_add(seconds(interval));
+    // Cap the delay, because the clock that recorded the last snapshot may have been ahead.
+    let next = regular.max(retry).min(now.saturating_add(seconds(interval)));
     Duration::from_secs(u64::try_from(next.saturating_sub(now)).unwrap_or(0))
 }
 
-async fn attempt(shared: &Shared, plan: &Plan, term: Term) {
-    match save(shared, plan, term).await {
+async fn attempt(shared: &MasterContext, config: &AutoSnapshotConfig, term: Term) {
+    match save(shared, config, term).await {
         Ok(Some(name)) => {
-            tracing::info!(name, to = %plan.target, "automatic snapshot saved");
+            tracing::info!(name, to = %config.target, "automatic snapshot saved");
             metrics::counter!("hactl_snapshots_total", "result" => "saved").increment(1);
-            metrics::gauge!("hactl_snapshot_last_saved_seconds").set(shared.unix() as f64);
-            let kept = thin_out(plan, &shared.config.cluster_id).await;
+            metrics::gauge!("hactl_snapshot_last_saved_seconds").set(shared.unix_now() as f64);
+            let kept = prune(config, &shared.config.cluster_id).await;
             shared
-                .trouble
-                .set(kept.err().map(|error| format!("cannot remove old snapshots from {}: {error}", plan.target)));
+                .snapshot_failure
+                .set(kept.err().map(|error| format!("cannot remove old snapshots from {}: {error}", config.target)));
         }
-        // Another one leads, or there is none: no failure of a snapshot.
+        // Losing leadership is not a snapshot failure.
         Ok(None) => {}
         Err(error) => {
-            tracing::error!(to = %plan.target, %error, "automatic snapshot not saved");
+            tracing::error!(to = %config.target, %error, "failed to save automatic snapshot");
             metrics::counter!("hactl_snapshots_total", "result" => "failed").increment(1);
-            shared.trouble.set(Some(format!("cannot save automatic snapshots to {}: {error}", plan.target)));
+            shared.snapshot_failure.set(Some(format!("cannot save automatic snapshots to {}: {error}", config.target)));
         }
     }
 }
 
-/// The name of what was saved; none when this member does not lead any more.
-async fn save(shared: &Shared, plan: &Plan, term: Term) -> Result<Option<String>, Error> {
-    let refused = |status: tonic::Status| Error::Refused(status.message().to_owned());
-    let before = records::automatic_snapshot(&shared.replica.root()).unwrap_or_default();
-    let tried = AutomaticSnapshot { tried: shared.unix(), ..before };
-    if !records::note_automatic_snapshot(&shared.replica, term, &tried, shared.now()).await.map_err(refused)? {
+/// Saves one automatic snapshot and returns its file name, or `None` if this member no longer leads.
+async fn save(shared: &MasterContext, config: &AutoSnapshotConfig, term: Term) -> Result<Option<String>, Error> {
+    let to_error = |status: tonic::Status| Error::Rejected(status.message().to_owned());
+    let before = records::automatic_snapshot(&shared.replica.local_state()).unwrap_or_default();
+    let attempted = AutomaticSnapshotRecord { tried: shared.unix_now(), ..before };
+    if !records::record_automatic_snapshot(&shared.replica, term, &attempted, shared.now()).await.map_err(to_error)? {
         return Ok(None);
     }
-    let material = Material::gather(shared).await.map_err(refused)?;
-    let (name, created) = (name(&shared.config.cluster_id, material.header.created), material.header.created);
-    plan.target.put(&name, material).await?;
-    let saved = AutomaticSnapshot { saved: created, name: name.clone(), ..tried };
-    // A leader deposed meanwhile has saved one more than was due, which harms nobody.
-    records::note_automatic_snapshot(&shared.replica, term, &saved, shared.now()).await.map_err(refused)?;
+    let source = SnapshotSource::capture(shared).await.map_err(to_error)?;
+    let (name, created) = (name(&shared.config.cluster_id, source.header.created), source.header.created);
+    config.target.put(&name, source).await?;
+    let saved = AutomaticSnapshotRecord { saved: created, name: name.clone(), ..attempted };
+    // A leader that was deposed meanwhile has saved one extra snapshot, which is harmless.
+    records::record_automatic_snapshot(&shared.replica, term, &saved, shared.now()).await.map_err(to_error)?;
     Ok(Some(name))
 }
 
@@ -137,8 +145,8 @@ fn name(cluster_id: &str, created: i64) -> String {
     format!("{}{}.snapshot", prefix(cluster_id), super::compact_time(created))
 }
 
-/// Those of `names` that are to be removed: automatic ones of this cluster, but for the newest `keep`.
-fn superfluous(mut names: Vec<String>, cluster_id: &str, keep: usize) -> Vec<String> {
+/// Returns the file names to delete: this cluster's automatic snapshots, except the newest `keep`.
+fn names_to_prune(mut names: Vec<String>, cluster_id: &str, keep: usize) -> Vec<String> {
     let prefix = prefix(cluster_id);
     names.retain(|name| {
         let time = name.strip_prefix(&prefix).and_then(|rest| rest.strip_suffix(".snapshot"));
@@ -151,9 +159,9 @@ fn superfluous(mut names: Vec<String>, cluster_id: &str, keep: usize) -> Vec<Str
     names
 }
 
-async fn thin_out(plan: &Plan, cluster_id: &str) -> Result<(), Error> {
-    for name in superfluous(plan.target.names().await?, cluster_id, plan.keep) {
-        plan.target.remove(&name).await?;
+async fn prune(config: &AutoSnapshotConfig, cluster_id: &str) -> Result<(), Error> {
+    for name in names_to_prune(config.target.list().await?, cluster_id, config.keep) {
+        config.target.remove(&name).await?;
         tracing::info!(name, "old automatic snapshot removed");
     }
     Ok(())
@@ -164,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_its_own_old_ones_are_superfluous() {
+    fn only_old_automatic_snapshots_of_this_cluster_are_pruned() {
         let own = |time: &str| format!("hactl-auto-c-1-{time}.snapshot");
         let kept = ["20260102T000000Z", "20260103T000000Z"].map(own);
         let old = own("20260101T000000Z");
@@ -177,14 +185,14 @@ mod tests {
         ];
         let mut names: Vec<String> = foreign.iter().map(ToString::to_string).collect();
         names.extend([kept[1].clone(), old.clone(), kept[0].clone()]);
-        assert_eq!(superfluous(names.clone(), "c-1", 2), [old]);
-        assert_eq!(superfluous(names, "c-1", 9), [""; 0]);
+        assert_eq!(names_to_prune(names.clone(), "c-1", 2), [old]);
+        assert_eq!(names_to_prune(names, "c-1", 9), [""; 0]);
     }
 
     #[test]
-    fn when_the_next_is_due() {
+    fn the_next_snapshot_is_due_after_the_interval_or_the_retry_delay() {
         let hour = Duration::from_secs(3600);
-        let last = |tried, saved| Some(AutomaticSnapshot { tried, saved, ..Default::default() });
+        let last = |attempted, saved| Some(AutomaticSnapshotRecord { tried: attempted, saved, ..Default::default() });
         for (last, now, expected) in [
             (None, 1_000_000, 0),
             (last(1_000_000, 1_000_000), 1_000_000, 3600),
@@ -193,7 +201,7 @@ mod tests {
             (last(1_000_010, 0), 1_000_020, 50),
             (last(9_000_000, 9_000_000), 1_000_000, 3600),
         ] {
-            assert_eq!(due(last, now, hour).as_secs(), expected, "at {now}");
+            assert_eq!(time_until_next(last, now, hour).as_secs(), expected, "at {now}");
         }
     }
 }

@@ -1,103 +1,112 @@
-//! The outer form of a snapshot file: what can be read and checked without any key.
+//! The container format of a snapshot file, which can be read and verified without a key.
 //!
 //! ```text
-//!   "HACTLSNP"  format (4)  length (4)  crc32 (4)  header         whose snapshot it is, of what revision, for which key
+//!   "HACTLSNP"  format (4)  length (4)  crc32 (4)  header         cluster, revision and public key
 //!   length (4)  crc32 (4)  bytes                                  … any number of chunks: together one age file
-//!   0 (4)       crc32 (4)  chunks (8)  bytes (8)  sha256 (32)     the end: sums over everything before it
+//!   0 (4)       crc32 (4)  chunks (8)  bytes (8)  sha256 (32)     trailer: totals and hash of all earlier bytes
 //! ```
 //!
-//! Numbers are little-endian. The header is a prost message and append-only; a change of anything else is a new format.
-//! Everything is written and read once, from front to back, so a file may be larger than memory.
+//! Numbers are little-endian. The header is a protobuf message with an append-only schema; any other change needs a new
+//! format version. Files are written and read in a single pass, so they may be larger than memory.
 //!
-//! Not here: what is inside (see [`super::content`]).
+//! [`super::content`] describes the encrypted content.
 
 use std::io::{self, Read, Write};
 
 use prost::Message;
 use ring::digest;
 
+/// The first eight bytes of every snapshot file.
 pub const MAGIC: &[u8; 8] = b"HACTLSNP";
-pub const FORMAT: u32 = 1;
-/// Bytes of a chunk as written; a reader takes up to four times as much.
+/// Version of the snapshot container format that this build reads and writes.
+pub const FORMAT_VERSION: u32 = 1;
+/// Size of the chunks that are written to a snapshot file, in bytes. A reader accepts up to four times as much.
 const CHUNK_BYTES: usize = 256 << 10;
-const CHUNK_BYTES_MAX: usize = 4 * CHUNK_BYTES;
-const HEADER_BYTES_MAX: usize = 64 << 10;
-const END_BYTES: usize = 8 + 8 + 32;
+const MAX_CHUNK_BYTES: usize = 4 * CHUNK_BYTES;
+const MAX_HEADER_BYTES: usize = 64 << 10;
+const TRAILER_BYTES: usize = 8 + 8 + 32;
 
-/// What everyone may know of a snapshot. Stored, so append-only.
+/// The unencrypted header of a snapshot file. Its schema is append-only.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct FileHeader {
+pub struct SnapshotFileHeader {
+    /// Unique ID of the cluster from which the snapshot was taken.
     #[prost(string, tag = "1")]
     pub cluster_id: String,
+    /// The cluster epoch at the time of the snapshot.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
+    /// The store revision that the snapshot contains.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
-    /// Seconds since 1970.
+    /// Time at which the snapshot was taken, in Unix seconds.
     #[prost(int64, tag = "4")]
     pub created: i64,
-    /// The public half of the key that opens it.
+    /// The public recovery key to which the snapshot is encrypted.
     #[prost(string, tag = "5")]
     pub recipient: String,
-    /// Of the hactl that wrote it.
+    /// The hactl version that wrote the snapshot.
     #[prost(string, tag = "6")]
     pub version: String,
-    /// The state's hash, lower-case hex.
+    /// The hash of the snapshot's state, in lower-case hexadecimal.
     #[prost(string, tag = "7")]
     pub state_hash: String,
+    /// Number of objects in the snapshot.
     #[prost(uint64, tag = "8")]
     pub objects: u64,
 }
 
-impl FileHeader {
-    /// What binds the inside of a file to its header.
+impl SnapshotFileHeader {
+    /// Returns the SHA-256 hash of the header, which the encrypted manifest repeats in order to bind the two.
     pub fn digest(&self) -> Vec<u8> {
         digest::digest(&digest::SHA256, &self.encode_to_vec()).as_ref().to_vec()
     }
 }
 
-/// What a whole file adds up to.
+/// The number of chunks and bytes in a snapshot file, as recorded in its trailer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sums {
+pub struct SnapshotChunkTotals {
+    /// Number of chunks in the snapshot file.
     pub chunks: u64,
-    /// Of all chunks.
+    /// Total payload size of all chunks, in bytes.
     pub bytes: u64,
 }
 
-fn damaged(what: impl Into<String>) -> io::Error {
+fn corrupt(what: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.into())
 }
 
-fn number(bytes: &[u8]) -> u32 {
+fn read_u32_le(bytes: &[u8]) -> u32 {
     bytes.iter().rev().fold(0, |sum, byte| sum << 8 | u32::from(*byte))
 }
 
-fn long(bytes: &[u8]) -> u64 {
+fn read_u64_le(bytes: &[u8]) -> u64 {
     bytes.iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte))
 }
 
-/// Puts what is written into chunks.
-pub struct Writer<W: Write> {
+/// Writes a snapshot file, splitting its content into checksummed chunks.
+pub struct SnapshotFileWriter<W: Write> {
     out: W,
     chunk: Vec<u8>,
-    sums: Sums,
-    whole: digest::Context,
+    totals: SnapshotChunkTotals,
+    file_hash: digest::Context,
 }
 
-impl<W: Write> Writer<W> {
+impl<W: Write> SnapshotFileWriter<W> {
+    /// Starts a snapshot file by writing its header.
+    ///
     /// # Errors
-    /// Those of `out`.
-    pub fn begin(out: W, header: &FileHeader) -> io::Result<Self> {
+    /// Returns the I/O errors of `out`.
+    pub fn begin(out: W, header: &SnapshotFileHeader) -> io::Result<Self> {
         let mut this = Self {
             out,
             chunk: Vec::with_capacity(CHUNK_BYTES),
-            sums: Sums::default(),
-            whole: digest::Context::new(&digest::SHA256),
+            totals: SnapshotChunkTotals::default(),
+            file_hash: digest::Context::new(&digest::SHA256),
         };
         let header = header.encode_to_vec();
         let length = u32::try_from(header.len()).map_err(io::Error::other)?;
         this.emit(MAGIC)?;
-        this.emit(&FORMAT.to_le_bytes())?;
+        this.emit(&FORMAT_VERSION.to_le_bytes())?;
         this.emit(&length.to_le_bytes())?;
         this.emit(&crc32fast::hash(&header).to_le_bytes())?;
         this.emit(&header)?;
@@ -105,7 +114,7 @@ impl<W: Write> Writer<W> {
     }
 
     fn emit(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.whole.update(bytes);
+        self.file_hash.update(bytes);
         self.out.write_all(bytes)
     }
 
@@ -117,23 +126,23 @@ impl<W: Write> Writer<W> {
         self.emit(&(chunk.len() as u32).to_le_bytes())?;
         self.emit(&crc32fast::hash(&chunk).to_le_bytes())?;
         self.emit(&chunk)?;
-        self.sums.chunks += 1;
-        self.sums.bytes += chunk.len() as u64;
+        self.totals.chunks += 1;
+        self.totals.bytes += chunk.len() as u64;
         self.chunk = chunk;
         self.chunk.clear();
         Ok(())
     }
 
-    /// Writes the end. Without it a file is not a snapshot.
+    /// Writes the last chunk and the trailer, without which the file is invalid.
     ///
     /// # Errors
-    /// Those of `out`.
+    /// Returns the I/O errors of `out`.
     pub fn finish(mut self) -> io::Result<W> {
         self.end_chunk()?;
-        let mut end = Vec::with_capacity(END_BYTES);
-        end.extend(self.sums.chunks.to_le_bytes());
-        end.extend(self.sums.bytes.to_le_bytes());
-        end.extend(self.whole.clone().finish().as_ref());
+        let mut end = Vec::with_capacity(TRAILER_BYTES);
+        end.extend(self.totals.chunks.to_le_bytes());
+        end.extend(self.totals.bytes.to_le_bytes());
+        end.extend(self.file_hash.clone().finish().as_ref());
         self.out.write_all(&0u32.to_le_bytes())?;
         self.out.write_all(&crc32fast::hash(&end).to_le_bytes())?;
         self.out.write_all(&end)?;
@@ -142,7 +151,7 @@ impl<W: Write> Writer<W> {
     }
 }
 
-impl<W: Write> Write for Writer<W> {
+impl<W: Write> Write for SnapshotFileWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let taken = bytes.len().min(CHUNK_BYTES - self.chunk.len());
         self.chunk.extend_from_slice(&bytes[..taken]);
@@ -152,100 +161,114 @@ impl<W: Write> Write for Writer<W> {
         Ok(taken)
     }
 
-    /// Chunks end when they are full: this passes nothing on.
+    /// Does nothing, because a chunk is written only when it is full.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
 }
 
-/// Takes the chunks out again, each checked before any of it is handed on; at the end everything is.
-pub struct Reader<R: Read> {
+/// Reads the content of a snapshot file. It verifies each chunk before returning its data, and the whole file at the
+/// end.
+pub struct SnapshotFileReader<R: Read> {
     input: R,
-    header: FileHeader,
+    header: SnapshotFileHeader,
     chunk: Vec<u8>,
     at: usize,
-    sums: Sums,
-    whole: digest::Context,
+    totals: SnapshotChunkTotals,
+    file_hash: digest::Context,
     ended: bool,
 }
 
-impl<R: Read> Reader<R> {
+impl<R: Read> SnapshotFileReader<R> {
+    /// Reads and verifies the header of a snapshot file.
+    ///
     /// # Errors
-    /// When this is no snapshot, one of a newer hactl, or its header is damaged.
+    /// Fails if the input is not a snapshot, has a newer format or has a corrupt header.
     pub fn begin(mut input: R) -> io::Result<Self> {
         let mut whole = digest::Context::new(&digest::SHA256);
-        let fixed: [u8; 20] = exact(&mut input, "the header")?;
+        let fixed: [u8; 20] = read_array(&mut input, "the header")?;
         if fixed[..8] != MAGIC[..] {
-            return Err(damaged("this is no hactl snapshot"));
+            return Err(corrupt("this is not a hactl snapshot"));
         }
-        let format = number(&fixed[8..12]);
-        if format != FORMAT {
-            return Err(damaged(format!("the file has format {format}, this hactl reads {FORMAT}; use a newer hactl")));
+        let format = read_u32_le(&fixed[8..12]);
+        if format != FORMAT_VERSION {
+            return Err(corrupt(format!(
+                "the file has format {format}, this hactl reads {FORMAT_VERSION}; use a newer hactl"
+            )));
         }
-        let length = number(&fixed[12..16]) as usize;
-        if length > HEADER_BYTES_MAX {
-            return Err(damaged("the header is damaged"));
+        let length = read_u32_le(&fixed[12..16]) as usize;
+        if length > MAX_HEADER_BYTES {
+            return Err(corrupt("the header is damaged"));
         }
         let mut header = vec![0; length];
         fill(&mut input, &mut header, "the header")?;
-        if crc32fast::hash(&header) != number(&fixed[16..20]) {
-            return Err(damaged("the header is damaged"));
+        if crc32fast::hash(&header) != read_u32_le(&fixed[16..20]) {
+            return Err(corrupt("the header is damaged"));
         }
         whole.update(&fixed);
         whole.update(&header);
-        let header = FileHeader::decode(header.as_slice()).map_err(|_| damaged("the header is damaged"))?;
-        Ok(Self { input, header, chunk: Vec::new(), at: 0, sums: Sums::default(), whole, ended: false })
+        let header = SnapshotFileHeader::decode(header.as_slice()).map_err(|_| corrupt("the header is damaged"))?;
+        Ok(Self {
+            input,
+            header,
+            chunk: Vec::new(),
+            at: 0,
+            totals: SnapshotChunkTotals::default(),
+            file_hash: whole,
+            ended: false,
+        })
     }
 
-    pub fn header(&self) -> &FileHeader {
+    /// Returns the snapshot file's header.
+    pub fn header(&self) -> &SnapshotFileHeader {
         &self.header
     }
 
-    /// Reads and checks all that is left.
+    /// Reads and verifies the rest of the file, and returns its header and totals.
     ///
     /// # Errors
-    /// Where the file is damaged, cut off or goes on behind its end.
-    pub fn check_rest(mut self) -> io::Result<(FileHeader, Sums)> {
+    /// Fails if the file is corrupt, truncated or has trailing data.
+    pub fn check_rest(mut self) -> io::Result<(SnapshotFileHeader, SnapshotChunkTotals)> {
         while self.next_chunk()? {}
-        Ok((self.header, self.sums))
+        Ok((self.header, self.totals))
     }
 
-    /// Whether there was another.
+    /// Reads and verifies the next chunk. Returns `false` at the end of the file.
     fn next_chunk(&mut self) -> io::Result<bool> {
         if self.ended {
             return Ok(false);
         }
-        let what = format!("chunk {}", self.sums.chunks + 1);
-        let fixed: [u8; 8] = exact(&mut self.input, &what)?;
-        let (length, crc) = (number(&fixed[..4]) as usize, number(&fixed[4..]));
+        let what = format!("chunk {}", self.totals.chunks + 1);
+        let fixed: [u8; 8] = read_array(&mut self.input, &what)?;
+        let (length, crc) = (read_u32_le(&fixed[..4]) as usize, read_u32_le(&fixed[4..]));
         if length == 0 {
-            return self.end(crc).map(|()| false);
+            return self.read_trailer(crc).map(|()| false);
         }
-        if length > CHUNK_BYTES_MAX {
-            return Err(damaged(format!("{what} is damaged")));
+        if length > MAX_CHUNK_BYTES {
+            return Err(corrupt(format!("{what} is damaged")));
         }
         self.chunk.resize(length, 0);
         fill(&mut self.input, &mut self.chunk, &what)?;
         if crc32fast::hash(&self.chunk) != crc {
-            return Err(damaged(format!("{what} is damaged: its checksum does not match")));
+            return Err(corrupt(format!("{what} is damaged: its checksum does not match")));
         }
-        self.whole.update(&fixed);
-        self.whole.update(&self.chunk);
+        self.file_hash.update(&fixed);
+        self.file_hash.update(&self.chunk);
         self.at = 0;
-        self.sums.chunks += 1;
-        self.sums.bytes += length as u64;
+        self.totals.chunks += 1;
+        self.totals.bytes += length as u64;
         Ok(true)
     }
 
-    fn end(&mut self, crc: u32) -> io::Result<()> {
-        let end: [u8; END_BYTES] = exact(&mut self.input, "the end")?;
-        let whole = self.whole.clone().finish();
-        let sums = Sums { chunks: long(&end[..8]), bytes: long(&end[8..16]) };
-        if crc32fast::hash(&end) != crc || sums != self.sums || end[16..] != *whole.as_ref() {
-            return Err(damaged("the sums at the end do not match: chunks are missing, doubled or changed"));
+    fn read_trailer(&mut self, crc: u32) -> io::Result<()> {
+        let end: [u8; TRAILER_BYTES] = read_array(&mut self.input, "the end")?;
+        let whole = self.file_hash.clone().finish();
+        let sums = SnapshotChunkTotals { chunks: read_u64_le(&end[..8]), bytes: read_u64_le(&end[8..16]) };
+        if crc32fast::hash(&end) != crc || sums != self.totals || end[16..] != *whole.as_ref() {
+            return Err(corrupt("the sums at the end do not match: chunks are missing, doubled or changed"));
         }
         if self.input.read(&mut [0])? != 0 {
-            return Err(damaged("the file goes on behind its end"));
+            return Err(corrupt("the file has trailing data"));
         }
         self.ended = true;
         self.chunk.clear();
@@ -254,7 +277,7 @@ impl<R: Read> Reader<R> {
     }
 }
 
-impl<R: Read> Read for Reader<R> {
+impl<R: Read> Read for SnapshotFileReader<R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if self.at == self.chunk.len() && !self.next_chunk()? {
             return Ok(0);
@@ -266,7 +289,7 @@ impl<R: Read> Read for Reader<R> {
     }
 }
 
-fn exact<const N: usize>(input: &mut impl Read, what: &str) -> io::Result<[u8; N]> {
+fn read_array<const N: usize>(input: &mut impl Read, what: &str) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     fill(input, &mut bytes, what)?;
     Ok(bytes)
@@ -274,7 +297,7 @@ fn exact<const N: usize>(input: &mut impl Read, what: &str) -> io::Result<[u8; N
 
 fn fill(input: &mut impl Read, bytes: &mut [u8], what: &str) -> io::Result<()> {
     input.read_exact(bytes).map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => damaged(format!("the file ends early, in {what}")),
+        io::ErrorKind::UnexpectedEof => corrupt(format!("the file ends early, in {what}")),
         _ => error,
     })
 }
@@ -283,8 +306,8 @@ fn fill(input: &mut impl Read, bytes: &mut [u8], what: &str) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn header() -> FileHeader {
-        FileHeader {
+    fn header() -> SnapshotFileHeader {
+        SnapshotFileHeader {
             cluster_id: "c-1".into(),
             epoch: 2,
             revision: 300,
@@ -297,30 +320,30 @@ mod tests {
     }
 
     fn file(content: &[u8]) -> Vec<u8> {
-        let mut writer = Writer::begin(Vec::new(), &header()).expect("begin");
+        let mut writer = SnapshotFileWriter::begin(Vec::new(), &header()).expect("begin");
         writer.write_all(content).expect("write");
         writer.finish().expect("finish")
     }
 
     fn read(file: &[u8]) -> io::Result<Vec<u8>> {
         let mut content = Vec::new();
-        Reader::begin(file)?.read_to_end(&mut content)?;
+        SnapshotFileReader::begin(file)?.read_to_end(&mut content)?;
         Ok(content)
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn content_round_trips_at_chunk_boundaries() {
         for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, 3 * CHUNK_BYTES + 5] {
             let content: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
             let file = file(&content);
             assert_eq!(read(&file).expect("whole"), content);
-            let (found, sums) = Reader::begin(file.as_slice()).expect("begin").check_rest().expect("check");
+            let (found, sums) = SnapshotFileReader::begin(file.as_slice()).expect("begin").check_rest().expect("check");
             assert_eq!((found, sums.bytes), (header(), length as u64));
         }
     }
 
     #[test]
-    fn every_changed_missing_or_further_byte_is_seen() {
+    fn every_changed_missing_or_extra_byte_is_detected() {
         let whole = file(b"some content");
         for at in 0..whole.len() {
             let mut changed = whole.clone();
@@ -332,10 +355,10 @@ mod tests {
     }
 
     #[test]
-    fn exchanged_chunks_are_seen() {
+    fn swapped_or_missing_chunks_are_detected() {
         let content: Vec<u8> = (0..2 * CHUNK_BYTES).map(|at| (at / CHUNK_BYTES) as u8).collect();
         let whole = file(&content);
-        let begin = whole.len() - (8 + END_BYTES) - 2 * (8 + CHUNK_BYTES);
+        let begin = whole.len() - (8 + TRAILER_BYTES) - 2 * (8 + CHUNK_BYTES);
         let (head, rest) = whole.split_at(begin);
         let (one, rest) = rest.split_at(8 + CHUNK_BYTES);
         let (two, end) = rest.split_at(8 + CHUNK_BYTES);
@@ -346,12 +369,12 @@ mod tests {
     #[test]
     fn the_bytes_of_a_file_never_change() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/snapshot/file.bin");
-        let present = file(b"chunk");
+        let current = file(b"chunk");
         if std::env::var_os("HACTL_GOLDEN").is_some() {
             std::fs::create_dir_all(std::path::Path::new(path).parent().expect("a folder")).expect("folder");
-            std::fs::write(path, &present).expect("write");
+            std::fs::write(path, &current).expect("write");
         }
-        assert_eq!(std::fs::read(path).expect("golden file"), present);
-        assert_eq!(present[..12], *b"HACTLSNP\x01\0\0\0");
+        assert_eq!(std::fs::read(path).expect("golden file"), current);
+        assert_eq!(current[..12], *b"HACTLSNP\x01\0\0\0");
     }
 }

@@ -1,5 +1,5 @@
-//! The recovery key: what snapshots are encrypted to. The cluster knows its public half only; whoever made it keeps the
-//! secret half, in the form that `age-keygen` writes too.
+//! The recovery key, to which snapshot files are encrypted. The cluster stores only the public key. The administrator
+//! keeps the private key, in the format of `age-keygen`.
 
 use std::str::FromStr;
 
@@ -10,23 +10,24 @@ use crate::Error;
 
 const PREFIX: &str = "AGE-SECRET-KEY-1";
 
-/// The secret half.
+/// The private age key that decrypts a cluster's snapshot files.
 pub struct RecoveryKey(pub(super) Identity);
 
 impl RecoveryKey {
+    /// Generates a new random recovery key.
     pub fn generate() -> Self {
         Self(Identity::generate())
     }
 
-    /// Out of a file or a line; comments (`#`) are skipped.
+    /// Parses a recovery key from a key file or a single line, skipping comments.
     ///
     /// # Errors
-    /// When it holds no key. What it holds is not repeated.
+    /// Fails if the text contains no valid key. The error does not repeat the text.
     pub fn parse(text: &str) -> Result<Self, Error> {
         let line = text.lines().map(str::trim).find(|line| line.starts_with(PREFIX));
         let line = line.ok_or_else(|| {
             Error::Invalid(format!(
-                "this is no recovery key: no line begins with {PREFIX}; take what `hactl cluster init` showed"
+                "not a recovery key: no line begins with {PREFIX}; use the key that `hactl cluster init` showed"
             ))
         })?;
         let identity = Identity::from_str(line)
@@ -34,17 +35,17 @@ impl RecoveryKey {
         Ok(Self(identity))
     }
 
-    /// The secret itself: to be shown once, or written to a file that only its owner can read.
+    /// Returns the private key as text, to be shown once or written to a file that only its owner can read.
     pub fn secret(&self) -> String {
         self.0.to_string().expose_secret().to_owned()
     }
 
-    /// The public half.
+    /// Returns the public key, which age calls the recipient.
     pub fn recipient(&self) -> String {
         self.0.to_public().to_string()
     }
 
-    /// A file's content: the secret and what it is for.
+    /// Returns the contents of a recovery key file: a comment, the public key and the private key.
     pub fn file(&self) -> String {
         format!(
             "# hactl recovery key: opens this cluster's snapshots. Keep it secret, and away from the masters.\n# public key: {}\n{}\n",
@@ -60,11 +61,13 @@ impl std::fmt::Debug for RecoveryKey {
     }
 }
 
+/// Parses a public recovery key.
+///
 /// # Errors
-/// When the text is no public half.
+/// Fails if the text is not an age public key.
 pub(crate) fn recipient(text: &str) -> Result<Recipient, Error> {
     Recipient::from_str(text)
-        .map_err(|_| Error::Invalid(format!("{text:?} is no public recovery key; one begins with `age1`")))
+        .map_err(|_| Error::Invalid(format!("{text:?} is not a public recovery key; one begins with `age1`")))
 }
 
 #[cfg(test)]
@@ -72,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_survives_its_file_and_hides() {
+    fn a_key_round_trips_through_its_file_and_is_not_logged() {
         let key = RecoveryKey::generate();
         let again = RecoveryKey::parse(&key.file()).expect("its own file");
         assert_eq!(again.recipient(), key.recipient());

@@ -1,10 +1,10 @@
-//! Snapshot files: everything a cluster is, in one file that only the recovery key opens. Not to be confused with Raft's
-//! own snapshots (`consensus`), with which members bring each other up to date.
+//! Snapshot files: a backup of the whole cluster in one file, which only the recovery key can decrypt. They are
+//! unrelated to Raft snapshots (`consensus`), with which members bring each other up to date.
 //!
-//! - [`format`]: the outer form, checksums; needs no key.
-//! - [`content`]: what is inside, written from a state and read back into one.
+//! - [`mod@format`]: the container format and its checksums, readable without a key.
+//! - [`content`]: the encrypted content, written from a state and read back into one.
 //! - [`key`]: the recovery key.
-//! - [`auto`]: those that the leader saves by itself, to a [`target`].
+//! - [`auto`]: the snapshots that the leader saves periodically to a [`target`].
 
 pub mod auto;
 pub mod content;
@@ -13,18 +13,18 @@ pub mod key;
 mod s3;
 pub mod target;
 
-pub use auto::Plan;
-pub use content::{Manifest, Opened, check, open};
-pub use format::{FileHeader, Sums};
+pub use auto::AutoSnapshotConfig;
+pub use content::{DecryptedSnapshot, SnapshotManifest, check, open};
+pub use format::{SnapshotChunkTotals, SnapshotFileHeader};
 pub use key::RecoveryKey;
-pub use target::Target;
+pub use target::SnapshotDestination;
 
-/// `2026-11-21 05:15:00 UTC`
-pub fn time(seconds: i64) -> String {
+/// Formats a Unix time in seconds for display, such as `2026-11-21 05:15:00 UTC`.
+pub fn display_time(seconds: i64) -> String {
     formatted(seconds, "%Y-%m-%d %H:%M:%S UTC")
 }
 
-/// `20261121T051500Z`: as names carry it.
+/// Formats a Unix time in seconds for a snapshot file name, such as `20261121T051500Z`.
 pub fn compact_time(seconds: i64) -> String {
     formatted(seconds, "%Y%m%dT%H%M%SZ")
 }

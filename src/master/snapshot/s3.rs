@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cloud::environment::Environment;
+use cloud::environment::CloudEnvironment;
 use http_body_util::BodyExt;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
@@ -15,19 +15,21 @@ use object_store::client::{
     HttpResponseBody, HttpService,
 };
 use object_store::{BackoffConfig, RetryConfig};
-use rpc::http_proxy::{self, ProxyRules};
+use rpc::http_proxy::{self, HttpProxyRules};
 
 use crate::Error;
 
-/// One request, and all tries of one.
-const REQUEST_LIMIT: Duration = Duration::from_secs(60);
-const RETRY_LIMIT: Duration = Duration::from_secs(90);
-const RETRIES: usize = 3;
+/// Timeout for one S3 request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
+const MAX_RETRIES: usize = 3;
 
+/// Creates a client for an S3 bucket from the AWS settings in the environment.
+///
 /// # Errors
-/// When the settings in the environment make no sense.
+/// Fails if those settings are invalid.
 pub fn bucket(name: &str) -> Result<AmazonS3, Error> {
-    let environment = Environment::load();
+    let environment = CloudEnvironment::load();
     // `from_env` also reads object_store's own variables, such as those for server-side encryption.
     let mut settings = AmazonS3Builder::from_env();
     if let Some(region) = environment.region("aws") {
@@ -40,23 +42,27 @@ pub fn bucket(name: &str) -> Result<AmazonS3, Error> {
     if environment.first(&["AWS_ACCESS_KEY_ID", "AWS_METADATA_ENDPOINT", "AWS_IMDSV1_FALLBACK"]).is_none() {
         let region = environment.region("aws").unwrap_or("us-east-1");
         let cache = cloud::AwsCredentialCache::new(region, environment.aws_ca_bundle());
-        settings = settings.with_credentials(std::sync::Arc::new(SdkCredentials(cache)));
+        settings = settings.with_credentials(std::sync::Arc::new(AwsSdkCredentialProvider(cache)));
     }
-    bucket_of(settings, name, Connector { proxies: ProxyRules::from_env(), ca_bundle: environment.aws_ca_bundle() })
+    build_bucket(
+        settings,
+        name,
+        S3HttpConnector { proxies: HttpProxyRules::from_env(), ca_bundle: environment.aws_ca_bundle() },
+    )
 }
 
 /// Adapts the SDK's credential chain, which unlike object_store's own knows profiles, SSO and `AWS_EC2_METADATA_*`.
 #[cfg(feature = "aws")]
 #[derive(Debug)]
-struct SdkCredentials(cloud::AwsCredentialCache);
+struct AwsSdkCredentialProvider(cloud::AwsCredentialCache);
 
 #[cfg(feature = "aws")]
 #[async_trait::async_trait]
-impl object_store::CredentialProvider for SdkCredentials {
+impl object_store::CredentialProvider for AwsSdkCredentialProvider {
     type Credential = object_store::aws::AwsCredential;
 
     async fn get_credential(&self) -> object_store::Result<std::sync::Arc<Self::Credential>> {
-        let failed = |problem: control::cloud::model::Problem| object_store::Error::Generic {
+        let failed = |problem: control::cloud::model::CloudError| object_store::Error::Generic {
             store: "S3",
             source: problem.to_string().into(),
         };
@@ -69,44 +75,54 @@ impl object_store::CredentialProvider for SdkCredentials {
     }
 }
 
-pub(super) fn bucket_of(settings: AmazonS3Builder, name: &str, connector: Connector) -> Result<AmazonS3, Error> {
-    let retry = RetryConfig { backoff: BackoffConfig::default(), max_retries: RETRIES, retry_timeout: RETRY_LIMIT };
+pub(super) fn build_bucket(
+    settings: AmazonS3Builder,
+    name: &str,
+    connector: S3HttpConnector,
+) -> Result<AmazonS3, Error> {
+    let retry =
+        RetryConfig { backoff: BackoffConfig::default(), max_retries: MAX_RETRIES, retry_timeout: RETRY_TIMEOUT };
     settings
         .with_bucket_name(name)
         .with_retry(retry)
-        // Not every store knows requests that delete several.
+        // Not every S3-compatible store supports bulk deletion.
         .with_disable_bulk_delete(true)
         .with_http_connector(connector)
         .build()
         .map_err(|error| Error::Invalid(format!("s3://{name}: {error}")))
 }
 
-/// Creates the HTTP client. The default uses no proxy and the machine's root certificates.
+/// Creates the HTTP client for S3. The default uses no proxy and the machine's root certificates.
 #[derive(Debug, Default)]
-pub(super) struct Connector {
-    pub proxies: ProxyRules,
+pub(super) struct S3HttpConnector {
+    /// The HTTP proxy settings for S3 requests.
+    pub proxies: HttpProxyRules,
+    /// Path of a PEM file with CA certificates to trust for S3 requests.
     pub ca_bundle: Option<PathBuf>,
 }
 
-impl HttpConnector for Connector {
+impl HttpConnector for S3HttpConnector {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
         let tls = rpc::tls::web_client_trusting(self.ca_bundle.as_deref())
             .map_err(|error| object_store::Error::Generic { store: "S3", source: Box::new(error) })?;
-        let connector = http_proxy::Connector::new(self.proxies.clone());
+        let connector = http_proxy::HttpProxyConnector::new(self.proxies.clone());
         let https = HttpsConnectorBuilder::new()
             .with_tls_config(tls)
             .https_or_http()
             .enable_http1()
             .wrap_connector(connector.clone());
-        Ok(HttpClient::new(Web(Client::builder(TokioExecutor::new()).build(https), connector)))
+        Ok(HttpClient::new(S3HttpService(Client::builder(TokioExecutor::new()).build(https), connector)))
     }
 }
 
 #[derive(Debug)]
-struct Web(Client<HttpsConnector<http_proxy::Connector>, HttpRequestBody>, http_proxy::Connector);
+struct S3HttpService(
+    Client<HttpsConnector<http_proxy::HttpProxyConnector>, HttpRequestBody>,
+    http_proxy::HttpProxyConnector,
+);
 
 #[async_trait::async_trait]
-impl HttpService for Web {
+impl HttpService for S3HttpService {
     async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
         if let Some(authorization) = self.1.request_authorization(request.uri()) {
             request.headers_mut().insert(http::header::PROXY_AUTHORIZATION, authorization);
@@ -115,9 +131,9 @@ impl HttpService for Web {
             let kind = if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Request };
             HttpError::new(kind, error)
         };
-        let answer = tokio::time::timeout(REQUEST_LIMIT, self.0.request(request)).await;
-        let answer = answer.map_err(|late| HttpError::new(HttpErrorKind::Timeout, late))?.map_err(failed)?;
-        Ok(answer
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.0.request(request)).await;
+        let response = response.map_err(|late| HttpError::new(HttpErrorKind::Timeout, late))?.map_err(failed)?;
+        Ok(response
             .map(|body| HttpResponseBody::new(body.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error)))))
     }
 }
@@ -133,9 +149,9 @@ mod tests {
     async fn plain_requests_are_forwarded_by_the_proxy_with_its_credentials() {
         let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let url = format!("me:secret@{}", proxy.local_addr().expect("address"));
-        let proxies = ProxyRules::from_variables(|name| (name == "http_proxy").then(|| url.clone()));
+        let proxies = HttpProxyRules::from_variables(|name| (name == "http_proxy").then(|| url.clone()));
         let settings = AmazonS3Builder::new().with_endpoint("http://s3.invalid").with_skip_signature(true);
-        let store = bucket_of(settings, "vault", Connector { proxies, ca_bundle: None }).expect("a bucket");
+        let store = build_bucket(settings, "vault", S3HttpConnector { proxies, ca_bundle: None }).expect("a bucket");
         let request_head = async {
             let mut lines = BufReader::new(proxy.accept().await.expect("accept").0).lines();
             let mut head = String::new();

@@ -1,4 +1,5 @@
-//! Clients without credentials get little of a master's memory and time, and lock nobody out.
+//! Tests that clients without credentials can use little of a master's memory and time, and cannot lock out other
+//! clients.
 
 use std::sync::Arc;
 
@@ -12,13 +13,13 @@ use tonic::Code;
 
 use super::*;
 use crate::PortLimits;
-use crate::ports::ANONYMOUS_REQUESTS_MAX;
+use crate::server::listeners::MAX_ANONYMOUS_REQUESTS;
 
-async fn connect(master: &Running) -> SendRequest<Body> {
-    let transport: Arc<dyn Transport> = Arc::new(Tcp);
-    let trust = Dir::of(&master.config.data_dir).bundles().expect("bundles").client;
+async fn connect(master: &RunningTestMaster) -> SendRequest<Body> {
+    let transport: Arc<dyn Transport> = Arc::new(TcpTransport);
+    let trust = PkiDir::new(&master.config.data_dir).bundles().expect("bundles").client;
     let config = tls::api_client(&trust, None).expect("a client");
-    let stream = connect_tls(&transport, &master.bound.api.to_string(), tls::API_NAME, config, LIMIT).await;
+    let stream = connect_tls(&transport, &master.addresses.api.to_string(), tls::API_NAME, config, TIMEOUT).await;
     let io = TokioIo::new(stream.expect("connects"));
     let (sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await.expect("HTTP/2");
     tokio::spawn(connection);
@@ -32,7 +33,7 @@ async fn unfinished_call(mut sender: SendRequest<Body>, method: &str, bytes: usi
     let request = Request::post(format!("https://kubernetes/hactl.v1.{method}"))
         .header("content-type", "application/grpc")
         .body(Body::from_stream(body));
-    let response = tokio::time::timeout(LIMIT, sender.send_request(request.expect("a request"))).await;
+    let response = tokio::time::timeout(TIMEOUT, sender.send_request(request.expect("a request"))).await;
     let response = response.expect("a response in time").expect("a response");
     tonic::Status::from_header_map(response.headers()).expect("a status").code()
 }
@@ -44,7 +45,7 @@ async fn is_live(sender: &mut SendRequest<Body>) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grpc_calls_are_authorized_and_limited_before_their_body_is_read() {
-    let master = first().await;
+    let master = start_first_master().await;
     let anonymous = connect(&master).await;
     for method in ["NodeSession/RenewCertificate", "Network/Check", "Cluster/Leave", "Cluster/Rotate", "Bench/Put"] {
         assert_eq!(unfinished_call(anonymous.clone(), method, 0).await, Code::PermissionDenied, "{method}");
@@ -63,7 +64,7 @@ async fn grpc_calls_are_authorized_and_limited_before_their_body_is_read() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn anonymous_connections_make_room_for_others_and_serve_few_requests() {
     let limits = PortLimits { connections_per_address: 3, ..PortLimits::default() };
-    let master = first_with(|config| config.port_limits = limits).await;
+    let master = start_first_master_with(|config| config.port_limits = limits).await;
     let mut flood = Vec::new();
     for _ in 0..5 {
         let mut sender = connect(&master).await;
@@ -76,8 +77,8 @@ async fn anonymous_connections_make_room_for_others_and_serve_few_requests() {
     let mut served = 0;
     while is_live(&mut sender).await {
         served += 1;
-        assert!(served <= ANONYMOUS_REQUESTS_MAX);
+        assert!(served <= MAX_ANONYMOUS_REQUESTS);
     }
-    assert!(served >= ANONYMOUS_REQUESTS_MAX / 2, "{served}");
+    assert!(served >= MAX_ANONYMOUS_REQUESTS / 2, "{served}");
     master.stop().await;
 }

@@ -1,4 +1,4 @@
-//! The bound on all objects, as users meet it.
+//! Tests of the store quota as API clients and nodes experience it.
 
 use axum::body::Body;
 use http::Method;
@@ -11,18 +11,18 @@ use super::*;
 const QUOTA: u64 = 2 << 20;
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-pub(super) struct Api(pub(super) hyper::client::conn::http2::SendRequest<Body>);
+pub(super) struct AdminApiTestClient(pub(super) hyper::client::conn::http2::SendRequest<Body>);
 
-impl Api {
+impl AdminApiTestClient {
     pub(super) async fn send(&mut self, method: Method, path: &str, body: Value) -> (StatusCode, Value) {
         let request = Request::builder()
             .method(method)
             .uri(format!("https://kubernetes{path}"))
             .header("content-type", "application/json")
             .body(Body::from(body.to_string()));
-        let answer = self.0.send_request(request.expect("a request")).await.expect("answers");
-        let status = answer.status();
-        let bytes = answer.into_body().collect().await.expect("a body").to_bytes();
+        let response = self.0.send_request(request.expect("a request")).await.expect("answers");
+        let status = response.status();
+        let bytes = response.into_body().collect().await.expect("a body").to_bytes();
         (status, serde_json::from_slice(&bytes).unwrap_or_default())
     }
 
@@ -32,20 +32,21 @@ impl Api {
     }
 }
 
-impl Running {
-    pub(super) async fn api(&self) -> Api {
-        let transport: std::sync::Arc<dyn Transport> = std::sync::Arc::new(Tcp);
-        let stream = connect_tls(&transport, &self.bound.api.to_string(), tls::API_NAME, self.admin(), LIMIT).await;
+impl RunningTestMaster {
+    pub(super) async fn api(&self) -> AdminApiTestClient {
+        let transport: std::sync::Arc<dyn Transport> = std::sync::Arc::new(TcpTransport);
+        let stream =
+            connect_tls(&transport, &self.addresses.api.to_string(), tls::API_NAME, self.admin_tls(), TIMEOUT).await;
         let io = TokioIo::new(stream.expect("connects"));
         let (sender, connection) =
             hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await.expect("handshake");
         tokio::spawn(connection);
-        Api(sender)
+        AdminApiTestClient(sender)
     }
 }
 
-/// The session of a master's own node, which heartbeats go through.
-pub(super) struct Session {
+/// A session of the master's own node, which sends heartbeats in the background.
+pub(super) struct HeartbeatingTestSession {
     pub(super) up: tokio::sync::mpsc::Sender<pb::NodeMessage>,
     pub(super) down: tonic::Streaming<pb::MasterMessage>,
     _beats: tokio_util::task::AbortOnDropHandle<()>,
@@ -55,17 +56,17 @@ pub(super) fn up(message: pb::node_message::Message) -> pb::NodeMessage {
     pb::NodeMessage { message: Some(message) }
 }
 
-impl Session {
-    pub(super) async fn open(one: &Running) -> Self {
-        let dir = Dir::of(&one.config.data_dir);
+impl HeartbeatingTestSession {
+    pub(super) async fn open(one: &RunningTestMaster) -> Self {
+        let dir = PkiDir::new(&one.config.data_dir);
         let bundles = dir.bundles().expect("bundles");
         let pair = dir.credential("node").expect("pair");
-        let certificate = tls::Certificate::new(&pair, "node").expect("pair");
+        let certificate = tls::ReloadableCertificate::new(&pair, "node").expect("pair");
         let tls = tls::api_client(&bundles.client, Some(&certificate)).expect("client");
-        let masters = rpc::client::Masters::new(vec![one.bound.api.to_string()], tls);
-        let channel = reach(&masters).await;
+        let masters = rpc::client::MasterFailoverClient::new(vec![one.addresses.api.to_string()], tls);
+        let channel = connect_with_retries(&masters).await;
         let uid = match rpc::pki::inspect::identity_of_pem(&pair.certificate_pem, &bundles) {
-            Ok(Some(rpc::Identity::Node { uid, .. })) => uid,
+            Ok(Some(rpc::TlsIdentity::Node { uid, .. })) => uid,
             other => panic!("{other:?}"),
         };
         let hello = pb::Hello { node: "node-1".into(), uid, node_json: "{}".into(), ..Default::default() };
@@ -88,7 +89,7 @@ impl Session {
         Self { up: sender, down, _beats: tokio_util::task::AbortOnDropHandle::new(beats) }
     }
 
-    /// The node reports its status, with so many bytes in it; the answer's code.
+    /// Reports a Node status padded with `bytes` bytes, and returns the response code.
     async fn report(&mut self, id: u64, bytes: usize) -> u32 {
         let status = json!({"metadata": {"name": "node-1"}, "status": {"images": [{"names": ["x".repeat(bytes)]}]}});
         let write = pb::write::Write::NodeStatus(status.to_string().into());
@@ -104,12 +105,12 @@ impl Session {
     }
 }
 
-impl Running {
-    /// Waits until the quota binds: as soon as the state's version is raised, and the quota is in it.
-    async fn quota_is_in_force(&self) {
+impl RunningTestMaster {
+    /// Waits until the quota is enforced: the state version has been raised and the quota is stored.
+    async fn wait_for_quota(&self) {
         let in_force = async {
             loop {
-                let status = self.leads().await;
+                let status = self.wait_for_leader().await;
                 let own = status.members[0].status.as_ref();
                 let quota = own.and_then(|own| own.disk).is_some_and(|disk| disk.store_quota_bytes == QUOTA);
                 if quota && own.is_some_and(|own| own.state_version == state::VERSION) {
@@ -118,19 +119,19 @@ impl Running {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(LIMIT, in_force).await.expect("in time");
+        tokio::time::timeout(TIMEOUT, in_force).await.expect("in time");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_nodes_report_and_their_leases_go_on_while_the_store_is_full() {
+async fn node_status_and_lease_updates_continue_while_the_store_is_full() {
     const LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/node-1";
-    let one = first_with(|config| config.bounds.quota = QUOTA).await;
-    one.quota_is_in_force().await;
-    let mut session = Session::open(&one).await;
+    let one = start_first_master_with(|config| config.store_limits.quota = QUOTA).await;
+    one.wait_for_quota().await;
+    let mut session = HeartbeatingTestSession::open(&one).await;
     let mut api = one.api().await;
     assert_eq!(session.report(1, 100).await, 200);
-    let renewed = async |api: &mut Api, after: &str| {
+    let renewed = async |api: &mut AdminApiTestClient, after: &str| {
         let lease = async {
             loop {
                 let (status, lease) = api.send(Method::GET, LEASE, Value::Null).await;
@@ -141,11 +142,11 @@ async fn what_nodes_report_and_their_leases_go_on_while_the_store_is_full() {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(LIMIT, lease).await.expect("the Lease is renewed in time")
+        tokio::time::timeout(TIMEOUT, lease).await.expect("the Lease is renewed in time")
     };
     renewed(&mut api, "").await;
 
-    // Users fill it up to the last bytes, and then what their changes may take beyond.
+    // Fill the store with creates, and then use up the headroom for updates.
     let mut number = 0;
     for bytes in [200_000, 20_000, 2_000, 200] {
         loop {
@@ -174,7 +175,7 @@ async fn what_nodes_report_and_their_leases_go_on_while_the_store_is_full() {
     assert_eq!(session.report(3, 500_000).await, 507, "but not without end; it is told to try again");
     assert_eq!(session.report(4, 200).await, 200, "and what shrinks is always taken");
 
-    // Deletes are accepted, and there is room again without anybody's doing.
+    // Deletes are accepted, and free space without operator action.
     assert_eq!(api.send(Method::DELETE, &format!("{CONFIG_MAPS}/big-1"), json!({})).await.0, StatusCode::OK);
     assert_eq!(api.create("again").await.0, StatusCode::CREATED);
     drop(session);
@@ -182,13 +183,13 @@ async fn what_nodes_report_and_their_leases_go_on_while_the_store_is_full() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_store_refuses_what_is_new_takes_deletions_and_opens_by_itself() {
-    let one = first_with(|config| config.bounds.quota = QUOTA).await;
-    one.leads().await;
+async fn a_full_store_rejects_creates_until_objects_are_deleted() {
+    let one = start_first_master_with(|config| config.store_limits.quota = QUOTA).await;
+    one.wait_for_leader().await;
     let mut api = one.api().await;
-    one.quota_is_in_force().await;
+    one.wait_for_quota().await;
     let mut created = Vec::new();
-    let refused = loop {
+    let rejected = loop {
         let name = format!("big-{}", created.len());
         match api.create(&name).await {
             (StatusCode::CREATED, _) => created.push(name),
@@ -197,20 +198,23 @@ async fn a_full_store_refuses_what_is_new_takes_deletions_and_opens_by_itself() 
         }
     };
     assert!(created.len() > 5, "{created:?}");
-    let said = refused["message"].as_str().expect("a message");
-    assert_eq!((&refused["reason"], &refused["code"]), (&"InsufficientStorage".into(), &507.into()));
-    assert!(said.contains("store-quota") && said.contains("delete"), "what to raise, and what else to do: {said}");
+    let reported = rejected["message"].as_str().expect("a message");
+    assert_eq!((&rejected["reason"], &rejected["code"]), (&"InsufficientStorage".into(), &507.into()));
+    assert!(
+        reported.contains("store-quota") && reported.contains("delete"),
+        "what to raise, and what else to do: {reported}"
+    );
 
-    // What is there can be changed, within the headroom.
+    // Existing objects can be updated within the headroom.
     let labelled = json!({"metadata": {"labels": {"seen": "yes"}}});
     let path = format!("{CONFIG_MAPS}/{}", created[0]);
     let request = Request::patch(format!("https://kubernetes{path}"))
         .header("content-type", "application/merge-patch+json")
         .body(Body::from(labelled.to_string()));
-    let answer = api.0.send_request(request.expect("a request")).await.expect("answers");
-    assert_eq!(answer.status(), StatusCode::OK, "an update has headroom");
+    let response = api.0.send_request(request.expect("a request")).await.expect("answers");
+    assert_eq!(response.status(), StatusCode::OK, "an update has headroom");
 
-    // Deleting is always allowed, and clears it.
+    // Deleting is always allowed, and makes creates possible again.
     while api.create("again").await.0 == StatusCode::INSUFFICIENT_STORAGE {
         let name = created.pop().expect("there was room for less than one");
         let path = format!("{CONFIG_MAPS}/{name}");

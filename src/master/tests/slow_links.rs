@@ -1,4 +1,4 @@
-//! A master behind a slow link, with real connections.
+//! Tests a master behind a high-latency link, with real connections.
 
 use std::net::SocketAddr;
 
@@ -42,20 +42,20 @@ async fn relay(listener: TcpListener, target: SocketAddr) -> std::io::Result<()>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_distant_master_votes_and_its_round_trip_is_shown() {
-    let one = first().await;
-    one.leads().await;
-    let mut client = one.cluster().await;
+    let one = start_first_master().await;
+    one.wait_for_leader().await;
+    let mut client = one.cluster_client().await;
     let request = pb::CreateTokenRequest { master: true, node: false, ttl_seconds: 600, ..Default::default() };
     let token = client.create_token(request.clone()).await.expect("a token").into_inner().token;
 
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");
     let advertise_peer = listener.local_addr().expect("an address").to_string();
     let data = tempfile::tempdir().expect("tempdir");
-    let options = Join {
+    let options = ClusterJoinOptions {
         data_dir: data.path().to_owned(),
-        address: one.bound.api.to_string(),
+        address: one.addresses.api.to_string(),
         token,
-        master: Some(JoinMaster {
+        master: Some(MasterJoinOptions {
             name: "two".into(),
             advertise_api: "127.0.0.1:1".into(),
             advertise_peer: advertise_peer.clone(),
@@ -68,9 +68,9 @@ async fn a_distant_master_votes_and_its_round_trip_is_shown() {
         epoch: 0,
     };
     let joined = join(&options).await.expect("joins");
-    let config = Config { advertise_peer, ..local(Config::new(data.path(), joined.cluster_id, 2)) };
+    let config = Config { advertise_peer, ..on_loopback(Config::new(data.path(), joined.cluster_id, 2)) };
     let two = start(config, data).await;
-    tokio::spawn(relay(listener, two.bound.peer));
+    tokio::spawn(relay(listener, two.addresses.peer));
 
     let is_measured = |member: &pb::MemberStatus| {
         let timing = member.status.as_ref().and_then(|own| own.timing.as_ref());
@@ -79,13 +79,13 @@ async fn a_distant_master_votes_and_its_round_trip_is_shown() {
     };
     let measured = async {
         loop {
-            let members = one.leads().await.members;
+            let members = one.wait_for_leader().await.members;
             if members.iter().filter(|member| member.voter).count() == 2 && members.iter().any(is_measured) {
                 return;
             }
         }
     };
-    tokio::time::timeout(LIMIT, measured).await.expect("it votes, and its round trip is measured");
+    tokio::time::timeout(TIMEOUT, measured).await.expect("it votes, and its round trip is measured");
     client.create_token(request).await.expect("a write that needs both masters");
     two.stop().await;
     one.stop().await;

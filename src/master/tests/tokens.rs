@@ -1,51 +1,51 @@
-//! The keys that sign tokens of ServiceAccounts: there from the first moment, changed without a token lost, dropped on demand.
-//! And the audit log, which shows who asked for one.
+//! Tests the creation, rotation and deletion of ServiceAccount token signing keys, and that token requests appear in
+//! the audit log.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::Method;
 use serde_json::{Value, json};
 
-use super::quota::Api;
+use super::quota::AdminApiTestClient;
 use super::*;
 
 const ACCOUNT: &str = "/api/v1/namespaces/default/serviceaccounts/default";
 const REVIEWS: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
 
-impl Running {
+impl RunningTestMaster {
     async fn rotate(&self, what: pb::rotate_request::What) -> Result<(), tonic::Status> {
-        let mut steps = self.cluster().await.rotate(pb::RotateRequest { what: what.into() }).await?.into_inner();
+        let mut steps = self.cluster_client().await.rotate(pb::RotateRequest { what: what.into() }).await?.into_inner();
         while steps.message().await?.is_some_and(|step| !step.done) {}
         Ok(())
     }
 }
 
-/// As soon as the account and the first key are there.
-async fn token(api: &mut Api) -> String {
+/// Requests a token, retrying until the ServiceAccount and the first signing key exist.
+async fn token(api: &mut AdminApiTestClient) -> String {
     let issued = async {
         loop {
-            let (status, answer) = api.send(Method::POST, &format!("{ACCOUNT}/token"), json!({})).await;
+            let (status, response) = api.send(Method::POST, &format!("{ACCOUNT}/token"), json!({})).await;
             if status == StatusCode::CREATED {
-                return answer["status"]["token"].as_str().expect("a token").to_owned();
+                return response["status"]["token"].as_str().expect("a token").to_owned();
             }
-            assert!(status == StatusCode::NOT_FOUND || status.is_server_error(), "{answer}");
+            assert!(status == StatusCode::NOT_FOUND || status.is_server_error(), "{response}");
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(LIMIT, issued).await.expect("a token in time")
+    tokio::time::timeout(TIMEOUT, issued).await.expect("a token in time")
 }
 
-async fn count(api: &mut Api, tokens: &[&String]) -> Vec<bool> {
+async fn are_valid(api: &mut AdminApiTestClient, tokens: &[&String]) -> Vec<bool> {
     let mut all = Vec::new();
     for token in tokens {
-        let (status, answer) = api.send(Method::POST, REVIEWS, json!({"spec": {"token": token}})).await;
-        assert_eq!(status, StatusCode::CREATED, "{answer}");
-        all.push(answer["status"]["authenticated"] == true);
+        let (status, response) = api.send(Method::POST, REVIEWS, json!({"spec": {"token": token}})).await;
+        assert_eq!(status, StatusCode::CREATED, "{response}");
+        all.push(response["status"]["authenticated"] == true);
     }
     all
 }
 
-async fn keys(api: &mut Api) -> usize {
+async fn key_count(api: &mut AdminApiTestClient) -> usize {
     let (_, set) = api.send(Method::GET, "/openid/v1/jwks", Value::Null).await;
     set["keys"].as_array().map_or(0, Vec::len)
 }
@@ -55,14 +55,14 @@ async fn tokens_outlive_new_keys_until_the_former_ones_are_dropped() {
     use pb::rotate_request::What;
     let dir = tempfile::tempdir().expect("tempdir");
     let path = dir.path().join("audit.log");
-    let plan = crate::audit::Plan { path: path.clone(), bytes_max: 1 << 20, keep: 1 };
-    let one = first_with(|config| config.audit = Some(plan)).await;
-    one.leads().await;
+    let plan = crate::server::audit::AuditLogConfig { path: path.clone(), max_bytes: 1 << 20, max_backups: 1 };
+    let one = start_first_master_with(|config| config.audit = Some(plan)).await;
+    one.wait_for_leader().await;
     let mut api = one.api().await;
     let first = token(&mut api).await;
-    assert_eq!(keys(&mut api).await, 1);
+    assert_eq!(key_count(&mut api).await, 1);
 
-    // For those who cannot ask for a new one each hour.
+    // A long-lived token Secret, for clients that cannot request a new token every hour.
     let secret = "/api/v1/namespaces/default/secrets/ci";
     let metadata = json!({"name": "ci", "annotations": {"kubernetes.io/service-account.name": "default"}});
     let wanted = json!({"type": "kubernetes.io/service-account-token", "metadata": metadata});
@@ -77,19 +77,22 @@ async fn tokens_outlive_new_keys_until_the_former_ones_are_dropped() {
             tokio::task::yield_now().await;
         }
     };
-    let standing = tokio::time::timeout(LIMIT, filled).await.expect("filled in time");
-    assert_eq!(count(&mut api, &[&standing]).await, [true]);
+    let long_lived = tokio::time::timeout(TIMEOUT, filled).await.expect("filled in time");
+    assert_eq!(are_valid(&mut api, &[&long_lived]).await, [true]);
 
     one.rotate(What::TokenKey).await.expect("rotates");
     let second = token(&mut api).await;
-    assert_eq!((keys(&mut api).await, count(&mut api, &[&first, &second]).await), (2, vec![true, true]));
-    // What seals the keys changes too, and they still sign.
+    assert_eq!((key_count(&mut api).await, are_valid(&mut api, &[&first, &second]).await), (2, vec![true, true]));
+    // The signing keys still work after the encryption key is rotated.
     one.rotate(What::DataKey).await.expect("rotates");
     let third = token(&mut api).await;
-    assert_eq!(count(&mut api, &[&first, &second, &third]).await, [true, true, true]);
+    assert_eq!(are_valid(&mut api, &[&first, &second, &third]).await, [true, true, true]);
 
     one.rotate(What::TokenKeyFinish).await.expect("drops the former key");
-    assert_eq!((keys(&mut api).await, count(&mut api, &[&first, &second, &third]).await), (1, vec![false, true, true]));
+    assert_eq!(
+        (key_count(&mut api).await, are_valid(&mut api, &[&first, &second, &third]).await),
+        (1, vec![false, true, true])
+    );
     let nothing = one.rotate(What::TokenKeyFinish).await.expect_err("one key is left");
     assert!(nothing.message().contains("rotate-token-key"), "{nothing}");
     one.stop().await;
@@ -98,19 +101,19 @@ async fn tokens_outlive_new_keys_until_the_former_ones_are_dropped() {
     assert!(!log.contains(&second), "no token is written down");
     let events: Vec<Value> = log.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     let of_token = |event: &&Value| event["objectRef"]["subresource"] == "token";
-    let asked = events.iter().filter(of_token).find(|event| event["responseStatus"]["code"] == 201);
-    let asked = asked.expect("a token was asked for");
-    assert_eq!((&asked["verb"], &asked["user"]["groups"][0]), (&json!("create"), &json!("system:masters")));
-    assert_eq!(asked["sourceIPs"], json!(["127.0.0.1"]));
-    // What is done to the cluster itself stands beside it, refused or not; a look at it does not.
+    let requested = events.iter().filter(of_token).find(|event| event["responseStatus"]["code"] == 201);
+    let requested = requested.expect("a token was asked for");
+    assert_eq!((&requested["verb"], &requested["user"]["groups"][0]), (&json!("create"), &json!("system:masters")));
+    assert_eq!(requested["sourceIPs"], json!(["127.0.0.1"]));
+    // Cluster operations are audited too, whether or not they succeed. Read-only calls are not.
     let rotations: Vec<(&Value, &Value)> = events
         .iter()
         .filter(|event| event["requestURI"] == "/hactl.v1.Cluster/Rotate")
-        .inspect(|event| assert_eq!(event["user"], asked["user"]))
+        .inspect(|event| assert_eq!(event["user"], requested["user"]))
         .map(|event| (&event["annotations"]["hactl.io/about"], &event["responseStatus"]["code"]))
         .collect();
     let [key, data, finish] = ["WHAT_TOKEN_KEY", "WHAT_DATA_KEY", "WHAT_TOKEN_KEY_FINISH"].map(Value::from);
-    let [fine, refused] = [200, 400].map(Value::from);
-    assert_eq!(rotations, [(&key, &fine), (&data, &fine), (&finish, &fine), (&finish, &refused)]);
+    let [fine, rejected] = [200, 400].map(Value::from);
+    assert_eq!(rotations, [(&key, &fine), (&data, &fine), (&finish, &fine), (&finish, &rejected)]);
     assert!(!log.contains("/hactl.v1.Cluster/Status"));
 }

@@ -1,18 +1,18 @@
-//! What a node tells its master, as the API answers it.
+//! Tests that the metrics API serves the usage that a node reports to its master.
 
 use http::Method;
 use rpc::pb;
 use serde_json::json;
 
-use super::quota::{Session, up};
+use super::quota::{HeartbeatingTestSession, up};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_node_told_is_its_figure_until_it_says_another() {
+async fn the_metrics_api_serves_the_latest_report_of_a_node() {
     const NODES: &str = "/apis/metrics.k8s.io/v1beta1/nodes";
-    let one = first().await;
-    one.leads().await;
-    let session = Session::open(&one).await;
+    let one = start_first_master().await;
+    one.wait_for_leader().await;
+    let session = HeartbeatingTestSession::open(&one).await;
     let mut api = one.api().await;
     for (cpu_nanos, want) in [(250_000_000, "250m"), (1_000_000_000, "1")] {
         let node = Some(pb::Used { cpu_nanos, memory_bytes: 64 << 20 });
@@ -29,7 +29,7 @@ async fn what_a_node_told_is_its_figure_until_it_says_another() {
                 tokio::task::yield_now().await;
             }
         };
-        let item = tokio::time::timeout(LIMIT, known).await.expect("in time");
+        let item = tokio::time::timeout(TIMEOUT, known).await.expect("in time");
         assert_eq!((&item["metadata"]["name"], &item["usage"]["memory"]), (&json!("node-1"), &json!("64Mi")));
     }
     one.shutdown.cancel();

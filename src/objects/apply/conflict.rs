@@ -1,44 +1,45 @@
-//! Why a configuration is not applied.
+//! Errors of server-side apply, and detection of field ownership conflicts.
 
-use super::managers::{Entry, Managers};
-use super::path::{self, Element};
+use super::managers::{ManagedFields, ManagedFieldsEntry};
+use super::path::{self, PathElement};
 use super::set::FieldSet;
 
-/// The total size of the managers and paths of the reported conflicts; further conflicts are left out.
-const REPORTED_BYTES_MAX: usize = 256 << 10;
+/// Maximum total size of the managers and paths in reported conflicts, in bytes. Further conflicts are omitted.
+const MAX_REPORTED_BYTES: usize = 256 << 10;
 
-/// Why a configuration is not applied.
+/// The reason a server-side apply was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ApplyError {
-    /// It is none (400).
+pub enum ServerSideApplyError {
+    /// The applied configuration is malformed (HTTP 400).
     #[error("{0}")]
     Malformed(String),
-    /// Others own what it would change (409).
+    /// Other field managers own fields that the apply would change (HTTP 409).
     #[error("{}", describe(.0))]
-    Conflicts(Vec<Conflict>),
+    Conflicts(Vec<FieldConflict>),
 }
 
-/// A field that another manager owns with another value.
+/// A server-side apply conflict: a field that another manager owns with a different value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Conflict {
-    /// As messages name it: `"kubectl-client-side-apply" using apps/v1`.
+pub struct FieldConflict {
+    /// The conflicting manager as printed in error messages, such as `"kubectl-client-side-apply" using apps/v1`.
     pub manager: String,
-    pub path: Vec<Element>,
+    /// Path of the conflicting field.
+    pub path: Vec<PathElement>,
 }
 
-impl Conflict {
-    /// The message of the cause, whose reason is `FieldManagerConflict`.
+impl FieldConflict {
+    /// Returns the message of the `StatusCause` whose reason is `FieldManagerConflict`.
     pub fn message(&self) -> String {
         format!("conflict with {}", self.manager)
     }
 
-    /// `.spec.replicas`
+    /// Returns the path of the conflicting field as text, such as `.spec.replicas`.
     pub fn field(&self) -> String {
         path::display(&self.path)
     }
 }
 
-fn describe(conflicts: &[Conflict]) -> String {
+fn describe(conflicts: &[FieldConflict]) -> String {
     if let [conflict] = conflicts {
         return format!("Apply failed with 1 conflict: {}: {}", conflict.message(), conflict.field());
     }
@@ -52,19 +53,19 @@ fn describe(conflicts: &[Conflict]) -> String {
     format!("Apply failed with {} conflicts: {}", conflicts.len(), lines.join("\n"))
 }
 
-/// What `others` own of the fields that are written.
-pub(super) fn conflicts(others: &Managers, written: &FieldSet) -> Vec<Conflict> {
-    let mut others: Vec<&Entry> = others.entries().collect();
-    others.sort_by_cached_key(|entry| entry.who());
+/// Returns a conflict for each field in `written` that one of the other managers owns.
+pub(super) fn conflicts(others: &ManagedFields, written: &FieldSet) -> Vec<FieldConflict> {
+    let mut others: Vec<&ManagedFieldsEntry> = others.entries().collect();
+    others.sort_by_cached_key(|entry| entry.describe_manager());
     let (mut conflicts, mut bytes) = (Vec::new(), 0);
     for entry in others {
-        let manager = entry.who();
-        let goes_on = entry.fields.intersection(written).visit(&mut Vec::new(), &mut |path| {
+        let manager = entry.describe_manager();
+        let within_limit = entry.fields.intersection(written).visit(&mut Vec::new(), &mut |path| {
             bytes += manager.len() + path::display(path).len();
-            conflicts.push(Conflict { manager: manager.clone(), path: path.to_vec() });
-            bytes <= REPORTED_BYTES_MAX
+            conflicts.push(FieldConflict { manager: manager.clone(), path: path.to_vec() });
+            bytes <= MAX_REPORTED_BYTES
         });
-        if !goes_on {
+        if !within_limit {
             break;
         }
     }

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Writes types.txt, what server-side apply must know of Kubernetes' types.
 
-    python3 generate.py <k8s-pb>/src ../../apiserver/protobuf/schema.txt > types.txt
+    python3 generate.py <k8s-pb>/src ../../apiserver/codec/protobuf/schema.txt > types.txt
 
 k8s-pb keeps the markers of Kubernetes' .proto files in its comments (+listType, +listMapKey, +mapType, +structType, +default;
 +patchStrategy and +patchMergeKey where a list has no type); schema.txt has the JSON names. Both know the tags of the fields. Run it

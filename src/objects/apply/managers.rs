@@ -1,6 +1,6 @@
-//! Who owns what of an object: `metadata.managedFields`.
+//! Parsing and editing of `metadata.managedFields`, which records the fields that each field manager owns.
 //!
-//! **Invariant:** no two entries are of the same manager, operation, version and subresource, and none is empty.
+//! **Invariant:** no two entries have the same manager, operation, version and subresource, and no entry is empty.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -11,70 +11,78 @@ use serde_json::{Map, Value};
 use super::set::FieldSet;
 use crate::meta;
 
-/// More entries of updates than these are put together, the oldest first.
-pub const UPDATERS_MAX: usize = 10;
-/// The manager of the entries put together.
-const ANCIENT: &str = "ancient-changes";
+/// Maximum number of `Update` entries in `managedFields`. Beyond it, the oldest entries are merged.
+pub const MAX_UPDATE_MANAGERS: usize = 10;
+/// Manager name of the entry into which old `Update` entries are merged.
+const ANCIENT_CHANGES_MANAGER: &str = "ancient-changes";
 
+/// The kind of write that created a `managedFields` entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Operation {
+pub enum ManagedFieldsOperation {
+    /// A server-side apply.
     Apply,
+    /// Any write other than a server-side apply.
     Update,
 }
 
-impl Operation {
+impl ManagedFieldsOperation {
     fn name(self) -> &'static str {
         match self {
-            Operation::Apply => "Apply",
-            Operation::Update => "Update",
+            ManagedFieldsOperation::Apply => "Apply",
+            ManagedFieldsOperation::Update => "Update",
         }
     }
 }
 
-/// What one manager owns.
+/// One entry of `metadata.managedFields`: a field manager and the fields it owns.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct ManagedFieldsEntry {
+    /// Name of the field manager, such as `kubectl`.
     pub manager: String,
-    pub operation: Operation,
+    /// Whether the fields were written by server-side apply or by an update.
+    pub operation: ManagedFieldsOperation,
+    /// API group and version that the field paths refer to.
     pub api_version: String,
-    /// Empty for the object itself.
+    /// Subresource through which the fields were written; empty for the main resource.
     pub subresource: String,
+    /// Time at which the manager last changed the object.
     pub time: Option<Timestamp>,
+    /// Fields that the manager owns.
     pub fields: FieldSet,
 }
 
-impl Entry {
-    /// Whether both are the same manager's. Who applies is the same in all versions.
-    pub fn is_of(&self, other: &Entry) -> bool {
+impl ManagedFieldsEntry {
+    /// Returns whether both entries belong to the same manager. The API version is ignored for `Apply` entries.
+    pub fn same_manager(&self, other: &ManagedFieldsEntry) -> bool {
         self.identity() == other.identity()
     }
 
-    fn identity(&self) -> (&str, Operation, &str, &str) {
-        let version = if self.operation == Operation::Apply { "" } else { self.api_version.as_str() };
+    fn identity(&self) -> (&str, ManagedFieldsOperation, &str, &str) {
+        let version = if self.operation == ManagedFieldsOperation::Apply { "" } else { self.api_version.as_str() };
         (&self.manager, self.operation, &self.subresource, version)
     }
 
     fn is_ancient(&self) -> bool {
-        self.manager == ANCIENT && self.subresource.is_empty()
+        self.manager == ANCIENT_CHANGES_MANAGER && self.subresource.is_empty()
     }
 
-    /// How messages name the manager: `"kubectl" with subresource "status" using apps/v1`.
-    pub fn who(&self) -> String {
-        let mut who = Value::from(self.manager.as_str()).to_string();
+    /// Describes the field manager for error messages: `"kubectl" with subresource "status" using apps/v1`.
+    pub fn describe_manager(&self) -> String {
+        let mut description = Value::from(self.manager.as_str()).to_string();
         if !self.subresource.is_empty() {
-            who += &format!(" with subresource {}", Value::from(self.subresource.as_str()));
+            description += &format!(" with subresource {}", Value::from(self.subresource.as_str()));
         }
-        if self.operation == Operation::Update {
-            who += &format!(" using {}", self.api_version);
+        if self.operation == ManagedFieldsOperation::Update {
+            description += &format!(" using {}", self.api_version);
         }
-        who
+        description
     }
 
-    fn from_json(json: &Value) -> Result<Entry, String> {
+    fn from_json(json: &Value) -> Result<ManagedFieldsEntry, String> {
         let text = |name| meta::text(json, &[name]);
         let operation = match text("operation") {
-            "Apply" => Operation::Apply,
-            "Update" => Operation::Update,
+            "Apply" => ManagedFieldsOperation::Apply,
+            "Update" => ManagedFieldsOperation::Update,
             _ => return Err("operation must be `Apply` or `Update`".to_owned()),
         };
         if text("apiVersion").is_empty() {
@@ -84,7 +92,7 @@ impl Entry {
             return Err(format!("invalid fieldsType {:?}", text("fieldsType")));
         }
         let fields = meta::at(json, &["fieldsV1"]).map(FieldSet::from_json).transpose()?.unwrap_or_default();
-        Ok(Entry {
+        Ok(ManagedFieldsEntry {
             manager: text("manager").to_owned(),
             operation,
             api_version: text("apiVersion").to_owned(),
@@ -113,9 +121,9 @@ impl Entry {
         Value::Object(json)
     }
 
-    /// The order of the list.
-    fn order(&self, other: &Entry) -> Ordering {
-        fn key(entry: &Entry) -> (Operation, i64, &str, &str, &str) {
+    /// Compares two entries in the order in which `managedFields` lists them.
+    fn order(&self, other: &ManagedFieldsEntry) -> Ordering {
+        fn key(entry: &ManagedFieldsEntry) -> (ManagedFieldsOperation, i64, &str, &str, &str) {
             let second = entry.time.map_or(0, Timestamp::as_second);
             (entry.operation, second, &entry.manager, &entry.api_version, &entry.subresource)
         }
@@ -123,71 +131,74 @@ impl Entry {
     }
 }
 
-/// The entries of an object.
+/// The parsed `metadata.managedFields` of an object.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Managers(Vec<Entry>);
+pub struct ManagedFields(Vec<ManagedFieldsEntry>);
 
-impl Managers {
-    /// Reads the list. What is no list is an empty one.
+impl ManagedFields {
+    /// Parses a `managedFields` list. A value that is not a list yields no entries.
     ///
     /// # Errors
-    /// What is wrong with an entry.
-    pub fn from_json(json: Option<&Value>) -> Result<Managers, String> {
+    /// Returns a message if an entry is malformed.
+    pub fn from_json(json: Option<&Value>) -> Result<ManagedFields, String> {
         let listed = json.and_then(Value::as_array).into_iter().flatten();
-        let mut entries: Vec<Entry> = listed.rev().map(Entry::from_json).collect::<Result<_, _>>()?;
-        // The sort is stable, so the last entry that the list has for a manager is the one that stays.
+        let mut entries: Vec<ManagedFieldsEntry> =
+            listed.rev().map(ManagedFieldsEntry::from_json).collect::<Result<_, _>>()?;
+        // The input is reversed and the sort is stable, so the last entry listed for a manager wins.
         entries.sort_by(|a, b| a.identity().cmp(&b.identity()));
-        entries.dedup_by(|a, b| a.is_of(b));
+        entries.dedup_by(|a, b| a.same_manager(b));
         entries.retain(|entry| !entry.fields.is_empty());
-        Ok(Managers(entries))
+        Ok(ManagedFields(entries))
     }
 
-    /// None where there are no entries.
+    /// Serializes the entries as a `managedFields` list, or returns `None` if there are none.
     pub fn to_json(&self) -> Option<Value> {
-        let mut entries: Vec<&Entry> = self.0.iter().collect();
+        let mut entries: Vec<&ManagedFieldsEntry> = self.0.iter().collect();
         entries.sort_by(|a, b| a.order(b));
         (!entries.is_empty()).then(|| entries.iter().map(|entry| entry.to_json()).collect())
     }
 
+    /// Returns whether no manager owns any field.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub fn entries(&self) -> impl Iterator<Item = &Entry> {
+    /// Iterates over the `managedFields` entries, in no particular order.
+    pub fn entries(&self) -> impl Iterator<Item = &ManagedFieldsEntry> {
         self.0.iter()
     }
 
-    /// Sets an entry; an empty one takes its manager away.
-    pub fn put(&mut self, entry: Entry) {
+    /// Replaces the entry of the same manager. An entry without fields removes that manager.
+    pub fn put(&mut self, entry: ManagedFieldsEntry) {
         self.take(&entry);
         if !entry.fields.is_empty() {
             self.0.push(entry);
         }
     }
 
-    /// Takes the entry of the same manager out.
-    pub fn take(&mut self, of: &Entry) -> Option<Entry> {
-        let at = self.0.iter().position(|entry| entry.is_of(of))?;
+    /// Removes and returns the entry that has the same manager as the given one.
+    pub fn take(&mut self, of: &ManagedFieldsEntry) -> Option<ManagedFieldsEntry> {
+        let at = self.0.iter().position(|entry| entry.same_manager(of))?;
         Some(self.0.remove(at))
     }
 
-    /// Adds to what the manager owns already.
-    pub fn add(&mut self, mut entry: Entry) {
+    /// Adds the entry's fields to those that its manager already owns.
+    pub fn add(&mut self, mut entry: ManagedFieldsEntry) {
         if let Some(old) = self.take(&entry) {
             entry.fields.extend(&old.fields);
         }
         self.put(entry);
     }
 
-    /// Takes these fields from all.
-    pub fn give_up(&mut self, fields: &FieldSet) {
+    /// Removes the given fields from every manager, and drops entries that become empty.
+    pub fn remove_fields(&mut self, fields: &FieldSet) {
         for entry in &mut self.0 {
             entry.fields = entry.fields.difference(fields);
         }
         self.0.retain(|entry| !entry.fields.is_empty());
     }
 
-    /// All that anybody owns.
+    /// Returns the union of the fields that all managers own.
     pub fn owned(&self) -> FieldSet {
         let mut owned = FieldSet::default();
         for entry in &self.0 {
@@ -196,21 +207,23 @@ impl Managers {
         owned
     }
 
-    /// Puts the oldest updates of a version together until there are no more than [`UPDATERS_MAX`], or one per version.
-    pub fn cap(&mut self) {
-        let updates = self.0.iter().filter(|entry| entry.operation == Operation::Update).count();
-        let mut excess = updates.saturating_sub(UPDATERS_MAX);
-        self.0.sort_by(Entry::order);
+    /// Merges the oldest `Update` entries of each API version until at most `MAX_UPDATE_MANAGERS` remain, or one per
+    /// version.
+    pub fn cap_update_managers(&mut self) {
+        let updates = self.0.iter().filter(|entry| entry.operation == ManagedFieldsOperation::Update).count();
+        let mut excess = updates.saturating_sub(MAX_UPDATE_MANAGERS);
+        self.0.sort_by(ManagedFieldsEntry::order);
         // The index of the oldest update of each version.
         let mut oldest: BTreeMap<String, usize> = BTreeMap::new();
         for entry in std::mem::take(&mut self.0) {
-            if entry.operation == Operation::Update {
+            if entry.operation == ManagedFieldsOperation::Update {
                 let index = *oldest.entry(entry.api_version.clone()).or_insert(self.0.len());
                 if let Some(older) = self.0.get_mut(index)
                     && (excess > 0 || (older.is_ancient() && entry.is_ancient()))
                 {
                     older.fields.extend(&entry.fields);
-                    (older.manager, older.subresource, older.time) = (ANCIENT.to_owned(), String::new(), entry.time);
+                    (older.manager, older.subresource, older.time) =
+                        (ANCIENT_CHANGES_MANAGER.to_owned(), String::new(), entry.time);
                     excess = excess.saturating_sub(1);
                     continue;
                 }

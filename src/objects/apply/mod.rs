@@ -1,16 +1,16 @@
-//! Server-side apply: who owns which field of an object, and what an applied configuration makes of it.
+//! Server-side apply: tracks which field manager owns each field, and merges applied configurations into objects.
 //!
 //! ```text
 //! apply:    live ─▶ merge the configuration in ─▶ prune what the applier dropped ─▶ conflicts? ─▶ new owners
-//! updated:  live, new ─▶ compare ─▶ who wrote owns what it wrote, nobody else does
+//! update:   live, new ─▶ compare ─▶ the writer becomes the only owner of the changed fields
 //! ```
 //!
-//! Types come from Kubernetes' own definitions (`types.txt`); the behaviour is that of its field manager.
+//! The schema comes from Kubernetes' own definitions (`types.txt`), and the behaviour follows its field manager.
 //!
-//! Not here: whether the object that comes out is valid, and what the server fills in. Objects are not converted: a kind
-//! has one version here, and the entries of others are read as if they were of it.
+//! Validation and defaulting of the result are not done here. Objects are not converted: `managedFields` entries of
+//! other API versions are read as if they had the storage version.
 //!
-//! **Invariant:** applying the same configuration again changes nothing, not even a time.
+//! **Invariant:** applying the same configuration again changes nothing, not even a timestamp.
 
 mod compare;
 mod conflict;
@@ -22,7 +22,7 @@ mod schema;
 mod set;
 #[cfg(test)]
 mod tests;
-mod times;
+mod timestamps;
 
 use std::sync::LazyLock;
 
@@ -30,28 +30,28 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::{Kind, meta};
-use compare::{Comparison, fields};
-pub use conflict::{ApplyError, Conflict};
-use managers::{Entry, Managers, Operation};
-pub use path::{Element, Scalar};
+use compare::{FieldDiff, fields};
+pub use conflict::{FieldConflict, ServerSideApplyError};
+use managers::{ManagedFields, ManagedFieldsEntry, ManagedFieldsOperation};
+pub use path::{JsonScalar, PathElement};
 pub(crate) use schema::ListType;
-pub use schema::{Schema, Type};
+pub use schema::{ApplySchema, ApplySchemaType};
 pub use set::FieldSet;
-pub use times::keep_times;
+pub use timestamps::preserve_timestamps_if_unchanged;
 
-/// Where `kubectl apply` without `--server-side` keeps what it applied.
+/// Annotation in which client-side `kubectl apply` stores the last applied configuration.
 pub const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// The manager whose applies take over what client-side apply owned.
-const KUBECTL: &str = "kubectl";
-/// The owner of all that was there before the first apply to an object whose owners nobody kept.
-const BEFORE: &str = "before-first-apply";
-/// A manager without a name.
-const UNKNOWN: &str = "unknown";
+/// Field manager whose server-side applies may take over the fields of client-side apply without a conflict.
+const KUBECTL_MANAGER: &str = "kubectl";
+/// Field manager that is assigned all existing fields on the first apply to an object without `managedFields`.
+const BEFORE_FIRST_APPLY_MANAGER: &str = "before-first-apply";
+/// Field manager name recorded for a request that gives none.
+const UNKNOWN_MANAGER: &str = "unknown";
 
-/// What the server owns, and so nobody does.
-static UNOWNED: LazyLock<FieldSet> = LazyLock::new(|| {
-    FieldSet::of(&[
+/// Fields that the server controls and that no field manager owns.
+static SERVER_OWNED_FIELDS: LazyLock<FieldSet> = LazyLock::new(|| {
+    FieldSet::from_paths(&[
         &["apiVersion"],
         &["kind"],
         &["metadata"],
@@ -67,79 +67,102 @@ static UNOWNED: LazyLock<FieldSet> = LazyLock::new(|| {
         &["metadata", "managedFields"],
     ])
 });
-static STATUS: LazyLock<FieldSet> = LazyLock::new(|| FieldSet::of(&[&["status"]]));
-/// What a write of `/status` may change.
-static WITH_STATUS: LazyLock<FieldSet> = LazyLock::new(|| {
-    FieldSet::of(&[&["status"], &["metadata", "labels"], &["metadata", "annotations"], &["metadata", "finalizers"]])
+static STATUS_FIELDS: LazyLock<FieldSet> = LazyLock::new(|| FieldSet::from_paths(&[&["status"]]));
+/// Fields that a write to the `/status` subresource may change.
+static STATUS_WRITABLE_FIELDS: LazyLock<FieldSet> = LazyLock::new(|| {
+    FieldSet::from_paths(&[
+        &["status"],
+        &["metadata", "labels"],
+        &["metadata", "annotations"],
+        &["metadata", "finalizers"],
+    ])
 });
-static REPLICAS: LazyLock<FieldSet> = LazyLock::new(|| FieldSet::of(&[&["spec", "replicas"]]));
+static SCALE_WRITABLE_FIELDS: LazyLock<FieldSet> = LazyLock::new(|| FieldSet::from_paths(&[&["spec", "replicas"]]));
 const MANAGED_FIELDS: &[&str] = &["metadata", "managedFields"];
 
-/// One write: of what, by whom, when.
+/// The context of one write for field management: the object's schema, the field manager, the subresource and the time.
 #[derive(Clone, Debug)]
-pub struct Write<'a> {
-    pub of: Type<'a>,
+pub struct FieldManagerContext<'a> {
+    /// Server-side apply schema of the written object.
+    pub schema: ApplySchemaType<'a>,
+    /// API group and version of the written object, such as `apps/v1`.
     pub api_version: String,
-    /// Status is not written with the object.
+    /// Whether the kind has a `/status` subresource, so that a write to the main resource cannot change `status`.
     pub has_status: bool,
+    /// Name of the field manager that makes the write.
     pub manager: &'a str,
-    /// `status`, `scale`; empty for the object itself.
+    /// Subresource being written, such as `status` or `scale`; empty for the main resource.
     pub subresource: &'a str,
+    /// Time to record in the manager's `managedFields` entry.
     pub now: Timestamp,
 }
 
-impl<'a> Write<'a> {
-    pub fn new(kind: &Kind, manager: &'a str, subresource: &'a str, now: Timestamp) -> Write<'a> {
+impl<'a> FieldManagerContext<'a> {
+    /// Creates the field management context for a write by `manager` to an object of `kind`.
+    pub fn new(kind: &Kind, manager: &'a str, subresource: &'a str, now: Timestamp) -> FieldManagerContext<'a> {
         let api_version = kind.api_version();
-        Write { of: Type::of(kind), api_version, has_status: kind.status, manager, subresource, now }
+        FieldManagerContext {
+            schema: ApplySchemaType::for_kind(kind),
+            api_version,
+            has_status: kind.status,
+            manager,
+            subresource,
+            now,
+        }
     }
 
-    /// Of these fields, those that the write can change.
+    /// Restricts `fields` to those that this write's subresource can change.
     fn writable(&self, fields: FieldSet) -> FieldSet {
         match self.subresource {
-            "" if self.has_status => fields.outside(&STATUS),
-            "status" => fields.inside(&WITH_STATUS),
-            "scale" => fields.inside(&REPLICAS),
+            "" if self.has_status => fields.outside(&STATUS_FIELDS),
+            "status" => fields.inside(&STATUS_WRITABLE_FIELDS),
+            "scale" => fields.inside(&SCALE_WRITABLE_FIELDS),
             _ => fields,
         }
     }
 
-    fn entry(&self, operation: Operation, fields: &FieldSet) -> Entry {
-        Entry {
-            manager: if self.manager.is_empty() { UNKNOWN } else { self.manager }.to_owned(),
+    fn entry(&self, operation: ManagedFieldsOperation, fields: &FieldSet) -> ManagedFieldsEntry {
+        ManagedFieldsEntry {
+            manager: if self.manager.is_empty() { UNKNOWN_MANAGER } else { self.manager }.to_owned(),
             operation,
             api_version: self.api_version.clone(),
             subresource: self.subresource.to_owned(),
             time: Some(self.now),
-            fields: fields.difference(&UNOWNED),
+            fields: fields.difference(&SERVER_OWNED_FIELDS),
         }
     }
 
-    fn compare(&self, old: Option<&Value>, new: &Value) -> Comparison {
-        Comparison::between(self.of, old, Some(new)).of(|fields| self.writable(fields))
+    fn compare(&self, old: Option<&Value>, new: &Value) -> FieldDiff {
+        FieldDiff::between(self.schema, old, Some(new)).filter(|fields| self.writable(fields))
     }
 }
 
-/// Applies a configuration: the object that comes out, with its new owners. `force` takes what others own.
+/// Applies a configuration to the live object and returns the result with updated `managedFields`. With `force`, the
+/// applier takes over fields that other managers own.
 ///
-/// A field that the configuration holds as null is owned, and empty.
+/// A field that is null in the configuration becomes owned and empty.
 ///
 /// # Errors
-/// See [`ApplyError`].
-pub fn apply(live: Option<&Value>, applied: &Value, write: &Write<'_>, force: bool) -> Result<Value, ApplyError> {
-    check(applied, write).map_err(ApplyError::Malformed)?;
-    let managers = owners_before(live, write);
-    let mut new = attempt(live, applied, write, managers, force)?;
-    if write.manager == KUBECTL && !meta::annotation(&new, LAST_APPLIED).is_empty() {
+/// Returns an error if the configuration is malformed, or if it conflicts with another manager and `force` is false.
+pub fn apply(
+    live: Option<&Value>,
+    applied: &Value,
+    write: &FieldManagerContext<'_>,
+    force: bool,
+) -> Result<Value, ServerSideApplyError> {
+    validate_configuration(applied, write).map_err(ServerSideApplyError::Malformed)?;
+    let managers = live_managers(live, write);
+    let mut new = merge_and_update_managers(live, applied, write, managers, force)?;
+    if write.manager == KUBECTL_MANAGER && !meta::annotation(&new, LAST_APPLIED).is_empty() {
         let mut kept = applied.clone();
         meta::remove(&mut kept, &["metadata", "annotations", LAST_APPLIED]);
         meta::set(&mut new, &["metadata", "annotations", LAST_APPLIED], format!("{kept}\n").into());
     }
-    keep_times(live, &mut new);
+    preserve_timestamps_if_unchanged(live, &mut new);
     Ok(new)
 }
 
-fn check(applied: &Value, write: &Write<'_>) -> Result<(), String> {
+fn validate_configuration(applied: &Value, write: &FieldManagerContext<'_>) -> Result<(), String> {
     path::object(applied, "an applied configuration")?;
     let version = meta::text(applied, &["apiVersion"]);
     if version != write.api_version {
@@ -151,81 +174,82 @@ fn check(applied: &Value, write: &Write<'_>) -> Result<(), String> {
     if meta::at(applied, MANAGED_FIELDS).is_some() {
         return Err("metadata.managedFields must be nil".to_owned());
     }
-    merge::check(write.of, applied)
+    merge::validate_list_keys(write.schema, applied)
 }
 
-/// The owners of the live object. Where nobody kept them, one entry owns all there is.
-fn owners_before(live: Option<&Value>, write: &Write<'_>) -> Managers {
-    let mut managers = live.map(owners).unwrap_or_default();
+/// Returns the field managers of the live object. If it has none, one `before-first-apply` entry owns all its fields.
+fn live_managers(live: Option<&Value>, write: &FieldManagerContext<'_>) -> ManagedFields {
+    let mut managers = live.map(parse_managers).unwrap_or_default();
     if let (Some(live), true) = (live, managers.is_empty()) {
-        let before = Write { manager: BEFORE, ..write.clone() };
-        managers.put(before.entry(Operation::Update, &write.compare(None, live).written()));
+        let before = FieldManagerContext { manager: BEFORE_FIRST_APPLY_MANAGER, ..write.clone() };
+        managers.put(before.entry(ManagedFieldsOperation::Update, &write.compare(None, live).written()));
     }
     managers
 }
 
-/// The owners as an object has them. Entries that cannot be read are as none.
-fn owners(object: &Value) -> Managers {
-    Managers::from_json(meta::at(object, MANAGED_FIELDS)).unwrap_or_default()
+/// Parses an object's `managedFields`. Malformed entries yield an empty result.
+fn parse_managers(object: &Value) -> ManagedFields {
+    ManagedFields::from_json(meta::at(object, MANAGED_FIELDS)).unwrap_or_default()
 }
 
-fn attempt(
+fn merge_and_update_managers(
     live: Option<&Value>,
     applied: &Value,
-    write: &Write<'_>,
-    mut managers: Managers,
+    write: &FieldManagerContext<'_>,
+    mut managers: ManagedFields,
     force: bool,
-) -> Result<Value, ApplyError> {
-    let mut merged = live.map_or_else(|| applied.clone(), |live| merge::merge(write.of, live, applied));
+) -> Result<Value, ServerSideApplyError> {
+    let mut merged = live.map_or_else(|| applied.clone(), |live| merge::merge(write.schema, live, applied));
     meta::remove(&mut merged, MANAGED_FIELDS);
-    let set = write.writable(fields(write.of, applied));
-    let own = write.entry(Operation::Apply, &set);
-    let last = managers.take(&own).map(|entry| entry.fields).unwrap_or_default();
-    let new = prune::prune(write.of, merged, &last, &managers.owned().union(&set));
+    let set = write.writable(fields(write.schema, applied));
+    let own_entry = write.entry(ManagedFieldsOperation::Apply, &set);
+    let last = managers.take(&own_entry).map(|entry| entry.fields).unwrap_or_default();
+    let new = prune::prune(write.schema, merged, &last, &managers.owned().union(&set));
     let comparison = write.compare(live, &new);
     let written = comparison.written();
     if !force {
         let mut conflicts = conflict::conflicts(&managers, &written);
-        if !conflicts.is_empty() && write.manager == KUBECTL {
+        if !conflicts.is_empty() && write.manager == KUBECTL_MANAGER {
             conflicts = conflict::conflicts(&managers, &written.difference(&last_applied(live, write)));
         }
         if !conflicts.is_empty() {
-            return Err(ApplyError::Conflicts(conflicts));
+            return Err(ServerSideApplyError::Conflicts(conflicts));
         }
     }
-    managers.give_up(&written);
-    managers.give_up(&comparison.removed);
-    managers.put(own);
-    // Empty lists and maps that are applied have no owner of their own where something was in them.
-    let mut new = merge::merge(write.of, &new, applied);
+    managers.remove_fields(&written);
+    managers.remove_fields(&comparison.removed);
+    managers.put(own_entry);
+    // Pruning can remove an applied empty list or map that used to have content, so merge the configuration in again.
+    let mut new = merge::merge(write.schema, &new, applied);
     drop_nulls(&mut new);
-    set_owners(&mut new, &managers);
+    set_managed_fields(&mut new, &managers);
     Ok(new)
 }
 
-/// What client-side apply applied last and the live object still has.
-fn last_applied(live: Option<&Value>, write: &Write<'_>) -> FieldSet {
+/// Returns the fields of the last client-side apply that are unchanged in the live object.
+fn last_applied(live: Option<&Value>, write: &FieldManagerContext<'_>) -> FieldSet {
     let text = live.map_or("", |live| meta::annotation(live, LAST_APPLIED));
     let Ok(applied) = serde_json::from_str::<Value>(text) else { return FieldSet::default() };
     if meta::text(&applied, &["apiVersion"]) != write.api_version {
         return FieldSet::default();
     }
-    let comparison = Comparison::between(write.of, Some(&applied), live);
-    fields(write.of, &applied).difference(&comparison.written()).difference(&comparison.removed)
+    let comparison = FieldDiff::between(write.schema, Some(&applied), live);
+    fields(write.schema, &applied).difference(&comparison.written()).difference(&comparison.removed)
 }
 
-/// Notes the owners of `new`, which another write than an apply makes of `live`: who writes owns what differs.
+/// Updates the `managedFields` of `new` for a write other than apply: the writer becomes the owner of all fields that
+/// differ from `live`.
 ///
-/// `new` has the entries the client sent: the client may change them, but not with a subresource. None, or none that can
-/// be read, leave the live ones; an empty list or one empty entry takes all away. Of an object without entries none are
-/// kept until it is applied.
-pub fn updated(live: Option<&Value>, new: &mut Value, write: &Write<'_>) {
+/// On entry, `new` has the entries that the client sent. They replace the live ones, except in a subresource write or
+/// if they are missing or malformed. An empty list or a single empty entry clears all entries. An existing object
+/// without entries is not tracked until its first apply.
+pub fn track_update(live: Option<&Value>, new: &mut Value, write: &FieldManagerContext<'_>) {
     let sent = meta::remove(new, MANAGED_FIELDS);
-    let kept = live.map(owners).unwrap_or_default();
+    let kept = live.map(parse_managers).unwrap_or_default();
     let mut managers = match &sent {
-        Some(sent) if write.subresource.is_empty() && is_reset(sent) => Managers::default(),
+        Some(sent) if write.subresource.is_empty() && is_reset(sent) => ManagedFields::default(),
         Some(sent) if write.subresource.is_empty() => {
-            Managers::from_json(Some(sent)).ok().filter(|sent| !sent.is_empty()).unwrap_or(kept)
+            ManagedFields::from_json(Some(sent)).ok().filter(|sent| !sent.is_empty()).unwrap_or(kept)
         }
         _ => kept,
     };
@@ -234,14 +258,14 @@ pub fn updated(live: Option<&Value>, new: &mut Value, write: &Write<'_>) {
     }
     let comparison = write.compare(live, new);
     let written = comparison.written();
-    managers.give_up(&written);
-    managers.give_up(&comparison.removed);
-    let own = write.entry(Operation::Update, &written);
-    if !own.fields.is_empty() {
-        managers.add(own);
+    managers.remove_fields(&written);
+    managers.remove_fields(&comparison.removed);
+    let own_entry = write.entry(ManagedFieldsOperation::Update, &written);
+    if !own_entry.fields.is_empty() {
+        managers.add(own_entry);
     }
-    managers.cap();
-    set_owners(new, &managers);
+    managers.cap_update_managers();
+    set_managed_fields(new, &managers);
 }
 
 fn is_reset(sent: &Value) -> bool {
@@ -252,7 +276,7 @@ fn is_reset(sent: &Value) -> bool {
     }
 }
 
-fn set_owners(object: &mut Value, managers: &Managers) {
+fn set_managed_fields(object: &mut Value, managers: &ManagedFields) {
     match managers.to_json() {
         Some(json) => meta::set(object, MANAGED_FIELDS, json),
         None => drop(meta::remove(object, MANAGED_FIELDS)),

@@ -1,102 +1,107 @@
-//! One step of a path into an object, as `managedFields` writes it (`f:name`, `k:{"name":"c"}`, `v:"x"`, `i:0`) and as
-//! messages do (`.name`, `[name="c"]`, `[="x"]`, `[0]`).
+//! Elements of a field path, in their `managedFields` form (`f:name`, `k:{"name":"c"}`, `v:"x"`, `i:0`) and their error
+//! message form (`.name`, `[name="c"]`, `[="x"]`, `[0]`).
 
 use std::fmt;
 
 use serde_json::{Map, Value};
 
-/// What a key or an item of a set is. The order is that in which Kubernetes lists them.
+/// A JSON scalar that is used as a list key or set item in a field path. Sorts in the same order as in Kubernetes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Scalar {
+pub enum JsonScalar {
+    /// A JSON integer, signed or unsigned.
     Integer(i128),
-    /// By its JSON text: floats have no order of their own.
+    /// A floating-point number, kept as JSON text because floats have no total order.
     Float(String),
+    /// A JSON string.
     Text(String),
+    /// A JSON boolean.
     Bool(bool),
+    /// The JSON null value.
     Null,
 }
 
-impl Scalar {
-    /// None for lists and maps.
-    pub fn of(value: &Value) -> Option<Scalar> {
+impl JsonScalar {
+    /// Converts a JSON value to a scalar. Returns `None` for lists and maps.
+    pub fn from_value(value: &Value) -> Option<JsonScalar> {
         Some(match value {
-            Value::Null => Scalar::Null,
-            Value::Bool(flag) => Scalar::Bool(*flag),
-            Value::String(text) => Scalar::Text(text.clone()),
+            Value::Null => JsonScalar::Null,
+            Value::Bool(flag) => JsonScalar::Bool(*flag),
+            Value::String(text) => JsonScalar::Text(text.clone()),
             Value::Number(number) => match (number.as_i64(), number.as_u64()) {
-                (Some(number), _) => Scalar::Integer(number.into()),
-                (_, Some(number)) => Scalar::Integer(number.into()),
-                _ => Scalar::Float(number.to_string()),
+                (Some(number), _) => JsonScalar::Integer(number.into()),
+                (_, Some(number)) => JsonScalar::Integer(number.into()),
+                _ => JsonScalar::Float(number.to_string()),
             },
             Value::Array(_) | Value::Object(_) => return None,
         })
     }
 }
 
-/// The JSON of the value.
-impl fmt::Display for Scalar {
+/// Formats the scalar as JSON.
+impl fmt::Display for JsonScalar {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Scalar::Integer(number) => number.fmt(f),
-            Scalar::Float(text) => f.write_str(text),
-            Scalar::Text(text) => Value::from(text.as_str()).fmt(f),
-            Scalar::Bool(flag) => flag.fmt(f),
-            Scalar::Null => f.write_str("null"),
+            JsonScalar::Integer(number) => number.fmt(f),
+            JsonScalar::Float(text) => f.write_str(text),
+            JsonScalar::Text(text) => Value::from(text.as_str()).fmt(f),
+            JsonScalar::Bool(flag) => flag.fmt(f),
+            JsonScalar::Null => f.write_str("null"),
         }
     }
 }
 
-/// One step of a path.
+/// One element of a field path in `managedFields`. Upstream: `fieldpath.PathElement`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Element {
-    /// A member of a map.
+pub enum PathElement {
+    /// A struct field or map key.
     Field(String),
-    /// The item of a list that has these keys, which are in the order of their names.
-    Key(Vec<(String, Scalar)>),
-    /// This item of a set.
-    Value(Scalar),
-    /// The item at a place. Nothing here makes such steps; entries of others may have them.
+    /// The list item that has these key values, sorted by key name.
+    Key(Vec<(String, JsonScalar)>),
+    /// The set item that has this value.
+    Value(JsonScalar),
+    /// The list item at this index. This server never creates one, but entries that clients send may contain it.
     Index(i64),
 }
 
-impl Element {
-    pub fn field(name: &str) -> Element {
-        Element::Field(name.to_owned())
+impl PathElement {
+    /// Creates the path element for the struct field or map key `name`.
+    pub fn field(name: &str) -> PathElement {
+        PathElement::Field(name.to_owned())
     }
 
-    /// Reads the form of `managedFields`. None is a kind of step that this version does not know: it is left out.
+    /// Parses a path element in `FieldsV1` form. Returns `None` for an unknown prefix, which the caller skips.
     ///
     /// # Errors
-    /// What is wrong with it.
-    pub fn parse(text: &str) -> Result<Option<Element>, String> {
-        let bad = || format!("{text:?} is no step of a path");
+    /// Returns a message if the element is malformed.
+    pub fn parse(text: &str) -> Result<Option<PathElement>, String> {
+        let bad = || format!("{text:?} is not a valid path element");
         let json = |text: &str| serde_json::from_str::<Value>(text).map_err(|_| bad());
         let (kind, rest) = text.split_once(':').filter(|(kind, _)| kind.len() == 1).ok_or_else(bad)?;
         Ok(Some(match kind {
-            "f" => Element::field(rest),
-            "v" => Element::Value(Scalar::of(&json(rest)?).ok_or_else(bad)?),
-            "i" => Element::Index(rest.parse().map_err(|_| bad())?),
+            "f" => PathElement::field(rest),
+            "v" => PathElement::Value(JsonScalar::from_value(&json(rest)?).ok_or_else(bad)?),
+            "i" => PathElement::Index(rest.parse().map_err(|_| bad())?),
             "k" => {
                 let Value::Object(keys) = json(rest)? else { return Err(bad()) };
                 let mut keys = keys
                     .into_iter()
-                    .map(|(name, value)| Some((name, Scalar::of(&value)?)))
+                    .map(|(name, value)| Some((name, JsonScalar::from_value(&value)?)))
                     .collect::<Option<Vec<_>>>()
                     .ok_or_else(bad)?;
                 keys.sort();
-                Element::Key(keys)
+                PathElement::Key(keys)
             }
             _ => return Ok(None),
         }))
     }
 
-    /// The form of `managedFields`.
+    /// Formats the path element as a `FieldsV1` key, such as `f:spec`.
     pub fn name(&self) -> String {
         match self {
-            Element::Field(name) => format!("f:{name}"),
-            Element::Value(value) => format!("v:{value}"),
-            Element::Index(at) => format!("i:{at}"),
-            Element::Key(keys) => {
+            PathElement::Field(name) => format!("f:{name}"),
+            PathElement::Value(value) => format!("v:{value}"),
+            PathElement::Index(at) => format!("i:{at}"),
+            PathElement::Key(keys) => {
                 let json: Vec<String> =
                     keys.iter().map(|(name, value)| format!("{}:{value}", Value::from(name.as_str()))).collect();
                 format!("k:{{{}}}", json.join(","))
@@ -105,14 +110,14 @@ impl Element {
     }
 }
 
-/// The form of messages.
-impl fmt::Display for Element {
+/// Formats the path element as error messages show it, such as `.spec`.
+impl fmt::Display for PathElement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Element::Field(name) => write!(f, ".{name}"),
-            Element::Value(value) => write!(f, "[={value}]"),
-            Element::Index(at) => write!(f, "[{at}]"),
-            Element::Key(keys) => {
+            PathElement::Field(name) => write!(f, ".{name}"),
+            PathElement::Value(value) => write!(f, "[={value}]"),
+            PathElement::Index(at) => write!(f, "[{at}]"),
+            PathElement::Key(keys) => {
                 let keys: Vec<String> = keys.iter().map(|(name, value)| format!("{name}={value}")).collect();
                 write!(f, "[{}]", keys.join(","))
             }
@@ -120,17 +125,17 @@ impl fmt::Display for Element {
     }
 }
 
-/// A path as messages write it: `.spec.containers[name="c"].image`.
-pub(super) fn display(path: &[Element]) -> String {
-    path.iter().map(Element::to_string).collect()
+/// Formats a field path for error messages: `.spec.containers[name="c"].image`.
+pub(super) fn display(path: &[PathElement]) -> String {
+    path.iter().map(PathElement::to_string).collect()
 }
 
-/// The path of fields with these names.
-pub(super) fn fields(names: &[&str]) -> Vec<Element> {
-    names.iter().map(|name| Element::field(name)).collect()
+/// Builds a field path from field names.
+pub(super) fn fields(names: &[&str]) -> Vec<PathElement> {
+    names.iter().map(|name| PathElement::field(name)).collect()
 }
 
-/// The map at the root of a JSON value, or why there is none.
+/// Returns the value as a JSON object, or an error message that calls it `what`.
 pub(super) fn object<'a>(value: &'a Value, what: &str) -> Result<&'a Map<String, Value>, String> {
     value.as_object().ok_or_else(|| format!("{what} must be an object"))
 }

@@ -1,108 +1,110 @@
-//! Which lists are sets or maps and which values have one owner as a whole, by kind: parsed once from `types.txt`, which
-//! `generate.py` makes out of Kubernetes' own definitions.
+//! The server-side apply schema of each kind: which lists are sets or maps, and which values are atomic. It is parsed
+//! once from `types.txt`, which `generate.py` derives from Kubernetes' definitions.
 //!
-//! A value that does not fit its type is taken as one with one owner; whether it may be so is for validation to say.
+//! A value that does not match its type is treated as atomic. Rejecting it is left to validation.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use serde_json::Value;
 
-use super::path::{Element, Scalar};
+use super::path::{JsonScalar, PathElement};
 use crate::Kind;
 
-/// What a type is, as far as ownership goes. Types refer to each other by their place in the table.
+/// A type in the server-side apply schema. Types refer to each other by index in the schema's table.
 #[derive(Debug)]
-enum Node {
-    /// What the value shows: a map with an owner per entry, an atomic list, a scalar.
-    Plain,
+enum SchemaNode {
+    /// A type deduced from the value: a map with separately owned entries, an atomic list, or a scalar.
+    Deduced,
     Atomic,
     Set,
     List {
-        keys: Vec<Key>,
+        keys: Vec<ListMapKey>,
         items: usize,
     },
-    /// By name; a member that is not there is plain.
-    Struct(BTreeMap<&'static str, Member>),
+    /// A struct and its fields by name. The type of an unlisted field is deduced from its value.
+    Struct(BTreeMap<&'static str, StructField>),
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Member {
-    of: usize,
-    /// It is there wherever the struct is, be it empty.
-    always: bool,
+struct StructField {
+    type_index: usize,
+    /// Whether Go always serializes this field, even when it is empty.
+    always_present: bool,
 }
 
-/// A key of a list that is a map.
+/// A key field of an associative list (`x-kubernetes-list-map-keys`).
 #[derive(Debug)]
-struct Key {
+struct ListMapKey {
     name: &'static str,
-    /// What an item without it has.
-    default: Option<Scalar>,
+    /// Key value assumed for a list item that omits the field.
+    default: Option<JsonScalar>,
 }
 
-const PLAIN: usize = 0;
+const DEDUCED: usize = 0;
 const ATOMIC: usize = 1;
 const SET: usize = 2;
-/// The place of the first struct.
-const STRUCTS: usize = 3;
+/// Index of the first struct type in the schema's table.
+const FIRST_STRUCT: usize = 3;
 
-static BUILTIN_TYPES: LazyLock<Schema> = LazyLock::new(|| Schema::parse(include_str!("types.txt")));
+static BUILTIN_TYPES: LazyLock<ApplySchema> = LazyLock::new(|| ApplySchema::parse(include_str!("types.txt")));
 
-/// The types of all built-in kinds.
+/// The server-side apply types of all built-in kinds.
 #[derive(Debug)]
-pub struct Schema {
-    nodes: Vec<Node>,
-    /// By apiVersion and kind.
+pub struct ApplySchema {
+    nodes: Vec<SchemaNode>,
+    /// Index of each kind's type, keyed by `apiVersion` and kind.
     kinds: BTreeMap<(&'static str, &'static str), usize>,
-    /// An object of which nothing but the metadata is known.
+    /// Index of the fallback type for unknown kinds, which describes only `metadata`.
     object: usize,
 }
 
-/// The type of a value.
+/// A reference to one type in the server-side apply schema.
 #[derive(Clone, Copy, Debug)]
-pub struct Type<'a> {
-    schema: &'a Schema,
-    node: &'a Node,
+pub struct ApplySchemaType<'a> {
+    schema: &'a ApplySchema,
+    node: &'a SchemaNode,
 }
 
-/// How to go on in a value.
-pub(super) enum Shape<'a> {
-    /// Not at all: it has one owner.
+/// The way server-side apply traverses a value: as a leaf, a map or an associative list.
+pub(super) enum ValueShape<'a> {
+    /// A scalar or atomic value, which is owned as a whole.
     Leaf,
     Map,
-    List(Items<'a>),
+    List(AssociativeList<'a>),
 }
 
-/// A list whose items have owners of their own.
+/// The schema of a list whose items are owned separately: a set, or a list with map keys.
 #[derive(Clone, Copy)]
-pub(crate) struct Items<'a> {
-    /// None: a set.
-    keys: Option<&'a [Key]>,
-    pub of: Type<'a>,
+pub(crate) struct AssociativeList<'a> {
+    /// Key fields that identify an item; `None` if the list is a set.
+    keys: Option<&'a [ListMapKey]>,
+    /// Schema type of the list's items.
+    pub item_type: ApplySchemaType<'a>,
 }
 
-impl Schema {
-    /// The type of a kind; of one that is not built in, what all objects have in common.
-    pub fn kind(api_version: &str, kind: &str) -> Type<'static> {
-        let schema: &'static Schema = &BUILTIN_TYPES;
+impl ApplySchema {
+    /// Returns the server-side apply type of a kind. A kind that is not built in gets a type that describes only
+    /// `metadata`.
+    pub fn kind(api_version: &str, kind: &str) -> ApplySchemaType<'static> {
+        let schema: &'static ApplySchema = &BUILTIN_TYPES;
         schema.at(schema.kinds.get(&(api_version, kind)).copied().unwrap_or(schema.object))
     }
 
-    fn at(&self, node: usize) -> Type<'_> {
-        Type { schema: self, node: &self.nodes[node] }
+    fn at(&self, node: usize) -> ApplySchemaType<'_> {
+        ApplySchemaType { schema: self, node: &self.nodes[node] }
     }
 
-    /// Every type that a member names has a line, or is plain.
-    fn parse(text: &'static str) -> Schema {
+    /// Parses `types.txt`. A referenced type that has no line of its own is deduced from its values.
+    fn parse(text: &'static str) -> ApplySchema {
         let lines: Vec<Vec<&str>> =
             text.lines().filter(|line| !line.starts_with('#')).map(|line| line.split(' ').collect()).collect();
         let (kinds, structs): (Vec<_>, Vec<_>) = lines.into_iter().partition(|words| words[0] == "kind");
-        let places: BTreeMap<&str, usize> =
-            structs.iter().enumerate().map(|(at, words)| (words[0], at + STRUCTS)).collect();
-        let place = |name: &str| places.get(name).copied().unwrap_or(PLAIN);
-        let mut nodes = vec![Node::Plain, Node::Atomic, Node::Set];
-        nodes.extend(structs.iter().map(|_| Node::Plain));
+        let indexes: BTreeMap<&str, usize> =
+            structs.iter().enumerate().map(|(at, words)| (words[0], at + FIRST_STRUCT)).collect();
+        let index_of = |name: &str| indexes.get(name).copied().unwrap_or(DEDUCED);
+        let mut nodes = vec![SchemaNode::Deduced, SchemaNode::Atomic, SchemaNode::Set];
+        nodes.extend(structs.iter().map(|_| SchemaNode::Deduced));
         for words in &structs {
             let mut members = BTreeMap::new();
             for word in &words[1..] {
@@ -113,102 +115,109 @@ impl Schema {
                     ("=", _) => SET,
                     ("[", rest) => {
                         let (keys, items) = rest.split_once(']').unwrap_or((rest, ""));
-                        let keys = keys.split(',').map(Key::parse).collect();
-                        nodes.push(Node::List { keys, items: place(items) });
+                        let keys = keys.split(',').map(ListMapKey::parse).collect();
+                        nodes.push(SchemaNode::List { keys, items: index_of(items) });
                         nodes.len() - 1
                     }
-                    (_, of) => place(of),
+                    (_, of) => index_of(of),
                 };
-                members.insert(name, Member { of, always });
+                members.insert(name, StructField { type_index: of, always_present: always });
             }
-            nodes[place(words[0])] = Node::Struct(members);
+            nodes[index_of(words[0])] = SchemaNode::Struct(members);
         }
         let object = nodes.len();
-        nodes.push(Node::Struct(BTreeMap::from([(
+        nodes.push(SchemaNode::Struct(BTreeMap::from([(
             "metadata",
-            Member { of: place("meta/v1.ObjectMeta"), always: true },
+            StructField { type_index: index_of("meta/v1.ObjectMeta"), always_present: true },
         )])));
         let kinds = kinds.iter().filter(|words| words.len() == 4);
-        let kinds = kinds.map(|words| ((words[1], words[2]), place(words[3]))).collect();
-        Schema { nodes, kinds, object }
+        let kinds = kinds.map(|words| ((words[1], words[2]), index_of(words[3]))).collect();
+        ApplySchema { nodes, kinds, object }
     }
 }
 
-impl Key {
-    fn parse(text: &'static str) -> Key {
+impl ListMapKey {
+    fn parse(text: &'static str) -> ListMapKey {
         let (name, default) = text.split_once('=').unwrap_or((text, ""));
-        let default = serde_json::from_str(default).ok().and_then(|default| Scalar::of(&default));
-        Key { name, default }
+        let default = serde_json::from_str(default).ok().and_then(|default| JsonScalar::from_value(&default));
+        ListMapKey { name, default }
     }
 }
 
-/// What `x-kubernetes-list-type` says of a list.
+/// The `x-kubernetes-list-type` of a list field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListType {
+    /// The list is owned and replaced as a whole.
     Atomic,
+    /// The list is a set of scalars that are owned separately.
     Set,
-    /// By these keys.
+    /// The list's items are owned separately and identified by these key fields.
     Map(Vec<&'static str>),
 }
 
-impl<'a> Type<'a> {
-    pub fn of(kind: &Kind) -> Type<'static> {
-        Schema::kind(&kind.api_version(), kind.kind)
+impl<'a> ApplySchemaType<'a> {
+    /// Returns the server-side apply type of a built-in kind.
+    pub fn for_kind(kind: &Kind) -> ApplySchemaType<'static> {
+        ApplySchema::kind(&kind.api_version(), kind.kind)
     }
 
-    /// What all objects have in common.
-    pub(crate) fn object() -> Type<'static> {
-        let schema: &'static Schema = &BUILTIN_TYPES;
+    /// Returns the fallback object type, which describes only `metadata`.
+    pub(crate) fn object() -> ApplySchemaType<'static> {
+        let schema: &'static ApplySchema = &BUILTIN_TYPES;
         schema.at(schema.object)
     }
 
-    /// One of which nothing is known.
-    pub(crate) fn plain() -> Type<'static> {
-        let schema: &'static Schema = &BUILTIN_TYPES;
-        schema.at(PLAIN)
+    /// Returns the type of values that have no schema, whose structure is deduced from the value.
+    pub(crate) fn deduced() -> ApplySchemaType<'static> {
+        let schema: &'static ApplySchema = &BUILTIN_TYPES;
+        schema.at(DEDUCED)
     }
 
     pub(crate) fn list_type(self) -> ListType {
         match self.node {
-            Node::Set => ListType::Set,
-            Node::List { keys, .. } => ListType::Map(keys.iter().map(|key| key.name).collect()),
-            Node::Plain | Node::Atomic | Node::Struct(_) => ListType::Atomic,
+            SchemaNode::Set => ListType::Set,
+            SchemaNode::List { keys, .. } => ListType::Map(keys.iter().map(|key| key.name).collect()),
+            SchemaNode::Deduced | SchemaNode::Atomic | SchemaNode::Struct(_) => ListType::Atomic,
         }
     }
 
     pub(crate) fn is_atomic(self) -> bool {
-        matches!(self.node, Node::Atomic)
+        matches!(self.node, SchemaNode::Atomic)
     }
 
-    /// The type of a member of a map.
-    pub(crate) fn member(self, name: &str) -> Type<'a> {
+    /// Returns the type of the struct field or map entry `name`.
+    pub(crate) fn field_type(self, name: &str) -> ApplySchemaType<'a> {
         match self.node {
-            Node::Struct(members) => self.schema.at(members.get(name).map_or(PLAIN, |member| member.of)),
-            _ => self.schema.at(PLAIN),
+            SchemaNode::Struct(members) => {
+                self.schema.at(members.get(name).map_or(DEDUCED, |member| member.type_index))
+            }
+            _ => self.schema.at(DEDUCED),
         }
     }
 
-    /// Whether a struct always has this member, be it empty.
+    /// Returns whether Go always serializes the struct field `name`, even when it is empty.
     pub(super) fn always_has(self, name: &str) -> bool {
-        matches!(self.node, Node::Struct(members) if members.get(name).is_some_and(|member| member.always))
+        matches!(self.node, SchemaNode::Struct(members) if members.get(name).is_some_and(|member| member.always_present))
     }
 
-    /// Whether the members of a map are fields of a struct rather than entries of their own.
+    /// Returns whether this type is a struct with fixed fields rather than a map with arbitrary keys.
     pub(super) fn is_struct(self) -> bool {
-        matches!(self.node, Node::Struct(_))
+        matches!(self.node, SchemaNode::Struct(_))
     }
 
-    /// The type of the items of a list.
-    pub(crate) fn items(self) -> Option<Items<'a>> {
+    /// Returns the keys and item type if this type is an associative list or a set.
+    pub(crate) fn items(self) -> Option<AssociativeList<'a>> {
         match self.node {
-            Node::Set => Some(Items { keys: None, of: self.schema.at(PLAIN) }),
-            Node::List { keys, items } => Some(Items { keys: Some(keys), of: self.schema.at(*items) }),
+            SchemaNode::Set => Some(AssociativeList { keys: None, item_type: self.schema.at(DEDUCED) }),
+            SchemaNode::List { keys, items } => {
+                Some(AssociativeList { keys: Some(keys), item_type: self.schema.at(*items) })
+            }
             _ => None,
         }
     }
 
-    /// How these values of the type are looked at together; nulls and absent ones go with any.
-    pub(super) fn shape<'v>(self, values: impl IntoIterator<Item = Option<&'v Value>>) -> Shape<'a> {
+    /// Returns how to traverse the given values of this type side by side. Null and absent values fit any shape.
+    pub(super) fn shape<'v>(self, values: impl IntoIterator<Item = Option<&'v Value>>) -> ValueShape<'a> {
         let (mut maps, mut lists, mut others) = (0, 0, 0);
         for value in values.into_iter().flatten() {
             match value {
@@ -219,42 +228,42 @@ impl<'a> Type<'a> {
             }
         }
         match (maps, lists, others, self.items()) {
-            (1.., 0, 0, _) if matches!(self.node, Node::Plain | Node::Struct(_)) => Shape::Map,
-            (0, 1.., 0, Some(items)) => Shape::List(items),
-            _ => Shape::Leaf,
+            (1.., 0, 0, _) if matches!(self.node, SchemaNode::Deduced | SchemaNode::Struct(_)) => ValueShape::Map,
+            (0, 1.., 0, Some(items)) => ValueShape::List(items),
+            _ => ValueShape::Leaf,
         }
     }
 
-    /// The keys of a list that is a map, for comparison with other tables.
+    /// Returns the key fields of an associative list (empty for a set), for comparison with the strategic merge table.
     #[cfg(test)]
     pub(crate) fn list_keys(self) -> Option<Vec<&'static str>> {
         self.items().map(|items| items.keys.unwrap_or_default().iter().map(|key| key.name).collect())
     }
 
     #[cfg(test)]
-    pub(crate) fn descend(self, name: &str) -> Type<'a> {
-        self.member(name)
+    pub(crate) fn descend(self, name: &str) -> ApplySchemaType<'a> {
+        self.field_type(name)
     }
 
     #[cfg(test)]
-    pub(crate) fn item_type(self) -> Option<Type<'a>> {
-        self.items().map(|items| items.of)
+    pub(crate) fn item_type(self) -> Option<ApplySchemaType<'a>> {
+        self.items().map(|items| items.item_type)
     }
 }
 
-impl Items<'_> {
-    /// By what an item is known.
+impl AssociativeList<'_> {
+    /// Returns the path element that identifies a list item.
     ///
     /// # Errors
-    /// What is wrong with the item.
-    pub fn element(&self, item: &Value) -> Result<Element, String> {
+    /// Returns a message if the item has the wrong type or lacks a key field.
+    pub fn element(&self, item: &Value) -> Result<PathElement, String> {
         let Some(keys) = self.keys else {
-            return match (item, Scalar::of(item)) {
+            return match (item, JsonScalar::from_value(item)) {
                 (Value::Null, _) => {
                     Err("associative list without keys has an element that's an explicit null".to_owned())
                 }
-                (_, Some(value)) => Ok(Element::Value(value)),
-                _ => Err("associative list without keys has an element that's no scalar".to_owned()),
+                (_, Some(value)) => Ok(PathElement::Value(value)),
+                _ => Err("associative list without keys has an element that's not a scalar".to_owned()),
             };
         };
         let Value::Object(item) = item else {
@@ -263,7 +272,7 @@ impl Items<'_> {
         let mut found = Vec::with_capacity(keys.len());
         for key in keys {
             let value = match item.get(key.name) {
-                Some(value) => Scalar::of(value),
+                Some(value) => JsonScalar::from_value(value),
                 None => key.default.clone(),
             };
             let Some(value) = value else {
@@ -275,6 +284,6 @@ impl Items<'_> {
             found.push((key.name.to_owned(), value));
         }
         found.sort();
-        Ok(Element::Key(found))
+        Ok(PathElement::Key(found))
     }
 }

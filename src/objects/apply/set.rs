@@ -1,38 +1,39 @@
-//! A set of paths, and its JSON form `FieldsV1`.
+//! A set of field paths, and its JSON encoding `FieldsV1`.
 //!
-//! It is a tree. A path may be in the set without those above it and without those below it: whoever sets a label owns
-//! the label, not the map of labels.
+//! The set is a tree. It can contain a path without that path's parents or children: a manager that sets a label owns
+//! the label, not the label map.
 //!
-//! **Invariant:** a node of the tree is in the set or has something below it that is.
+//! **Invariant:** every tree node is a member of the set or has a descendant that is.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-use super::path::{self, Element};
+use super::path::{self, PathElement};
 
-/// The name of a node that is in the set and has others below it.
+/// `FieldsV1` key that marks a node with children as being a member of the set itself.
 const SELF: &str = ".";
 
+/// A set of field paths, such as the fields that one field manager owns. Upstream: `fieldpath.Set`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FieldSet(BTreeMap<Element, Node>);
+pub struct FieldSet(BTreeMap<PathElement, FieldSetNode>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Node {
-    /// The path that ends here is in the set.
-    is_in: bool,
-    below: FieldSet,
+struct FieldSetNode {
+    /// Whether the path that ends at this node is a member of the set.
+    is_member: bool,
+    children: FieldSet,
 }
 
-impl Node {
+impl FieldSetNode {
     fn is_empty(&self) -> bool {
-        !self.is_in && self.below.is_empty()
+        !self.is_member && self.children.is_empty()
     }
 }
 
 impl FieldSet {
-    /// The set of these paths of fields.
-    pub fn of(paths: &[&[&str]]) -> FieldSet {
+    /// Creates a field set from paths given as lists of field names.
+    pub fn from_paths(paths: &[&[&str]]) -> FieldSet {
         let mut set = FieldSet::default();
         for names in paths {
             set.insert(&path::fields(names));
@@ -40,56 +41,60 @@ impl FieldSet {
         set
     }
 
+    /// Returns whether the field set contains no paths.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Adds a path. The empty one is the whole object, which nobody owns.
-    pub fn insert(&mut self, path: &[Element]) {
+    /// Adds a path to the set. The empty path is ignored, because no manager owns the whole object.
+    pub fn insert(&mut self, path: &[PathElement]) {
         let Some((last, parents)) = path.split_last() else { return };
         let mut here = self;
         for element in parents {
-            here = &mut here.0.entry(element.clone()).or_default().below;
+            here = &mut here.0.entry(element.clone()).or_default().children;
         }
-        here.0.entry(last.clone()).or_default().is_in = true;
+        here.0.entry(last.clone()).or_default().is_member = true;
     }
 
-    /// Adds one step with a whole set below it.
-    pub(super) fn attach(&mut self, element: Element, is_in: bool, below: FieldSet) {
-        let node = Node { is_in, below };
+    /// Adds a top-level path element together with the set of paths below it.
+    pub(super) fn attach(&mut self, element: PathElement, is_in: bool, below: FieldSet) {
+        let node = FieldSetNode { is_member: is_in, children: below };
         if !node.is_empty() {
             self.0.insert(element, node);
         }
     }
 
-    pub fn has(&self, path: &[Element]) -> bool {
+    /// Returns whether the field set contains exactly this path.
+    pub fn has(&self, path: &[PathElement]) -> bool {
         let Some((last, parents)) = path.split_last() else { return false };
-        let parent = parents.iter().try_fold(self, |here, element| here.below(element));
-        parent.is_some_and(|parent| parent.has_step(last))
+        let parent = parents.iter().try_fold(self, |here, element| here.children(element));
+        parent.is_some_and(|parent| parent.has_element(last))
     }
 
-    /// Whether the path of this one step is in the set.
-    pub(super) fn has_step(&self, element: &Element) -> bool {
-        self.0.get(element).is_some_and(|node| node.is_in)
+    /// Returns whether the set contains the path that consists of this single element.
+    pub(super) fn has_element(&self, element: &PathElement) -> bool {
+        self.0.get(element).is_some_and(|node| node.is_member)
     }
 
-    /// What the set has below a step; none where it has nothing there.
-    pub(super) fn below(&self, element: &Element) -> Option<&FieldSet> {
-        self.0.get(element).map(|node| &node.below).filter(|below| !below.is_empty())
+    /// Returns the paths below a top-level element, or `None` if there are none.
+    pub(super) fn children(&self, element: &PathElement) -> Option<&FieldSet> {
+        self.0.get(element).map(|node| &node.children).filter(|below| !below.is_empty())
     }
 
+    /// Returns the paths that are in either field set.
     pub fn union(&self, other: &FieldSet) -> FieldSet {
         let mut all = self.clone();
         all.extend(other);
         all
     }
 
+    /// Adds all paths of `other` to this field set.
     pub fn extend(&mut self, other: &FieldSet) {
         for (element, theirs) in &other.0 {
             match self.0.get_mut(element) {
                 Some(node) => {
-                    node.is_in |= theirs.is_in;
-                    node.below.extend(&theirs.below);
+                    node.is_member |= theirs.is_member;
+                    node.children.extend(&theirs.children);
                 }
                 None => {
                     self.0.insert(element.clone(), theirs.clone());
@@ -98,61 +103,69 @@ impl FieldSet {
         }
     }
 
+    /// Returns the paths that are in both field sets.
     pub fn intersection(&self, other: &FieldSet) -> FieldSet {
-        self.joined(other, |node, other| Node {
-            is_in: node.is_in && other.is_some_and(|other| other.is_in),
-            below: other.map(|other| node.below.intersection(&other.below)).unwrap_or_default(),
+        self.combine(other, |node, other| FieldSetNode {
+            is_member: node.is_member && other.is_some_and(|other| other.is_member),
+            children: other.map(|other| node.children.intersection(&other.children)).unwrap_or_default(),
         })
     }
 
-    /// The paths that `other` has not. A path stays when only what is above or below it is taken away.
+    /// Returns the paths that are not in `other`. Removing a parent or child of a path does not remove the path.
     pub fn difference(&self, other: &FieldSet) -> FieldSet {
-        self.joined(other, |node, other| match other {
-            Some(other) => Node { is_in: node.is_in && !other.is_in, below: node.below.difference(&other.below) },
+        self.combine(other, |node, other| match other {
+            Some(other) => FieldSetNode {
+                is_member: node.is_member && !other.is_member,
+                children: node.children.difference(&other.children),
+            },
             None => node.clone(),
         })
     }
 
-    /// The paths that are neither in `other` nor below one that is.
+    /// Returns the paths that are neither in `other` nor below a path in `other`.
     pub fn outside(&self, other: &FieldSet) -> FieldSet {
-        self.joined(other, |node, other| match other {
-            Some(other) if other.is_in => Node::default(),
-            Some(other) => Node { is_in: node.is_in, below: node.below.outside(&other.below) },
+        self.combine(other, |node, other| match other {
+            Some(other) if other.is_member => FieldSetNode::default(),
+            Some(other) => FieldSetNode { is_member: node.is_member, children: node.children.outside(&other.children) },
             None => node.clone(),
         })
     }
 
-    /// The paths that are in `other` or below one that is.
+    /// Returns the paths that are in `other` or below a path in `other`.
     pub fn inside(&self, other: &FieldSet) -> FieldSet {
-        self.joined(other, |node, other| match other {
-            Some(other) if other.is_in => node.clone(),
-            Some(other) => Node { is_in: false, below: node.below.inside(&other.below) },
-            None => Node::default(),
+        self.combine(other, |node, other| match other {
+            Some(other) if other.is_member => node.clone(),
+            Some(other) => FieldSetNode { is_member: false, children: node.children.inside(&other.children) },
+            None => FieldSetNode::default(),
         })
     }
 
-    /// The paths that have none below them.
+    /// Returns the paths of the set that have no children.
     pub fn leaves(&self) -> FieldSet {
-        self.mapped(|_, is_in, below| (is_in && below.is_empty(), below.leaves()))
+        self.map_elements(|_, is_in, below| (is_in && below.is_empty(), below.leaves()))
     }
 
-    /// A set of the same steps; of each, `change` says whether it is in and what is below.
-    pub(super) fn mapped(&self, change: impl Fn(&Element, bool, &FieldSet) -> (bool, FieldSet)) -> FieldSet {
+    /// Builds a set with the same top-level elements, where `change` decides each element's membership and children.
+    pub(super) fn map_elements(&self, change: impl Fn(&PathElement, bool, &FieldSet) -> (bool, FieldSet)) -> FieldSet {
         let mut set = FieldSet::default();
         for (element, node) in &self.0 {
-            let (is_in, below) = change(element, node.is_in, &node.below);
+            let (is_in, below) = change(element, node.is_member, &node.children);
             set.attach(element.clone(), is_in, below);
         }
         set
     }
 
-    fn joined(&self, other: &FieldSet, join: impl Fn(&Node, Option<&Node>) -> Node) -> FieldSet {
+    fn combine(
+        &self,
+        other: &FieldSet,
+        join: impl Fn(&FieldSetNode, Option<&FieldSetNode>) -> FieldSetNode,
+    ) -> FieldSet {
         let nodes = self.0.iter().map(|(element, node)| (element, join(node, other.0.get(element))));
         FieldSet(nodes.filter(|(_, node)| !node.is_empty()).map(|(element, node)| (element.clone(), node)).collect())
     }
 
-    /// All paths: those that end at a level before those that go on.
-    pub fn paths(&self) -> Vec<Vec<Element>> {
+    /// Returns all paths of the set. At each level, paths that end there come before longer ones.
+    pub fn paths(&self) -> Vec<Vec<PathElement>> {
         let mut paths = Vec::new();
         self.visit(&mut Vec::new(), &mut |path| {
             paths.push(path.to_vec());
@@ -162,43 +175,44 @@ impl FieldSet {
     }
 
     /// Calls `each` with the paths below `here`, in the order of [`Self::paths`], until it returns false.
-    pub(super) fn visit(&self, here: &mut Vec<Element>, each: &mut dyn FnMut(&[Element]) -> bool) -> bool {
-        let ends = self.0.iter().filter(|(_, node)| node.is_in).map(|(element, _)| (element, None));
-        let continuations = self.0.iter().map(|(element, node)| (element, Some(&node.below)));
+    pub(super) fn visit(&self, here: &mut Vec<PathElement>, each: &mut dyn FnMut(&[PathElement]) -> bool) -> bool {
+        let ends = self.0.iter().filter(|(_, node)| node.is_member).map(|(element, _)| (element, None));
+        let continuations = self.0.iter().map(|(element, node)| (element, Some(&node.children)));
         ends.chain(continuations).all(|(element, below)| {
             here.push(element.clone());
-            let goes_on = match below {
+            let keep_going = match below {
                 Some(below) => below.visit(here, each),
                 None => each(here),
             };
             here.pop();
-            goes_on
+            keep_going
         })
     }
 
-    /// Reads `FieldsV1`. Steps of a kind that this version does not know are left out.
+    /// Parses a `FieldsV1` value. Path elements with an unknown prefix are skipped.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns a message if the value is malformed.
     pub fn from_json(json: &Value) -> Result<FieldSet, String> {
         let mut set = FieldSet::default();
         for (name, value) in path::object(json, "a set of fields")?.iter().filter(|(name, _)| *name != SELF) {
-            let is_said = path::object(value, name)?.contains_key(SELF);
-            let Some(element) = Element::parse(name)? else { continue };
+            let has_self_marker = path::object(value, name)?.contains_key(SELF);
+            let Some(element) = PathElement::parse(name)? else { continue };
             let below = FieldSet::from_json(value)?;
-            set.attach(element, is_said || below.is_empty(), below);
+            set.attach(element, has_self_marker || below.is_empty(), below);
         }
         Ok(set)
     }
 
-    /// The JSON form, in the order in which Kubernetes writes it.
+    /// Serializes the set as `FieldsV1`, with keys in the same order as Kubernetes.
     pub fn to_json(&self) -> Value {
         Value::Object(self.json(false))
     }
 
     fn json(&self, is_in: bool) -> Map<String, Value> {
-        let own = (is_in && !self.is_empty()).then(|| (SELF.to_owned(), Value::Object(Map::new())));
-        let steps = self.0.iter().map(|(element, node)| (element.name(), Value::Object(node.below.json(node.is_in))));
-        own.into_iter().chain(steps).collect()
+        let self_marker = (is_in && !self.is_empty()).then(|| (SELF.to_owned(), Value::Object(Map::new())));
+        let steps =
+            self.0.iter().map(|(element, node)| (element.name(), Value::Object(node.children.json(node.is_member))));
+        self_marker.into_iter().chain(steps).collect()
     }
 }

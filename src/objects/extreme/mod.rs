@@ -16,20 +16,20 @@ use std::sync::LazyLock;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-use crate::schemas::{Of, schemas};
-use crate::{Kind, Kinds, Part, aggregate, meta};
-use values::Random;
+use crate::schemas::{OpenApiType, schemas};
+use crate::{Kind, Kinds, UpdateTarget, aggregate, meta};
+use values::SplitMix64;
 
-/// The time at which a scene is meant to be looked at. Its objects were created an hour earlier.
+/// The current time that tests should assume for generated objects, which were created an hour earlier.
 pub const NOW: Timestamp = Timestamp::constant(1_767_323_045, 0);
 const CREATED: Timestamp = Timestamp::constant(1_767_323_045 - 3600, 0);
 /// The environment variable that replaces a test's fixed seeds: `17` or `100..2000`.
 const SEEDS_VARIABLE: &str = "HACTL_EXTREME_SEEDS";
-/// Attempts to change one field, per object.
+/// Number of attempts to change a field of each generated object.
 const ATTEMPTS: usize = 12;
-/// An object grows to about this size, which the store still accepts.
-const OBJECT_BYTES_MAX: usize = 1 << 20;
-/// Fields that tie the scene together, or that only the server writes.
+/// Maximum size of a generated object, in bytes. The store still accepts this size.
+const MAX_OBJECT_BYTES: usize = 1 << 20;
+/// Fields that the generator never changes, because other objects refer to them or only the server writes them.
 const FIXED_FIELDS: &[&str] = &[
     "/apiVersion",
     "/kind",
@@ -40,14 +40,14 @@ const FIXED_FIELDS: &[&str] = &[
     "/metadata/uid",
 ];
 
-static SCHEMAS: LazyLock<Map<String, Value>> = LazyLock::new(|| schemas(Kinds::builtin().all().map(Of::Kind)));
+static SCHEMAS: LazyLock<Map<String, Value>> = LazyLock::new(|| schemas(Kinds::builtin().all().map(OpenApiType::Kind)));
 static BASE: LazyLock<Vec<(&'static Kind, Value)>> = LazyLock::new(|| {
     let objects: Vec<Value> = serde_json::from_str(include_str!("scene.json")).expect("scene.json is a JSON list");
     let with_kind = |mut object: Value| {
         let kind =
             Kinds::builtin().by_api_version(meta::text(&object, &["apiVersion"]), meta::text(&object, &["kind"]));
         let kind = kind.expect("scene.json has built-in kinds only");
-        // The default values are fields to change, too.
+        // Apply defaults first, so that the generator also changes defaulted fields.
         kind.default(&mut object);
         (kind, object)
     };
@@ -57,7 +57,9 @@ static BASE: LazyLock<Vec<(&'static Kind, Value)>> = LazyLock::new(|| {
 /// One generated object. It prints as its seed, kind, name and changes, which is enough to reproduce it.
 #[derive(Clone, Debug)]
 pub struct ExtremeObject {
+    /// Seed from which the object was generated.
     pub seed: u64,
+    /// Kind of the generated object.
     pub kind: &'static Kind,
     /// The object as the API would store it: defaulted, with uid, creation time and status.
     pub object: Value,
@@ -91,14 +93,14 @@ pub fn seeds(fixed: Range<u64>) -> Range<u64> {
 /// # Panics
 /// If validation rejects an unchanged object of `scene.json`.
 pub fn scene(seed: u64) -> Vec<ExtremeObject> {
-    let is_extreme = |index| Random::new(!seed, index).one_in(3);
+    let is_extreme = |index| SplitMix64::new(!seed, index).one_in(3);
     (0..BASE.len()).map(|index| generate(seed, index, is_extreme(index))).collect()
 }
 
-/// Generates the scene's objects of some resources (`["pods", "configmaps"]`), all of them extreme.
+/// Generates only the objects of the given resources (such as `["pods", "configmaps"]`), all with extreme values.
 ///
 /// # Panics
-/// Like [`scene`].
+/// Panics if validation rejects an unchanged object of `scene.json`.
 pub fn scene_of(seed: u64, resources: &[&str]) -> Vec<ExtremeObject> {
     let wanted = (0..BASE.len()).filter(|index| resources.contains(&BASE[*index].0.plural));
     wanted.map(|index| generate(seed, index, true)).collect()
@@ -106,9 +108,9 @@ pub fn scene_of(seed: u64, resources: &[&str]) -> Vec<ExtremeObject> {
 
 fn generate(seed: u64, index: usize, is_extreme: bool) -> ExtremeObject {
     let (kind, base) = (BASE[index].0, &BASE[index].1);
-    let object = store(kind, base).unwrap_or_else(|error| panic!("{kind:?} {}: {error}", meta::name(base)));
-    let mut generator = Generator {
-        random: Random::new(seed, index),
+    let object = simulate_create(kind, base).unwrap_or_else(|error| panic!("{kind:?} {}: {error}", meta::name(base)));
+    let mut generator = ExtremeObjectGenerator {
+        random: SplitMix64::new(seed, index),
         draft: base.clone(),
         result: ExtremeObject { seed, kind, object, changes: Vec::new() },
     };
@@ -118,39 +120,40 @@ fn generate(seed: u64, index: usize, is_extreme: bool) -> ExtremeObject {
     generator.result
 }
 
-/// Takes a draft through a create and, if it has a status, through a write of that status.
-fn store(kind: &Kind, draft: &Value) -> Result<Value, String> {
+/// Runs a draft object through create and, if it has a status, through a status update. Returns the object as it would
+/// be stored.
+fn simulate_create(kind: &Kind, draft: &Value) -> Result<Value, String> {
     let mut object = draft.clone();
     kind.decode(&mut object).map_err(|error| error.to_string())?;
     kind.default(&mut object);
     let status = meta::remove(&mut object, &["status"]);
     let is_deleting = meta::is_deleting(&object);
     let grace_seconds = meta::int(&object, &["metadata", "deletionGracePeriodSeconds"]);
-    meta::stamp(&mut object, &format!("{}-{}", kind.singular, meta::name(draft)), CREATED);
+    meta::init_system_fields(&mut object, &format!("{}-{}", kind.singular, meta::name(draft)), CREATED);
     kind.prepare_create(&mut object);
     let mut errors = kind.validate(&object, None);
     if let Some(status) = status.filter(|_| errors.is_empty()) {
         let old = object.clone();
         meta::set(&mut object, &["status"], status);
-        kind.prepare_update(&mut object, &old, Part::Status);
-        errors = kind.validate_update(&object, &old, Part::Status);
+        kind.prepare_update(&mut object, &old, UpdateTarget::Status);
+        errors = kind.validate_update(&object, &old, UpdateTarget::Status);
     }
-    if is_deleting && (kind.graceful || !meta::finalizers(&object).is_empty()) {
-        kind.mark_deleted(&mut object, NOW, grace_seconds.filter(|_| kind.graceful));
+    if is_deleting && (kind.graceful_deletion || !meta::finalizers(&object).is_empty()) {
+        kind.mark_deleted(&mut object, NOW, grace_seconds.filter(|_| kind.graceful_deletion));
     }
     if errors.is_empty() { Ok(object) } else { Err(aggregate(&errors)) }
 }
 
-/// A field that an object has or could have.
-struct Field {
+/// A field that the generator can change, whether or not the object has it yet.
+struct MutableField {
     /// The JSON pointer to the object or list that holds the field.
     parent: String,
-    /// The member's name, or the item's index.
+    /// Name of the field, or index of the list item.
     name: String,
     schema: &'static Value,
 }
 
-impl Field {
+impl MutableField {
     fn pointer(&self) -> String {
         format!("{}/{}", self.parent, self.name.replace('~', "~0").replace('/', "~1"))
     }
@@ -165,11 +168,11 @@ fn resolve(schema: &'static Value) -> (&'static str, &'static Value) {
     }
 }
 
-/// Lists the fields in and below `value`. A field is listed as often as it deserves to be chosen.
-fn collect_fields(value: &Value, schema: &'static Value, pointer: &str, fields: &mut Vec<Field>) {
+/// Collects the fields in and below `value`. Each field is repeated according to its selection weight.
+fn collect_fields(value: &Value, schema: &'static Value, pointer: &str, fields: &mut Vec<MutableField>) {
     let (_, schema) = resolve(schema);
     let mut visit = |name: &str, schema: &'static Value, value: Option<&Value>| {
-        let field = || Field { parent: pointer.to_owned(), name: name.to_owned(), schema };
+        let field = || MutableField { parent: pointer.to_owned(), name: name.to_owned(), schema };
         let pointer = field().pointer();
         if FIXED_FIELDS.contains(&pointer.as_str()) {
             return;
@@ -191,14 +194,14 @@ fn collect_fields(value: &Value, schema: &'static Value, pointer: &str, fields: 
     }
 }
 
-struct Generator {
-    random: Random,
+struct ExtremeObjectGenerator {
+    random: SplitMix64,
     /// The object as a client would send it, with the changes accepted so far.
     draft: Value,
     result: ExtremeObject,
 }
 
-impl Generator {
+impl ExtremeObjectGenerator {
     fn mutate(&mut self) {
         let kind = self.result.kind;
         let schema = SCHEMAS.values().find(|schema| schema["x-kubernetes-group-version-kind"][0]["kind"] == kind.kind);
@@ -222,14 +225,14 @@ impl Generator {
     }
 
     /// Makes a list, map or string as long as validation allows, up to a random limit.
-    fn try_growing(&mut self, field: &Field) -> bool {
-        let Some(present) = self.draft.pointer(&field.pointer()).cloned() else { return false };
+    fn try_growing(&mut self, field: &MutableField) -> bool {
+        let Some(current) = self.draft.pointer(&field.pointer()).cloned() else { return false };
         let limit = *self.random.pick(&[100, 100, 1000, 1000, 10_000]);
         let unique = !self.random.one_in(4);
         let mut grew = false;
         for count in [3, 16, limit] {
-            let count = count.min(OBJECT_BYTES_MAX / (present.to_string().len() + 16));
-            let Some(value) = values::grow(&present, resolve(field.schema).1, count, unique) else { break };
+            let count = count.min(MAX_OBJECT_BYTES / (current.to_string().len() + 16));
+            let Some(value) = values::grow(&current, resolve(field.schema).1, count, unique) else { break };
             if !self.try_change(field, value) {
                 break;
             }
@@ -239,7 +242,7 @@ impl Generator {
     }
 
     /// Sets one field, and keeps the change if the API would accept the object.
-    fn try_change(&mut self, field: &Field, value: Value) -> bool {
+    fn try_change(&mut self, field: &MutableField, value: Value) -> bool {
         let text = value.to_string();
         let mut draft = self.draft.clone();
         match (draft.pointer_mut(&field.parent), field.name.parse::<usize>()) {
@@ -248,8 +251,8 @@ impl Generator {
             // An earlier change removed the parent.
             _ => return false,
         }
-        match store(self.result.kind, &draft) {
-            Ok(object) if object != self.result.object && object.to_string().len() <= OBJECT_BYTES_MAX => {
+        match simulate_create(self.result.kind, &draft) {
+            Ok(object) if object != self.result.object && object.to_string().len() <= MAX_OBJECT_BYTES => {
                 let shown = &text[..text.floor_char_boundary(200)];
                 let rest = if shown.len() < text.len() { format!("... ({} bytes)", text.len()) } else { String::new() };
                 self.result.changes.push(format!("{} = {shown}{rest}", field.pointer()));
@@ -270,11 +273,11 @@ mod tests {
     #[test]
     fn the_scene_has_every_kind() {
         for kind in Kinds::builtin().all() {
-            assert!(BASE.iter().any(|(present, _)| *present == kind), "add a {} to scene.json", kind.kind);
+            assert!(BASE.iter().any(|(current, _)| *current == kind), "add a {} to scene.json", kind.kind);
         }
         for (kind, object) in BASE.iter() {
             assert_eq!(kind.decode(&mut object.clone()), Ok(Vec::new()), "{kind:?}");
-            assert_eq!(store(kind, object).err(), None, "{kind:?}");
+            assert_eq!(simulate_create(kind, object).err(), None, "{kind:?}");
         }
     }
 

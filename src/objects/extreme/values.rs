@@ -104,16 +104,16 @@ const KEYS: &[&str] = &[
     "hactl.io/undone",
     "volume.kubernetes.io/selected-node",
 ];
-/// The members that distinguish the items of a list.
-const IDENTIFYING: &[&str] =
+/// Fields that distinguish the items of a list.
+const IDENTIFYING_FIELDS: &[&str] =
     &["name", "key", "type", "uid", "path", "mountPath", "host", "ip", "port", "containerPort", "topologyKey"];
-/// Levels of nesting in a field that takes any JSON.
+/// Nesting depth of the value generated for a field that accepts arbitrary JSON.
 const DEPTH: usize = 100;
 
-/// A seeded sequence of numbers (splitmix64).
-pub(super) struct Random(u64);
+/// A seeded pseudo-random number generator (splitmix64).
+pub(super) struct SplitMix64(u64);
 
-impl Random {
+impl SplitMix64 {
     /// Starts the sequence for one object of a scene.
     pub(super) fn new(seed: u64, index: usize) -> Self {
         Self(meta::mix(seed) ^ index as u64)
@@ -134,8 +134,8 @@ impl Random {
 }
 
 /// Returns a new value for the field `name`. Null removes the field.
-pub(super) fn generate(random: &mut Random, name: &str, schema: &'static Value, present: Option<&Value>) -> Value {
-    if present.is_some() && random.one_in(8) {
+pub(super) fn generate(random: &mut SplitMix64, name: &str, schema: &'static Value, current: Option<&Value>) -> Value {
+    if current.is_some() && random.one_in(8) {
         return Value::Null;
     }
     let (type_name, schema) = resolve(schema);
@@ -146,13 +146,13 @@ pub(super) fn generate(random: &mut Random, name: &str, schema: &'static Value, 
         ("RawExtension", _) => (0..DEPTH).fold(json!(0), |inner, _| json!({"spec": inner})),
         (_, Some("integer")) if schema["format"] == "int64" => json!(random.pick(INT64)),
         ("IntOrString", _) | (_, Some("integer")) => json!(random.pick(INT32)),
-        (_, Some("boolean")) => json!(present != Some(&Value::Bool(true))),
+        (_, Some("boolean")) => json!(current != Some(&Value::Bool(true))),
         (_, Some("array")) => {
-            let mut items = present.and_then(Value::as_array).cloned().unwrap_or_default();
+            let mut items = current.and_then(Value::as_array).cloned().unwrap_or_default();
             items.push(generate(random, name, &schema["items"], None));
             items.into()
         }
-        (_, Some("object")) => object(random, schema, present),
+        (_, Some("object")) => object(random, schema, current),
         _ => match schema["enum"].as_array() {
             Some(values) => random.pick(values).clone(),
             None => text(random, name).into(),
@@ -160,9 +160,9 @@ pub(super) fn generate(random: &mut Random, name: &str, schema: &'static Value, 
     }
 }
 
-/// Adds an entry to a map, or makes a struct of its required members and a few others.
-fn object(random: &mut Random, schema: &'static Value, present: Option<&Value>) -> Value {
-    let mut members = present.and_then(Value::as_object).cloned().unwrap_or_default();
+/// Adds an entry to a map, or generates a struct with its required fields and a few optional ones.
+fn object(random: &mut SplitMix64, schema: &'static Value, current: Option<&Value>) -> Value {
+    let mut members = current.and_then(Value::as_object).cloned().unwrap_or_default();
     if let Some(entries) = schema.get("additionalProperties") {
         let key = *random.pick(if resolve(entries).0 == "Quantity" { RESOURCES } else { KEYS });
         members.insert(key.to_owned(), generate(random, "", entries, None));
@@ -177,7 +177,7 @@ fn object(random: &mut Random, schema: &'static Value, present: Option<&Value>) 
     members.into()
 }
 
-fn text(random: &mut Random, name: &str) -> String {
+fn text(random: &mut SplitMix64, name: &str) -> String {
     let choices: &[&str] = match name {
         "schedule" => SCHEDULES,
         "timeZone" => ZONES,
@@ -199,7 +199,8 @@ fn text(random: &mut Random, name: &str) -> String {
     (*random.pick(choices)).to_owned()
 }
 
-/// Lengthens a list, map or string by `count` copies of its start. With `unique` the items of a list differ.
+/// Extends a list or map by `count` copies of its first item, or repeats a string. With `unique`, the added list items
+/// differ.
 pub(super) fn grow(value: &Value, schema: &'static Value, count: usize, unique: bool) -> Option<Value> {
     match value {
         Value::String(text) => Some(text.repeat(count).into()),
@@ -218,7 +219,7 @@ pub(super) fn grow(value: &Value, schema: &'static Value, count: usize, unique: 
     }
 }
 
-/// Returns a copy of a list's item that differs from it where items must differ.
+/// Returns a copy of a list item whose identifying fields are made unique with `number`.
 fn numbered(item: &Value, number: usize) -> Value {
     match item {
         Value::Number(_) => number.into(),
@@ -230,7 +231,8 @@ fn numbered(item: &Value, number: usize) -> Value {
             // A node port and the controller's reference cannot be repeated.
             let kept = members.iter().filter(|(name, _)| !matches!(name.as_str(), "nodePort" | "controller"));
             kept.map(|(name, value)| {
-                let value = if IDENTIFYING.contains(&name.as_str()) { numbered(value, number) } else { value.clone() };
+                let value =
+                    if IDENTIFYING_FIELDS.contains(&name.as_str()) { numbered(value, number) } else { value.clone() };
                 (name.clone(), value)
             })
             .collect()

@@ -1,272 +1,268 @@
-//! The table of kinds. A kind is one file here (RBAC's four are two) and one row in [`ALL`]; routes, discovery, Tables and
-//! watches follow.
+//! The registry of kinds. To add a kind, add a file in the folder of its API group and an entry in `ALL`; routes,
+//! discovery, Tables and watches follow from that.
 //!
-//! [`Kind`] holds what is the same for all kinds (metadata, status, generation); a row's functions add what is its own.
+//! [`Kind`] implements the behaviour that all kinds share (metadata, status, generation). Each kind's `KindStrategy`
+//! adds its own.
 
-mod address;
-mod amount;
-mod certificatesigningrequest;
-mod componentstatus;
-mod configmap;
-mod controllerrevision;
-mod cronjob;
-mod daemonset;
-mod decode;
-mod deployment;
-mod endpoints;
-mod endpointslice;
-mod event;
+pub mod apps;
+pub(crate) mod batch;
+pub(crate) mod cluster;
+pub(crate) mod core;
+pub(crate) mod decode;
 mod horizontalpodautoscaler;
-mod ingress;
-mod ingressclass;
-mod job;
-mod lease;
-mod lenient;
-mod limitrange;
-mod metadata;
-mod namespace;
-mod networkpolicy;
-mod node;
-mod persistentvolume;
-mod persistentvolumeclaim;
-mod pod;
-mod poddisruptionbudget;
-mod podtemplate;
-mod printed;
-mod priorityclass;
-mod quantities;
+pub(crate) mod networking;
 mod rbac;
-mod replicaset;
-mod replicationcontroller;
-mod resourcequota;
 pub mod reviews;
-mod runtimeclass;
 pub mod scale;
-mod secret;
-mod service;
-mod serviceaccount;
-mod statefulset;
-mod status;
-mod storageclass;
-mod template;
+mod served_versions;
+pub(crate) mod storage;
+mod table;
 #[cfg(test)]
 mod tests;
-mod views;
-mod volume;
-pub mod workload;
+pub(crate) mod validation;
 
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use crate::quota::Uses;
+use crate::quota::ObjectQuotaUsage;
 use crate::selector::{FieldSelector, LabelSelector};
-use crate::{At, Errors, FieldError, meta, names, patch};
-use decode::{Typed, decode};
+use crate::{FieldError, FieldErrors, FieldRef, meta, names, patch};
+use decode::{TypedCodec, decode};
 
-pub use address::is_endpoint_address;
-pub use decode::unfit;
-pub use node::{GIVEN_UP, PODS_UNREACHABLE, RESTARTING};
-pub use pod::{Amounts, References, amounts, annotations, pod_amounts, pod_references};
-pub use printed::{human_duration, is_default_class};
-pub use priorityclass::SYSTEM as SYSTEM_PRIORITIES;
-pub use reviews::Review;
-pub use views::View;
-pub use volume::{ATTACHED, CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM, class as storage_class, disk_in_use};
+pub use cluster::priorityclass::SYSTEM as SYSTEM_PRIORITIES;
+pub use core::node::{EVICTABLE_SINCE, PODS_UNREACHABLE, RESTARTING};
+pub use core::pod::{PodReferences, ResourceQuantities, amounts, annotations, pod_amounts, pod_references};
+pub use decode::decode_error_message;
+pub use reviews::ReviewKind;
+pub use served_versions::ServedVersion;
+pub use storage::volume::{
+    ATTACHED, CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM, class as storage_class, disk_in_use,
+};
+pub use table::{human_duration, is_default_class};
+pub use validation::address::is_endpoint_address;
 
-/// Selectable and planned-on fields by their JSON path.
-pub type Fields = BTreeMap<String, String>;
+/// Values extracted from an object for its record header, keyed by field name. Field selectors and controllers read
+/// them without parsing the body.
+pub type HeaderFields = BTreeMap<String, String>;
 
-/// The built-in rows, in the order of `kubectl api-resources`.
+/// The built-in kinds, in the order of `kubectl api-resources`.
 static ALL: &[Kind] = &[
-    configmap::KIND,
-    endpoints::KIND,
-    event::KIND,
-    limitrange::KIND,
-    namespace::KIND,
-    node::KIND,
-    persistentvolumeclaim::KIND,
-    persistentvolume::KIND,
-    pod::KIND,
-    podtemplate::KIND,
-    replicationcontroller::KIND,
-    resourcequota::KIND,
-    secret::KIND,
-    serviceaccount::KIND,
-    service::KIND,
-    controllerrevision::KIND,
-    daemonset::KIND,
-    deployment::KIND,
-    replicaset::KIND,
-    statefulset::KIND,
+    core::configmap::KIND,
+    core::endpoints::KIND,
+    core::event::KIND,
+    core::limitrange::KIND,
+    core::namespace::KIND,
+    core::node::KIND,
+    storage::persistentvolumeclaim::KIND,
+    storage::persistentvolume::KIND,
+    core::pod::KIND,
+    core::podtemplate::KIND,
+    core::replicationcontroller::KIND,
+    core::resourcequota::KIND,
+    core::secret::KIND,
+    core::serviceaccount::KIND,
+    core::service::KIND,
+    apps::controllerrevision::KIND,
+    apps::daemonset::KIND,
+    apps::deployment::KIND,
+    apps::replicaset::KIND,
+    apps::statefulset::KIND,
     horizontalpodautoscaler::KIND,
-    cronjob::KIND,
-    job::KIND,
-    certificatesigningrequest::KIND,
-    lease::KIND,
-    endpointslice::KIND,
-    ingressclass::KIND,
-    ingress::KIND,
-    networkpolicy::KIND,
-    runtimeclass::KIND,
-    poddisruptionbudget::KIND,
+    batch::cronjob::KIND,
+    batch::job::KIND,
+    cluster::certificatesigningrequest::KIND,
+    cluster::lease::KIND,
+    networking::endpointslice::KIND,
+    networking::ingressclass::KIND,
+    networking::ingress::KIND,
+    networking::networkpolicy::KIND,
+    cluster::runtimeclass::KIND,
+    cluster::poddisruptionbudget::KIND,
     rbac::CLUSTER_ROLE_BINDING,
     rbac::CLUSTER_ROLE,
     rbac::ROLE_BINDING,
     rbac::ROLE,
-    priorityclass::KIND,
-    storageclass::KIND,
+    cluster::priorityclass::KIND,
+    storage::storageclass::KIND,
 ];
 
-/// Shown, and never stored: it is none of [`Kinds::all`].
-pub static COMPONENT_STATUS: Kind = componentstatus::KIND;
+/// The ComponentStatus kind. It is served but never stored, so [`Kinds::all`] does not include it.
+pub static COMPONENT_STATUS: Kind = core::componentstatus::KIND;
 
-/// Which part of an object a write is for.
+/// The main resource or subresource that an update writes, which determines the fields it may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
-    /// The object itself: status is kept as it was.
+pub enum UpdateTarget {
+    /// The main resource. The update cannot change `status`.
     Main,
-    /// `/status`: all but status (and labels, annotations) is kept as it was.
+    /// The `/status` subresource. The update changes only status, labels, annotations and finalizers.
     Status,
-    /// `/scale`: all but `spec.replicas` is kept as it was.
+    /// The `/scale` subresource. The update changes only `spec.replicas`.
     Scale,
-    /// `/approval` of a CertificateSigningRequest: all but the conditions is kept as it was.
+    /// The `/approval` subresource of a CertificateSigningRequest. The update changes only `status.conditions`.
     Approval,
-    /// `/ephemeralcontainers` of a Pod: all but these is kept as it was.
+    /// The `/ephemeralcontainers` subresource of a Pod. The update changes only `spec.ephemeralContainers`.
     EphemeralContainers,
-    /// `/resize` of a Pod: all but the resources of its containers is kept as it was.
+    /// The `/resize` subresource of a Pod. The update changes only container resources.
     Resize,
 }
 
-impl Part {
-    /// Whether a write of it says what is desired, not what is.
-    fn is_desired(self) -> bool {
-        matches!(self, Part::Main | Part::Scale | Part::EphemeralContainers | Part::Resize)
+impl UpdateTarget {
+    /// Returns whether this update target writes desired state (spec) rather than observed state (status).
+    fn writes_spec(self) -> bool {
+        matches!(
+            self,
+            UpdateTarget::Main | UpdateTarget::Scale | UpdateTarget::EphemeralContainers | UpdateTarget::Resize
+        )
     }
 }
 
-/// A path below the object with verbs of its own, as discovery shows it. `status` and `scale` are not among these.
+/// A subresource other than `status` and `scale`, as API discovery lists it.
 #[derive(Clone, Copy, Debug)]
 pub struct Subresource {
+    /// Last path segment of the subresource, such as `log`.
     pub name: &'static str,
+    /// API verbs that the subresource supports.
     pub verbs: &'static [&'static str],
+    /// API group of the subresource's request or response type.
     pub group: &'static str,
+    /// API version of the subresource's request or response type.
     pub version: &'static str,
+    /// Kind of the subresource's request or response type, such as `Eviction`.
     pub kind: &'static str,
 }
 
-/// The verbs of `proxy`: what is behind it takes any method.
-const PROXY: &[&str] = &["create", "delete", "get", "patch", "update"];
+/// API verbs of a `proxy` subresource, whose backend accepts any HTTP method.
+const PROXY_VERBS: &[&str] = &["create", "delete", "get", "patch", "update"];
 
-/// The verbs of a part of an object.
-pub const PART_VERBS: &[&str] = &["get", "patch", "update"];
+/// API verbs of subresources that read and update part of an object, such as `status` and `scale`.
+pub const UPDATE_SUBRESOURCE_VERBS: &[&str] = &["get", "patch", "update"];
 
-/// Who makes a request.
+/// The authenticated user who makes an API request.
 #[derive(Clone, Copy, Debug)]
-pub struct Requester<'a> {
+pub struct RequestingUser<'a> {
+    /// Username of the authenticated user.
     pub name: &'a str,
+    /// UID of the authenticated user; may be empty.
     pub uid: &'a str,
+    /// Groups that the user belongs to.
     pub groups: &'a [String],
+    /// Additional user attributes provided by the authenticator.
     pub extra: &'a BTreeMap<String, Vec<String>>,
 }
 
-/// One column of a Table.
+/// One column of the Table that `kubectl get` prints. Upstream: `metav1.TableColumnDefinition`.
 #[derive(Clone, Copy, Debug)]
-pub struct Column {
+pub struct TableColumn {
+    /// Column heading, such as `Age`.
     pub name: &'static str,
-    /// `string`, `integer`, `boolean` or `date`.
+    /// OpenAPI type of the column's cells: `string`, `integer`, `boolean` or `date`.
     pub kind: &'static str,
-    /// `name` for the object's name, else empty.
+    /// OpenAPI format of the column: `name` for the object's name, otherwise empty.
     pub format: &'static str,
-    /// 0, or 1 for `-o wide` only.
+    /// Display priority of the column: 0 is always shown, 1 only with `-o wide`.
     pub priority: i32,
+    /// Human-readable description of the column.
     pub description: &'static str,
 }
 
-/// One resource the API serves. The fields say what discovery and routing need; the methods say what its objects mean.
+/// A resource that the API serves. Its fields drive discovery and routing; its methods default, validate and print its
+/// objects.
 pub struct Kind {
+    /// API group, such as `apps`; empty for the core group.
     pub group: &'static str,
+    /// API version in which objects are stored, such as `v1`.
     pub version: &'static str,
+    /// Kind name, such as `Deployment`.
     pub kind: &'static str,
+    /// Plural resource name used in URLs, such as `deployments`.
     pub plural: &'static str,
+    /// Singular resource name, such as `deployment`.
     pub singular: &'static str,
+    /// Short names that kubectl accepts, such as `deploy`.
     pub short_names: &'static [&'static str],
+    /// Discovery categories that include the resource, such as `all`.
     pub categories: &'static [&'static str],
+    /// Whether objects of this kind belong to a namespace.
     pub namespaced: bool,
+    /// Whether the kind has a `/status` subresource.
     pub status: bool,
+    /// Whether the kind has a `/scale` subresource.
     pub scale: bool,
-    /// Further subresources: a Pod's `log` and `binding`.
+    /// Subresources other than `status` and `scale`, such as a Pod's `log` and `binding`.
     pub subresources: &'static [Subresource],
-    /// Field selectors beside `metadata.name` and `metadata.namespace`.
-    pub selectable: &'static [&'static str],
-    /// PUT to an absent name creates.
+    /// Fields that field selectors may use in addition to `metadata.name` and `metadata.namespace`.
+    pub selectable_fields: &'static [&'static str],
+    /// Whether a PUT to a name that does not exist creates the object. Upstream: `AllowCreateOnUpdate`.
     pub create_on_update: bool,
-    /// PUT must name a resourceVersion.
-    pub versioned_update: bool,
-    /// DELETE marks first and waits for the kubelet: only Pods.
-    pub graceful: bool,
-    /// What it owns lives on when a DELETE names no policy.
-    pub orphans: bool,
-    /// Since which version of Kubernetes it is not to be used any more, and what is: `v1.33+; use …`. Empty where it may be.
+    /// Whether a PUT must specify a `resourceVersion`. The opposite of upstream's `AllowUnconditionalUpdate`.
+    pub requires_resource_version: bool,
+    /// Whether DELETE only sets `deletionTimestamp` and waits for the kubelet. True only for Pods.
+    pub graceful_deletion: bool,
+    /// Whether a DELETE without a propagation policy orphans the object's dependents.
+    pub orphans_by_default: bool,
+    /// Kubernetes version that deprecated the kind, and its replacement: `v1.33+; use …`. Empty if it is not
+    /// deprecated.
     deprecated: &'static str,
-    columns: &'static [Column],
-    rules: Rules,
+    columns: &'static [TableColumn],
+    strategy: KindStrategy,
 }
 
-/// What a kind adds to the rules all kinds share. Every function gets objects that have passed [`Kind::decode`].
-struct Rules {
-    typed: Typed,
-    name: fn(&str) -> Vec<String>,
+/// The kind-specific defaulting, validation and printing functions, like a REST strategy in Kubernetes. They receive
+/// objects that have passed [`Kind::decode`].
+struct KindStrategy {
+    typed: TypedCodec,
+    validate_name: fn(&str) -> Vec<String>,
     default: fn(&mut Value),
-    validate: fn(&At<'_>, Option<&At<'_>>, &mut Errors),
-    /// What only a write of another part may change, from old to new.
-    validate_part: fn(&At<'_>, &At<'_>, Part, &mut Errors),
-    /// A new object's first status and whatever else a client may not choose.
+    validate: fn(&FieldRef<'_>, Option<&FieldRef<'_>>, &mut FieldErrors),
+    /// Validates the change from the old to the new object with rules that depend on the update target.
+    validate_update: fn(&FieldRef<'_>, &FieldRef<'_>, UpdateTarget, &mut FieldErrors),
+    /// Sets a new object's initial status and other fields that a client may not choose.
     create: fn(&mut Value),
-    /// The object says in its spec who asked for it: a CertificateSigningRequest.
-    names_requester: bool,
-    /// What must survive an update; runs after the rules all kinds share.
-    update: fn(&mut Value, &Value, Part),
-    /// Whether the generation rises from old to new; kinds without generation have no such function.
+    /// Whether the object's spec records the requesting user, as in a CertificateSigningRequest.
+    records_requester: bool,
+    /// Restores the fields that an update must not change. Runs after the steps that all kinds share.
+    update: fn(&mut Value, &Value, UpdateTarget),
+    /// Returns whether an update increments `metadata.generation`. `None` for kinds that have no generation.
     generation: Option<fn(&Value, &Value) -> bool>,
-    /// The pods the object counts as its own, for its scale.
+    /// Returns the selector of the object's pods, for the `/scale` subresource.
     selector: fn(&Value) -> LabelSelector,
-    fields: fn(&Value, &mut Fields),
-    claims: fn(&Value) -> Vec<String>,
-    /// What it takes of the quotas of its namespace.
-    uses: fn(&Value, &mut Uses),
+    fields: fn(&Value, &mut HeaderFields),
+    allocations: fn(&Value) -> Vec<String>,
+    /// Adds the object's ResourceQuota usage.
+    quota_usage: fn(&Value, &mut ObjectQuotaUsage),
     row: fn(&Value, Timestamp) -> Vec<Value>,
-    lists: &'static patch::Type,
+    patch_schema: &'static patch::PatchSchema,
 }
 
-impl Rules {
-    const NONE: Rules = Rules {
-        typed: Typed::NONE,
-        name: names::subdomain,
+impl KindStrategy {
+    const DEFAULT: KindStrategy = KindStrategy {
+        typed: TypedCodec::NONE,
+        validate_name: names::subdomain,
         default: |_| {},
         validate: |_, _, _| {},
-        validate_part: |_, _, _, _| {},
+        validate_update: |_, _, _, _| {},
         create: |_| {},
-        names_requester: false,
+        records_requester: false,
         update: |_, _, _| {},
         generation: None,
-        selector: |object| LabelSelector::of(object.pointer("/spec/selector").unwrap_or(&Value::Null)),
+        selector: |object| LabelSelector::from_stored(object.pointer("/spec/selector").unwrap_or(&Value::Null)),
         fields: |_, _| {},
-        claims: |_| Vec::new(),
-        uses: |_, _| {},
-        row: printed::name_and_created,
-        lists: &patch::OBJECT,
+        allocations: |_| Vec::new(),
+        quota_usage: |_, _| {},
+        row: table::name_and_created,
+        patch_schema: &patch::OBJECT,
     };
 }
 
-/// Whether something else is desired now: for [`Rules::generation`] of most kinds.
+/// Returns whether an update changes `spec`, which for most kinds increments the generation.
 fn spec_changed(new: &Value, old: &Value) -> bool {
-    !meta::alike(new.get("spec").unwrap_or(&Value::Null), old.get("spec").unwrap_or(&Value::Null))
+    !meta::semantic_eq(new.get("spec").unwrap_or(&Value::Null), old.get("spec").unwrap_or(&Value::Null))
 }
 
-/// Takes everything from `old` but what stands at one path, and the version that the client means.
-fn keep_all_but(path: &[&str], new: &mut Value, old: &Value) {
+/// Resets `new` to `old`, except for the field at `path` and the `resourceVersion` that the client sent.
+fn reset_all_except(path: &[&str], new: &mut Value, old: &Value) {
     let mut kept = old.clone();
     meta::copy(&mut kept, new, path);
     meta::copy(&mut kept, new, &["metadata", "resourceVersion"]);
@@ -274,7 +270,7 @@ fn keep_all_but(path: &[&str], new: &mut Value, old: &Value) {
 }
 
 impl Kind {
-    /// What a row starts from.
+    /// Default values for the entries of the kind registry.
     const BASE: Kind = Kind {
         group: "",
         version: "v1",
@@ -287,37 +283,37 @@ impl Kind {
         status: false,
         scale: false,
         subresources: &[],
-        selectable: &[],
+        selectable_fields: &[],
         create_on_update: false,
-        versioned_update: false,
-        graceful: false,
-        orphans: false,
+        requires_resource_version: false,
+        graceful_deletion: false,
+        orphans_by_default: false,
         deprecated: "",
-        columns: printed::NAME_AND_CREATED,
-        rules: Rules::NONE,
+        columns: table::NAME_AND_CREATED,
+        strategy: KindStrategy::DEFAULT,
     };
 
-    /// `v1`, `apps/v1`.
+    /// Returns the kind's `apiVersion`, such as `v1` or `apps/v1`.
     pub fn api_version(&self) -> String {
         if self.group.is_empty() { self.version.to_owned() } else { format!("{}/{}", self.group, self.version) }
     }
 
-    /// `PodList`.
+    /// Returns the kind name of a list of these objects, such as `PodList`.
     pub fn list_kind(&self) -> String {
         format!("{}List", self.kind)
     }
 
-    /// `pods`, `deployments.apps`: how messages name the resource.
+    /// Returns the group-qualified resource name used in messages, such as `pods` or `deployments.apps`.
     pub fn qualified_plural(&self) -> String {
         if self.group.is_empty() { self.plural.to_owned() } else { format!("{}.{}", self.plural, self.group) }
     }
 
-    /// `Pod`, `Deployment.apps`: how messages name the kind.
+    /// Returns the group-qualified kind name used in messages, such as `Pod` or `Deployment.apps`.
     pub fn qualified_kind(&self) -> String {
         if self.group.is_empty() { self.kind.to_owned() } else { format!("{}.{}", self.kind, self.group) }
     }
 
-    /// What whoever uses this kind should know: that there is a newer one.
+    /// Returns the deprecation warning for clients of this kind, or `None` if it is not deprecated.
     pub fn deprecation(&self) -> Option<String> {
         let since = Some(self.deprecated).filter(|since| !since.is_empty())?;
         Some(format!("{} {} is deprecated in {since}", self.api_version(), self.kind))
@@ -327,75 +323,78 @@ impl Kind {
         self.scale || matches!(self.plural, "daemonsets" | "jobs")
     }
 
-    /// Whether `metadata.generation` counts the changes of this kind's objects.
+    /// Returns whether objects of this kind track `metadata.generation`.
     pub fn has_generation(&self) -> bool {
-        self.rules.generation.is_some()
+        self.strategy.generation.is_some()
     }
 
-    /// Passes the object through its typed struct: drops nulls and unknown fields and normalises leaves, keeping what
-    /// the client sent otherwise. Returns the paths of the unknown fields.
+    /// Checks an object against its typed struct: drops nulls and unknown fields, normalizes scalar values, and keeps
+    /// the rest as the client sent it. Returns the paths of the unknown fields.
     ///
     /// # Errors
-    /// A value of the wrong type (the client sees 400), with its path.
+    /// Returns the path of a value that has the wrong type (HTTP 400).
     pub fn decode(&self, object: &mut Value) -> Result<Vec<String>, FieldError> {
-        decode(object, &self.api_version(), self.kind, self.rules.typed)
+        decode(object, &self.api_version(), self.kind, self.strategy.typed)
     }
 
-    /// Fills in what Kubernetes fills in. Harmless to repeat.
+    /// Fills in the same default values as Kubernetes. Idempotent.
     pub fn default(&self, object: &mut Value) {
-        (self.rules.default)(object);
+        (self.strategy.default)(object);
     }
 
-    /// Everything wrong with `new`, and with the change from `old`; at most 100 errors.
+    /// Validates `new` and, for an update, the change from `old`. Returns at most 100 errors.
     pub fn validate(&self, new: &Value, old: Option<&Value>) -> Vec<FieldError> {
-        let mut errors = Errors::default();
+        let mut errors = FieldErrors::default();
         self.validate_object(new, old, &mut errors);
         errors.extend(decode::check_list_objects(new, old));
         errors.into_vec()
     }
 
-    /// Everything wrong with `new`, and with the change of one part from `old`. A spec that stays as it is, or is only
-    /// scaled, is not validated again, so that a new rule does not make a stored object unwritable.
-    pub fn validate_update(&self, new: &Value, old: &Value, part: Part) -> Vec<FieldError> {
-        let mut errors = Errors::default();
-        errors.ignore_spec(matches!(part, Part::Status | Part::Scale) || new.get("spec") == old.get("spec"));
+    /// Validates an update of the main resource or a subresource. A spec that is unchanged or only scaled is not
+    /// validated again, so that a new rule cannot make a stored object unwritable.
+    pub fn validate_update(&self, new: &Value, old: &Value, target: UpdateTarget) -> Vec<FieldError> {
+        let mut errors = FieldErrors::default();
+        errors.ignore_spec(
+            matches!(target, UpdateTarget::Status | UpdateTarget::Scale) || new.get("spec") == old.get("spec"),
+        );
         self.validate_object(new, Some(old), &mut errors);
         errors.ignore_spec(false);
-        let (new, old) = (At::root(new), At::root(old));
-        match part {
-            Part::Status => status::validate(self, &new, &old, &mut errors),
-            Part::Scale => scale::validate_replicas(&new.fields(&["spec", "replicas"]), &mut errors),
+        let (new, old) = (FieldRef::root(new), FieldRef::root(old));
+        match target {
+            UpdateTarget::Status => validation::status::validate(self, &new, &old, &mut errors),
+            UpdateTarget::Scale => scale::validate_replicas(&new.fields(&["spec", "replicas"]), &mut errors),
             _ => errors.extend(decode::check_list_objects(new.value, Some(old.value))),
         }
-        (self.rules.validate_part)(&new, &old, part, &mut errors);
+        (self.strategy.validate_update)(&new, &old, target, &mut errors);
         errors.into_vec()
     }
 
-    fn validate_object(&self, new: &Value, old: Option<&Value>, errors: &mut Errors) {
-        let (new, old) = (At::root(new), old.map(At::root));
-        metadata::validate(self, &new, old.as_ref(), errors);
+    fn validate_object(&self, new: &Value, old: Option<&Value>, errors: &mut FieldErrors) {
+        let (new, old) = (FieldRef::root(new), old.map(FieldRef::root));
+        validation::metadata::validate(self, &new, old.as_ref(), errors);
         if self.is_workload() {
-            workload::validate(&new, errors);
+            apps::workload::validate(&new, errors);
         }
-        (self.rules.validate)(&new, old.as_ref(), errors);
+        (self.strategy.validate)(&new, old.as_ref(), errors);
         if errors.is_empty() {
-            quantities::validate(new.value, old.map(|old| old.value), errors);
+            validation::quantities::validate(new.value, old.map(|old| old.value), errors);
         }
     }
 
-    /// Makes a client's object a new one: the generation is 1, the status the first one. The name is there or generated
-    /// already, and uid and time are there by [`meta::stamp`]: a Job selects its pods by its uid.
+    /// Prepares an object for creation: sets the generation to 1 and the initial status. The name, UID and creation
+    /// time must already be set, because a Job selects its pods by its UID.
     pub fn prepare_create(&self, object: &mut Value) {
         meta::remove(object, &["metadata", "generation"]);
         if self.has_generation() {
             meta::set(object, &["metadata", "generation"], 1.into());
         }
-        (self.rules.create)(object);
+        (self.strategy.create)(object);
     }
 
-    /// Writes into a new object who asks for it, if it says so; after [`Self::prepare_create`].
-    pub fn note_requester(&self, object: &mut Value, requester: &Requester<'_>) {
-        if !self.rules.names_requester {
+    /// Writes the requesting user into a new object's spec if the kind records it. Call it after
+    /// [`Self::prepare_create`].
+    pub fn record_requester(&self, object: &mut Value, requester: &RequestingUser<'_>) {
+        if !self.strategy.records_requester {
             return;
         }
         meta::set(object, &["spec", "username"], requester.name.into());
@@ -406,33 +405,34 @@ impl Kind {
         }
     }
 
-    /// Takes from `old` all that a write of `part` may not change, and counts the generation.
-    pub fn prepare_update(&self, new: &mut Value, old: &Value, part: Part) {
-        match part {
-            Part::Main => self.keep_owned(new, old),
-            Part::Status => self.keep_all_but_status(new, old),
-            Part::Scale => {
+    /// Prepares an object for update: restores from `old` every field that the update target may not change, and
+    /// updates the generation.
+    pub fn prepare_update(&self, new: &mut Value, old: &Value, target: UpdateTarget) {
+        match target {
+            UpdateTarget::Main => self.restore_server_fields(new, old),
+            UpdateTarget::Status => self.reset_all_except_status(new, old),
+            UpdateTarget::Scale => {
                 let replicas = meta::at(new, &["spec", "replicas"]).cloned().unwrap_or(json!(0));
                 let version = meta::resource_version(new).to_owned();
                 *new = old.clone();
                 meta::set(new, &["spec", "replicas"], replicas);
                 meta::set(new, &["metadata", "resourceVersion"], version.into());
             }
-            Part::Approval => keep_all_but(&["status", "conditions"], new, old),
-            Part::EphemeralContainers => keep_all_but(&["spec", "ephemeralContainers"], new, old),
-            Part::Resize => pod::keep_all_but_resources(new, old),
+            UpdateTarget::Approval => reset_all_except(&["status", "conditions"], new, old),
+            UpdateTarget::EphemeralContainers => reset_all_except(&["spec", "ephemeralContainers"], new, old),
+            UpdateTarget::Resize => core::pod::keep_all_but_resources(new, old),
         }
-        (self.rules.update)(new, old, part);
-        if let Some(changed) = self.rules.generation {
-            let generation = meta::generation(old) + i64::from(part.is_desired() && changed(new, old));
+        (self.strategy.update)(new, old, target);
+        if let Some(changed) = self.strategy.generation {
+            let generation = meta::generation(old) + i64::from(target.writes_spec() && changed(new, old));
             meta::set(new, &["metadata", "generation"], generation.into());
         } else {
             meta::copy(new, old, &["metadata", "generation"]);
         }
     }
 
-    /// What the server owns in metadata, and the status.
-    fn keep_owned(&self, new: &mut Value, old: &Value) {
+    /// Restores server-owned metadata and the status from `old`.
+    fn restore_server_fields(&self, new: &mut Value, old: &Value) {
         for field in [
             "name",
             "namespace",
@@ -455,7 +455,7 @@ impl Kind {
         }
     }
 
-    fn keep_all_but_status(&self, new: &mut Value, old: &Value) {
+    fn reset_all_except_status(&self, new: &mut Value, old: &Value) {
         let mut kept = old.clone();
         meta::copy(&mut kept, new, &["status"]);
         for field in ["labels", "annotations", "finalizers", "resourceVersion"] {
@@ -468,7 +468,7 @@ impl Kind {
         *new = kept;
     }
 
-    /// Marks the object as being deleted; counts as a change of the spec.
+    /// Sets the deletion timestamp and grace period. The first call increments the generation, like a spec change.
     pub fn mark_deleted(&self, object: &mut Value, now: Timestamp, grace_seconds: Option<i64>) {
         if !meta::is_deleting(object) && self.has_generation() {
             let generation = meta::generation(object) + 1;
@@ -480,46 +480,47 @@ impl Kind {
         meta::set(object, &["metadata", "deletionGracePeriodSeconds"], grace.into());
     }
 
-    /// Whether all objects of a collection may be deleted with one request: not all namespaces at once.
-    pub fn deletes_collections(&self) -> bool {
+    /// Returns whether the kind supports the `deletecollection` verb. Namespaces do not.
+    pub fn supports_delete_collection(&self) -> bool {
         !(self.group.is_empty() && self.plural == "namespaces")
     }
 
-    /// What selectors and plans read without parsing the body: `metadata.name`, `metadata.namespace` and the kind's own.
-    pub fn fields(&self, object: &Value) -> Fields {
-        let mut fields = Fields::new();
+    /// Extracts the header fields that selectors and controllers read without parsing the body: `metadata.name`,
+    /// `metadata.namespace` and kind-specific ones.
+    pub fn fields(&self, object: &Value) -> HeaderFields {
+        let mut fields = HeaderFields::new();
         fields.insert("metadata.name".to_owned(), meta::name(object).to_owned());
         if self.namespaced {
             fields.insert("metadata.namespace".to_owned(), meta::namespace(object).to_owned());
         }
-        (self.rules.fields)(object, &mut fields);
+        (self.strategy.fields)(object, &mut fields);
         if self.is_workload() {
-            workload::fields(object, &mut fields);
+            apps::workload::fields(object, &mut fields);
         }
         fields
     }
 
-    /// What at most one object of the cluster may hold: `clusterip/10.96.0.7`.
-    pub fn claims(&self, object: &Value) -> Vec<String> {
-        (self.rules.claims)(object)
+    /// Returns the cluster-wide unique values that the object holds, such as `clusterip/10.96.0.7`.
+    pub fn allocations(&self, object: &Value) -> Vec<String> {
+        (self.strategy.allocations)(object)
     }
 
-    /// What the object takes of the quotas of its namespace, beside being one of its kind.
-    pub fn uses(&self, object: &Value) -> Uses {
-        let mut uses = Uses::default();
-        (self.rules.uses)(object, &mut uses);
+    /// Returns the object's ResourceQuota usage, not including its object count.
+    pub fn quota_usage(&self, object: &Value) -> ObjectQuotaUsage {
+        let mut uses = ObjectQuotaUsage::default();
+        (self.strategy.quota_usage)(object, &mut uses);
         uses
     }
 
-    /// Refuses a field selector on fields that this kind does not offer.
+    /// Validates that a field selector uses only fields that this kind supports.
     ///
     /// # Errors
-    /// The message Kubernetes gives.
+    /// Returns Kubernetes' "field label not supported" message.
     pub fn check_field_selector(&self, selector: &FieldSelector) -> Result<(), String> {
         for term in &selector.terms {
             let known = term.field == "metadata.name"
                 || (term.field == "metadata.namespace")
-                || self.selectable.contains(&term.field.as_str());
+                || self.selectable_fields.contains(&term.field.as_str());
             if !known {
                 return Err(format!("field label not supported: {}", term.field));
             }
@@ -527,18 +528,19 @@ impl Kind {
         Ok(())
     }
 
-    pub fn columns(&self) -> &'static [Column] {
+    /// Returns the column definitions of the kind's Table output.
+    pub fn columns(&self) -> &'static [TableColumn] {
         self.columns
     }
 
-    /// The cells of one row, in the order of [`columns`](Self::columns).
+    /// Returns the Table cells of one object, in the order of [`columns`](Self::columns).
     pub fn row(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        (self.rules.row)(object, now)
+        (self.strategy.row)(object, now)
     }
 
-    /// The `autoscaling/v1` Scale of an object.
+    /// Builds the `autoscaling/v1` Scale of an object.
     pub fn scale(&self, object: &Value) -> Value {
-        let selector = (self.rules.selector)(object);
+        let selector = (self.strategy.selector)(object);
         let mut metadata = Map::new();
         for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
             if let Some(value) = meta::at(object, &["metadata", field]) {
@@ -558,16 +560,16 @@ impl Kind {
     }
 
     pub(crate) fn check_name(&self, name: &str) -> Vec<String> {
-        (self.rules.name)(name)
+        (self.strategy.validate_name)(name)
     }
 
-    /// Defines the kind's schema; its name.
-    pub(crate) fn define(&self, generator: &mut schemars::SchemaGenerator) -> Option<String> {
-        (self.rules.typed.schema)(generator)
+    /// Adds the kind's OpenAPI schema to `generator` and returns the schema's name.
+    pub(crate) fn register_schema(&self, generator: &mut schemars::SchemaGenerator) -> Option<String> {
+        (self.strategy.typed.schema)(generator)
     }
 
-    pub(crate) fn lists(&self) -> &'static patch::Type {
-        self.rules.lists
+    pub(crate) fn patch_schema(&self) -> &'static patch::PatchSchema {
+        self.strategy.patch_schema
     }
 }
 
@@ -583,60 +585,71 @@ impl PartialEq for Kind {
     }
 }
 
-/// The resources served at one revision. Only built-in rows so far.
+/// The registry of resources that the API serves. It contains only built-in kinds.
 #[derive(Debug)]
 pub struct Kinds {
-    rows: &'static [Kind],
+    kinds: &'static [Kind],
 }
 
-static BUILTIN: Kinds = Kinds { rows: ALL };
+static BUILTIN: Kinds = Kinds { kinds: ALL };
 
 impl Kinds {
+    /// Returns the registry of built-in kinds.
     pub fn builtin() -> &'static Kinds {
         &BUILTIN
     }
 
+    /// Looks up a kind by API group and plural resource name.
     pub fn by_resource(&self, group: &str, plural: &str) -> Option<&Kind> {
-        self.rows.iter().find(|kind| kind.group == group && kind.plural == plural)
+        self.kinds.iter().find(|kind| kind.group == group && kind.plural == plural)
     }
 
+    /// Looks up a kind by API group and kind name.
     pub fn by_kind(&self, group: &str, kind: &str) -> Option<&Kind> {
-        self.rows.iter().find(|row| row.group == group && row.kind == kind)
+        self.kinds.iter().find(|entry| entry.group == group && entry.kind == kind)
     }
 
-    /// By the place in the API: the kind, and where this is not the stored version, the view that makes it.
-    pub fn by_version(&self, group: &str, version: &str, plural: &str) -> Option<(&Kind, Option<&'static View>)> {
-        let mut versions = self.rows.iter().chain([&COMPONENT_STATUS]);
+    /// Looks up a kind by group, version and resource. Also returns the conversion if the version is not the storage
+    /// version.
+    pub fn by_version(
+        &self,
+        group: &str,
+        version: &str,
+        plural: &str,
+    ) -> Option<(&Kind, Option<&'static ServedVersion>)> {
+        let mut versions = self.kinds.iter().chain([&COMPONENT_STATUS]);
         let found = versions.find(|kind| (kind.group, kind.version, kind.plural) == (group, version, plural));
         if let Some(kind) = found {
             return Some((kind, None));
         }
-        let view = self.views().find(|view| (view.group, view.version, view.plural) == (group, version, plural))?;
-        Some((self.by_resource(view.of_group, plural)?, Some(view)))
+        let view =
+            self.served_versions().find(|view| (view.group, view.version, view.plural) == (group, version, plural))?;
+        Some((self.by_resource(view.storage_group, plural)?, Some(view)))
     }
 
-    /// Every version that is not stored.
-    pub fn views(&self) -> impl Iterator<Item = &'static View> {
-        views::ALL.iter()
+    /// Iterates over all served versions that are not storage versions.
+    pub fn served_versions(&self) -> impl Iterator<Item = &'static ServedVersion> {
+        served_versions::ALL.iter()
     }
 
-    /// Every kind that is asked and never stored, those with a path.
-    pub fn reviews(&self) -> impl Iterator<Item = &'static Review> {
+    /// Iterates over the request-only kinds, such as TokenReview, that have their own URL path.
+    pub fn reviews(&self) -> impl Iterator<Item = &'static ReviewKind> {
         reviews::ALL.iter()
     }
 
-    /// By the place in the API.
-    pub fn review(&self, group: &str, version: &str, plural: &str) -> Option<&'static Review> {
+    /// Looks up a request-only kind, such as TokenReview, by group, version and resource.
+    pub fn review(&self, group: &str, version: &str, plural: &str) -> Option<&'static ReviewKind> {
         self.reviews().find(|review| (review.group, review.version, review.plural) == (group, version, plural))
     }
 
-    /// By the `apiVersion` and `kind` of an object or an owner reference; the version may be any.
+    /// Looks up a kind by the `apiVersion` and `kind` of an object or owner reference. The version is ignored.
     pub fn by_api_version(&self, api_version: &str, kind: &str) -> Option<&Kind> {
         let group = api_version.split_once('/').map_or("", |(group, _)| group);
         self.by_kind(group, kind)
     }
 
+    /// Iterates over all stored kinds.
     pub fn all(&self) -> impl Iterator<Item = &Kind> {
-        self.rows.iter()
+        self.kinds.iter()
     }
 }

@@ -1,5 +1,4 @@
-//! Kinds that are sent and answered, never stored: who may do what, who someone is, a token for a ServiceAccount, a node for a
-//! pod.
+//! Request-only kinds, which are answered but never stored: access reviews, token reviews, TokenRequest and Binding.
 
 use k8s_openapi::api::authentication::v1::{SelfSubjectReview, TokenRequest, TokenReview};
 use k8s_openapi::api::authorization::v1::{
@@ -8,110 +7,124 @@ use k8s_openapi::api::authorization::v1::{
 use k8s_openapi::api::core::v1::Binding;
 use serde_json::Value;
 
-use super::{Typed, decode};
+use super::{TypedCodec, decode};
 use crate::FieldError;
 
-/// One such kind. All of them are of version `v1`, and `create` is all that can be done.
-pub struct Review {
+/// A request-only kind, such as TokenReview or Binding. It is never stored and supports only the `create` verb.
+pub struct ReviewKind {
+    /// API group of the kind; empty for the core group.
     pub group: &'static str,
+    /// API version of the kind, always `v1`.
     pub version: &'static str,
+    /// Kind name, such as `TokenReview`.
     pub kind: &'static str,
+    /// Plural resource name used in URLs, such as `tokenreviews`.
     pub plural: &'static str,
+    /// Singular resource name, such as `tokenreview`.
     pub singular: &'static str,
+    /// Whether the request's URL includes a namespace.
     pub namespaced: bool,
-    typed: Typed,
+    typed: TypedCodec,
 }
 
 const AUTHENTICATION: &str = "authentication.k8s.io";
 const AUTHORIZATION: &str = "authorization.k8s.io";
 
-const BASE: Review =
-    Review { group: "", version: "v1", kind: "", plural: "", singular: "", namespaced: false, typed: Typed::NONE };
+const BASE: ReviewKind = ReviewKind {
+    group: "",
+    version: "v1",
+    kind: "",
+    plural: "",
+    singular: "",
+    namespaced: false,
+    typed: TypedCodec::NONE,
+};
 
-pub(super) static ALL: &[Review] = &[
-    Review {
+pub(super) static ALL: &[ReviewKind] = &[
+    ReviewKind {
         kind: "Binding",
         plural: "bindings",
         singular: "binding",
         namespaced: true,
-        typed: Typed::of::<Binding>(),
+        typed: TypedCodec::of::<Binding>(),
         ..BASE
     },
-    Review {
+    ReviewKind {
         group: AUTHENTICATION,
         kind: "SelfSubjectReview",
         plural: "selfsubjectreviews",
         singular: "selfsubjectreview",
-        typed: Typed::of::<SelfSubjectReview>(),
+        typed: TypedCodec::of::<SelfSubjectReview>(),
         ..BASE
     },
-    Review {
+    ReviewKind {
         group: AUTHENTICATION,
         kind: "TokenReview",
         plural: "tokenreviews",
         singular: "tokenreview",
-        typed: Typed::of::<TokenReview>(),
+        typed: TypedCodec::of::<TokenReview>(),
         ..BASE
     },
-    Review {
+    ReviewKind {
         group: AUTHORIZATION,
         kind: "LocalSubjectAccessReview",
         plural: "localsubjectaccessreviews",
         singular: "localsubjectaccessreview",
         namespaced: true,
-        typed: Typed::of::<LocalSubjectAccessReview>(),
+        typed: TypedCodec::of::<LocalSubjectAccessReview>(),
         ..BASE
     },
-    Review {
+    ReviewKind {
         group: AUTHORIZATION,
         kind: "SelfSubjectAccessReview",
         plural: "selfsubjectaccessreviews",
         singular: "selfsubjectaccessreview",
-        typed: Typed::of::<SelfSubjectAccessReview>(),
+        typed: TypedCodec::of::<SelfSubjectAccessReview>(),
         ..BASE
     },
-    Review {
+    ReviewKind {
         group: AUTHORIZATION,
         kind: "SelfSubjectRulesReview",
         plural: "selfsubjectrulesreviews",
         singular: "selfsubjectrulesreview",
-        typed: Typed::of::<SelfSubjectRulesReview>(),
+        typed: TypedCodec::of::<SelfSubjectRulesReview>(),
         ..BASE
     },
-    Review {
+    ReviewKind {
         group: AUTHORIZATION,
         kind: "SubjectAccessReview",
         plural: "subjectaccessreviews",
         singular: "subjectaccessreview",
-        typed: Typed::of::<SubjectAccessReview>(),
+        typed: TypedCodec::of::<SubjectAccessReview>(),
         ..BASE
     },
 ];
 
-/// What `serviceaccounts/token` takes; it has no path of its own.
-pub static TOKEN_REQUEST: Review =
-    Review { group: AUTHENTICATION, kind: "TokenRequest", typed: Typed::of::<TokenRequest>(), ..BASE };
+/// The TokenRequest kind, which is the body of `serviceaccounts/token` and has no resource path of its own.
+pub static TOKEN_REQUEST: ReviewKind =
+    ReviewKind { group: AUTHENTICATION, kind: "TokenRequest", typed: TypedCodec::of::<TokenRequest>(), ..BASE };
 
-impl Review {
+impl ReviewKind {
+    /// Returns the kind's `apiVersion`, such as `authentication.k8s.io/v1`.
     pub fn api_version(&self) -> String {
         if self.group.is_empty() { self.version.to_owned() } else { format!("{}/{}", self.group, self.version) }
     }
 
-    /// [`Kind::decode`](super::Kind::decode) of such an object.
+    /// Decodes a request body like [`Kind::decode`](crate::Kind::decode) and returns the paths of unknown fields.
     ///
     /// # Errors
-    /// A value of the wrong type, with its path.
+    /// Returns the path of a value that has the wrong type.
     pub fn decode(&self, object: &mut Value) -> Result<Vec<String>, FieldError> {
         decode(object, &self.api_version(), self.kind, self.typed)
     }
 
-    /// Defines the schema; its name.
-    pub(crate) fn define(&self, generator: &mut schemars::SchemaGenerator) -> Option<String> {
+    /// Adds the kind's OpenAPI schema to `generator` and returns the schema's name.
+    pub(crate) fn register_schema(&self, generator: &mut schemars::SchemaGenerator) -> Option<String> {
         (self.typed.schema)(generator)
     }
 }
 
-impl std::fmt::Debug for Review {
+impl std::fmt::Debug for ReviewKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.kind)
     }

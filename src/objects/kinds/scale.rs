@@ -1,35 +1,38 @@
-//! How a Table shows the `/scale` of an object ([`Kind::scale`](super::Kind::scale)), which is no kind of the store.
+//! Table output and validation for the `/scale` subresource ([`Kind::scale`](crate::Kind::scale)), which is not a
+//! stored kind.
 
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::{Column, printed};
-use crate::{At, Errors};
+use super::{TableColumn, table};
+use crate::{FieldErrors, FieldRef};
 
-pub static COLUMNS: &[Column] = &[
-    Column { format: "", ..printed::NAME },
-    printed::column("Desired", "integer", 0, "replicas is the desired number of instances for the scaled object."),
-    printed::column(
+/// Table columns of a Scale object.
+pub static COLUMNS: &[TableColumn] = &[
+    TableColumn { format: "", ..table::NAME },
+    table::column("Desired", "integer", 0, "replicas is the desired number of instances for the scaled object."),
+    table::column(
         "Available",
         "integer",
         0,
         "replicas is the actual number of observed instances of the scaled object.",
     ),
-    printed::AGE,
+    table::AGE,
 ];
 
-/// The cells of one Scale, in the order of [`COLUMNS`].
+/// Returns the Table cells of a Scale object, in the order of [`COLUMNS`].
 pub fn row(scale: &Value, now: Timestamp) -> Vec<Value> {
     vec![
-        printed::name(scale),
-        printed::count(scale, &["spec", "replicas"]),
-        printed::count(scale, &["status", "replicas"]),
-        printed::age(scale, now),
+        table::name(scale),
+        table::count(scale, &["spec", "replicas"]),
+        table::count(scale, &["status", "replicas"]),
+        table::age(scale, now),
     ]
 }
 
-/// A Scale does not pass through the typed struct of its object, so the range of `int32` is checked here.
-pub(super) fn validate_replicas(replicas: &At<'_>, errors: &mut Errors) {
+/// Validates a Scale's replica count. It bypasses the typed struct of the scaled object, so the `int32` range is
+/// checked here.
+pub(super) fn validate_replicas(replicas: &FieldRef<'_>, errors: &mut FieldErrors) {
     replicas.non_negative(errors);
     if replicas.int().is_some_and(|count| count > i64::from(i32::MAX)) {
         errors.push(replicas.invalid(format!("must be less than or equal to {}", i32::MAX)));

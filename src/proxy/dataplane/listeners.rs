@@ -7,28 +7,35 @@ use std::os::fd::{AsRawFd as _, OwnedFd, RawFd};
 use socket2::{Socket, Type};
 
 use crate::sockets;
-use crate::tables::OwnPorts;
+use crate::tables::DataplanePorts;
 
 /// The names of the sockets, in the order in which they are passed between processes. Names and order must never change.
 pub const NAMES: [&str; 5] = ["api", "dns-udp", "dns-tcp", "http", "https"];
 
 /// One socket for each of [`NAMES`], all bound to the node's gateway address.
-pub struct Listeners {
+pub struct DataplaneListeners {
     sockets: [Socket; 5],
+    /// The pod network's gateway address, to which the sockets are bound.
     pub gateway: IpAddr,
-    pub ports: OwnPorts,
+    /// The port numbers of the sockets.
+    pub ports: DataplanePorts,
 }
 
-/// Duplicates of the [`Listeners`] that are registered with the async runtime.
-pub struct AsyncListeners {
+/// Duplicates of the [`DataplaneListeners`] that are registered with the async runtime.
+pub struct AsyncDataplaneListeners {
+    /// Accepts connections from pods to the Kubernetes API.
     pub api: tokio::net::TcpListener,
+    /// Receives DNS queries over UDP.
     pub dns_udp: tokio::net::UdpSocket,
+    /// Accepts DNS connections over TCP.
     pub dns_tcp: tokio::net::TcpListener,
+    /// Accepts plain HTTP connections for Ingresses.
     pub http: tokio::net::TcpListener,
+    /// Accepts TLS connections for Ingresses.
     pub https: tokio::net::TcpListener,
 }
 
-impl Listeners {
+impl DataplaneListeners {
     /// Binds free ports, so that a name server or a web server of the machine is never in the way.
     pub fn bind(gateway: IpAddr) -> io::Result<Self> {
         let address = SocketAddr::new(gateway, 0);
@@ -51,7 +58,7 @@ impl Listeners {
             socket.local_addr()?.as_socket().ok_or_else(|| io::Error::other("a descriptor is not an IP socket"))
         });
         let api = api?;
-        let ports = OwnPorts {
+        let ports = DataplanePorts {
             api: api.port(),
             dns_udp: dns_udp?.port(),
             dns_tcp: dns_tcp?.port(),
@@ -67,10 +74,10 @@ impl Listeners {
     }
 
     /// Duplicates the sockets for serving.
-    pub fn to_async(&self) -> io::Result<AsyncListeners> {
+    pub fn to_async(&self) -> io::Result<AsyncDataplaneListeners> {
         let [api, dns_udp, dns_tcp, http, https] = &self.sockets;
         let tcp = |socket: &Socket| tokio::net::TcpListener::from_std(socket.try_clone()?.into());
-        Ok(AsyncListeners {
+        Ok(AsyncDataplaneListeners {
             api: tcp(api)?,
             dns_udp: tokio::net::UdpSocket::from_std(dns_udp.try_clone()?.into())?,
             dns_tcp: tcp(dns_tcp)?,

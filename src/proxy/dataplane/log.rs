@@ -1,5 +1,5 @@
-//! Carries the server's log lines to the supervisor's log. The server cannot keep the supervisor's standard error: whoever reads
-//! that pipe would wait for its end forever.
+//! Passes the dataplane's log lines to the supervisor's log. The dataplane cannot keep the supervisor's standard error
+//! open, because a reader of that pipe would never see its end.
 
 use std::collections::VecDeque;
 use std::fmt::{Debug, Write as _};
@@ -10,7 +10,7 @@ use tracing::level_filters::LevelFilter;
 use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, field::Field, span};
 
-use super::protocol::LogLine;
+use super::protocol::DataplaneLogLine;
 
 /// While no supervisor collects them, older lines are dropped.
 const MAX_LINES: usize = 256;
@@ -18,20 +18,20 @@ const MAX_LINE_BYTES: usize = 2048;
 
 /// A `tracing` subscriber that keeps the most recent events until the supervisor collects them.
 #[derive(Default)]
-pub struct LogBuffer {
-    lines: Mutex<VecDeque<LogLine>>,
+pub struct DataplaneLogBuffer {
+    lines: Mutex<VecDeque<DataplaneLogLine>>,
     debug: AtomicBool,
 }
 
-impl LogBuffer {
+impl DataplaneLogBuffer {
     /// Removes and returns the buffered lines. `debug` says whether to keep debug events from now on.
-    pub fn take(&self, debug: bool) -> Vec<LogLine> {
+    pub fn take(&self, debug: bool) -> Vec<DataplaneLogLine> {
         self.debug.store(debug, Ordering::Relaxed);
         std::mem::take(&mut *self.lines.lock().unwrap_or_else(PoisonError::into_inner)).into()
     }
 }
 
-impl tracing::Subscriber for LogBuffer {
+impl tracing::Subscriber for DataplaneLogBuffer {
     fn register_callsite(&self, _: &'static Metadata<'static>) -> Interest {
         Interest::sometimes()
     }
@@ -61,7 +61,7 @@ impl tracing::Subscriber for LogBuffer {
         if lines.len() == MAX_LINES {
             lines.pop_front();
         }
-        lines.push_back(LogLine { level: event.metadata().level().to_string(), text });
+        lines.push_back(DataplaneLogLine { level: event.metadata().level().to_string(), text });
     }
 
     fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
@@ -78,7 +78,7 @@ impl tracing::Subscriber for LogBuffer {
 }
 
 /// Writes a line of the server to this process's log.
-pub fn emit(LogLine { level, text }: &LogLine) {
+pub fn emit(DataplaneLogLine { level, text }: &DataplaneLogLine) {
     match level.parse().unwrap_or(Level::INFO) {
         Level::ERROR => tracing::error!(target: "proxy::dataplane", "{text}"),
         Level::WARN => tracing::warn!(target: "proxy::dataplane", "{text}"),

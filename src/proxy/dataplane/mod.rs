@@ -80,7 +80,9 @@ async fn connect(data_dir: &Path) -> io::Result<Option<(UnixStream, Option<Pid>)
 /// # Errors
 /// When the process cannot be reached or signalled, or does not exit.
 pub async fn stop(data_dir: &Path) -> Result<(), Error> {
-    terminate(data_dir, &[Signal::SIGTERM, Signal::SIGKILL]).await.map_err(Error::of("failed to stop the dataplane"))
+    terminate(data_dir, &[Signal::SIGTERM, Signal::SIGKILL])
+        .await
+        .map_err(Error::context("failed to stop the dataplane"))
 }
 
 /// Kills the dataplane process of a node without notice, as a power failure would.
@@ -88,7 +90,7 @@ pub async fn stop(data_dir: &Path) -> Result<(), Error> {
 /// # Errors
 /// When the process cannot be reached or signalled, or does not exit.
 pub async fn kill(data_dir: &Path) -> Result<(), Error> {
-    terminate(data_dir, &[Signal::SIGKILL]).await.map_err(Error::of("failed to kill the dataplane"))
+    terminate(data_dir, &[Signal::SIGKILL]).await.map_err(Error::context("failed to kill the dataplane"))
 }
 
 async fn terminate(data_dir: &Path, signals: &[Signal]) -> io::Result<()> {

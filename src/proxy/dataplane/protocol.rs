@@ -15,11 +15,11 @@ use rpc::pb;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::UnixStream;
 
-use super::listeners::Listeners;
-use crate::floating::Standing;
-use crate::ports::{NodePorts, Port};
+use super::listeners::DataplaneListeners;
+use crate::feed::network_state::NetworkState;
+use crate::floating::FloatingIpState;
+use crate::ports::{NodePortsByService, ServiceHostPort};
 use crate::run::blocking;
-use crate::view::View;
 
 const HANDSHAKE_VERSION: u8 = 1;
 /// Twice the limit of a message of the feed.
@@ -29,9 +29,11 @@ const MAX_DESCRIPTORS: usize = 32;
 
 /// Identifies the node that a server works for. The sockets and the state of another node's server are never reused.
 #[derive(Clone, PartialEq, Message)]
-pub struct NodeIdentity {
+pub struct DataplaneNodeIdentity {
+    /// ID of the cluster that the node belongs to.
     #[prost(string, tag = "1")]
     pub cluster_id: String,
+    /// Name of the Node object.
     #[prost(string, tag = "2")]
     pub node_name: String,
     /// The inode number of the network namespace.
@@ -41,17 +43,17 @@ pub struct NodeIdentity {
 
 /// The wire form of [`ServerState`].
 #[derive(Message)]
-struct Snapshot {
+struct DataplaneSnapshot {
     #[prost(message, required, tag = "1")]
-    node: NodeIdentity,
+    node: DataplaneNodeIdentity,
     #[prost(string, tag = "2")]
     binary: String,
     #[prost(message, required, tag = "3")]
     view: pb::FeedUpdate,
     #[prost(message, repeated, tag = "4")]
-    node_ports: Vec<ServicePorts>,
+    node_ports: Vec<ServiceNodePorts>,
     #[prost(message, required, tag = "5")]
-    floating: FloatingStatus,
+    floating: FloatingIpStateMessage,
     /// How many sockets follow this message.
     #[prost(uint64, tag = "6")]
     node_port_sockets: u64,
@@ -59,15 +61,15 @@ struct Snapshot {
 
 /// All node ports of one Service; none when it has lost them.
 #[derive(Message)]
-pub struct ServicePorts {
+pub struct ServiceNodePorts {
     #[prost(string, tag = "1")]
     service: String,
     #[prost(message, repeated, tag = "2")]
-    ports: Vec<NodePort>,
+    ports: Vec<NodePortMessage>,
 }
 
 #[derive(Message)]
-struct NodePort {
+struct NodePortMessage {
     #[prost(enumeration = "pb::Protocol", tag = "1")]
     protocol: i32,
     #[prost(uint32, tag = "2")]
@@ -77,118 +79,131 @@ struct NodePort {
     target: String,
 }
 
-/// The wire form of [`Standing`]. Addresses are IPv4 as numbers.
+/// The wire form of [`FloatingIpState`]. Addresses are IPv4 as numbers.
 #[derive(Message)]
-pub struct FloatingStatus {
+pub struct FloatingIpStateMessage {
     #[prost(fixed32, repeated, tag = "1")]
     held: Vec<u32>,
     #[prost(btree_map = "fixed32, string", tag = "2")]
-    refused: std::collections::BTreeMap<u32, String>,
+    rejected: std::collections::BTreeMap<u32, String>,
 }
 
-/// The changes since the previous update. The server responds with one [`Report`].
+/// A message from the supervisor with the changes since its previous one. The dataplane responds with one [`Report`].
 #[derive(Message)]
-pub struct Update {
+pub struct DataplaneUpdate {
+    /// The changes to the network state; absent if there are none.
     #[prost(message, optional, tag = "1")]
     pub view: Option<pb::FeedUpdate>,
+    /// The Services whose node ports have changed.
     #[prost(message, repeated, tag = "2")]
-    pub node_ports: Vec<ServicePorts>,
-    /// A master keeps the view current.
+    pub node_ports: Vec<ServiceNodePorts>,
+    /// Whether a master currently keeps the network state up to date.
     #[prost(bool, tag = "3")]
-    pub informed: bool,
+    pub feed_is_current: bool,
     /// The report must contain the Ingress request counts.
     #[prost(bool, tag = "4")]
     pub collect_requests: bool,
+    /// Whether the dataplane should buffer debug log lines too.
     #[prost(bool, tag = "5")]
     pub debug_log: bool,
 }
 
-/// The server's activity since the previous report.
+/// A message from the dataplane to its supervisor with its activity since the previous report.
 #[derive(Message)]
-pub struct Report {
+pub struct DataplaneReport {
+    /// Problems for the supervisor to log and record as Events.
     #[prost(message, repeated, tag = "1")]
     pub problems: Vec<pb::Problem>,
+    /// Log lines for the supervisor to write.
     #[prost(message, repeated, tag = "2")]
-    pub log: Vec<LogLine>,
+    pub log: Vec<DataplaneLogLine>,
+    /// The Ingress proxy's traffic counts, if the update requested them.
     #[prost(message, repeated, tag = "3")]
     pub requests: Vec<pb::Flow>,
+    /// Number of DNS queries since the previous report.
     #[prost(uint64, tag = "4")]
     pub dns_queries: u64,
+    /// Number of failed upstream DNS queries since the previous report.
     #[prost(uint64, tag = "5")]
     pub dns_upstream_failures: u64,
-    /// Absent when nothing changed.
+    /// The state of the floating addresses; absent if it has not changed.
     #[prost(message, optional, tag = "6")]
-    pub floating: Option<FloatingStatus>,
+    pub floating: Option<FloatingIpStateMessage>,
 }
 
 /// One line for the supervisor's log.
 #[derive(Message)]
-pub struct LogLine {
-    /// As [`tracing::Level`] prints it.
+pub struct DataplaneLogLine {
+    /// The log level, as [`tracing::Level`] prints it.
     #[prost(string, tag = "1")]
     pub level: String,
+    /// The log message, followed by its fields.
     #[prost(string, tag = "2")]
     pub text: String,
 }
 
-/// Everything that a server needs to continue where another one is.
+/// The state that a new dataplane process needs to take over from the previous one.
 #[derive(Clone, Default)]
-pub struct ServerState {
-    pub node: NodeIdentity,
+pub struct DataplaneState {
+    /// The node that the dataplane serves.
+    pub node: DataplaneNodeIdentity,
     /// Identifies the executable file that the server runs.
     pub binary: String,
-    pub view: View,
-    pub node_ports: NodePorts,
-    pub floating: Standing,
+    /// The network state that the dataplane serves from.
+    pub view: NetworkState,
+    /// The node ports that the dataplane holds.
+    pub node_ports: NodePortsByService,
+    /// The floating addresses that this node holds or cannot use.
+    pub floating: FloatingIpState,
     /// The listening sockets of node ports. Whoever does not serve them must drop them, or their clients would wait forever.
     pub node_port_sockets: Vec<Arc<OwnedFd>>,
 }
 
-impl From<&Standing> for FloatingStatus {
-    fn from(standing: &Standing) -> Self {
+impl From<&FloatingIpState> for FloatingIpStateMessage {
+    fn from(floating: &FloatingIpState) -> Self {
         Self {
-            held: standing.held.iter().map(|address| address.to_bits()).collect(),
-            refused: standing.refused.iter().map(|(address, why)| (address.to_bits(), why.clone())).collect(),
+            held: floating.held.iter().map(|address| address.to_bits()).collect(),
+            rejected: floating.rejected.iter().map(|(address, why)| (address.to_bits(), why.clone())).collect(),
         }
     }
 }
 
-impl From<FloatingStatus> for Standing {
-    fn from(status: FloatingStatus) -> Self {
+impl From<FloatingIpStateMessage> for FloatingIpState {
+    fn from(status: FloatingIpStateMessage) -> Self {
         Self {
             held: status.held.into_iter().map(Into::into).collect(),
-            refused: status.refused.into_iter().map(|(address, why)| (address.into(), why)).collect(),
+            rejected: status.rejected.into_iter().map(|(address, why)| (address.into(), why)).collect(),
             ..Self::default()
         }
     }
 }
 
 /// Returns the changes that turn `old` into `new`, at a cost proportional to their number.
-pub fn diff_node_ports(old: &NodePorts, new: &NodePorts) -> Vec<ServicePorts> {
-    let encode = |port: &Port| NodePort {
+pub fn diff_node_ports(old: &NodePortsByService, new: &NodePortsByService) -> Vec<ServiceNodePorts> {
+    let encode = |port: &ServiceHostPort| NodePortMessage {
         protocol: port.protocol.into(),
         number: port.number.into(),
-        target: port.leads_to.map(|target| target.to_string()).unwrap_or_default(),
+        target: port.target.map(|target| target.to_string()).unwrap_or_default(),
     };
     let changes = old.diff(new).map(|change| match change {
         DiffItem::Add(service, ports) | DiffItem::Update { new: (service, ports), .. } => {
-            ServicePorts { service: service.clone(), ports: ports.iter().map(encode).collect() }
+            ServiceNodePorts { service: service.clone(), ports: ports.iter().map(encode).collect() }
         }
-        DiffItem::Remove(service, _) => ServicePorts { service: service.clone(), ports: Vec::new() },
+        DiffItem::Remove(service, _) => ServiceNodePorts { service: service.clone(), ports: Vec::new() },
     });
     changes.collect()
 }
 
 /// Applies the result of [`diff_node_ports`].
-pub fn patch_node_ports(all: &mut NodePorts, changes: Vec<ServicePorts>) {
-    let decode = |port: &NodePort| {
-        Some(Port {
+pub fn patch_node_ports(all: &mut NodePortsByService, changes: Vec<ServiceNodePorts>) {
+    let decode = |port: &NodePortMessage| {
+        Some(ServiceHostPort {
             protocol: port.protocol(),
             number: port.number.try_into().ok()?,
-            leads_to: port.target.parse().ok(),
+            target: port.target.parse().ok(),
         })
     };
-    for ServicePorts { service, ports } in changes {
+    for ServiceNodePorts { service, ports } in changes {
         if ports.is_empty() {
             all.remove(&service);
         } else {
@@ -223,16 +238,20 @@ async fn receive_bytes(stream: &mut UnixStream) -> io::Result<Vec<u8>> {
 }
 
 /// Passes duplicates of the sockets, and the state, to the other process.
-pub async fn send_handshake(stream: &mut UnixStream, listeners: &Listeners, state: ServerState) -> io::Result<()> {
+pub async fn send_handshake(
+    stream: &mut UnixStream,
+    listeners: &DataplaneListeners,
+    state: DataplaneState,
+) -> io::Result<()> {
     send_descriptors(stream, &listeners.descriptors()).await?;
     let node_port_sockets = state.node_port_sockets;
     let count = node_port_sockets.len() as u64;
     let encoded = blocking(move || {
-        let snapshot = Snapshot {
+        let snapshot = DataplaneSnapshot {
             node: state.node,
             binary: state.binary,
             view: state.view.to_update(),
-            node_ports: diff_node_ports(&NodePorts::new(), &state.node_ports),
+            node_ports: diff_node_ports(&NodePortsByService::new(), &state.node_ports),
             floating: (&state.floating).into(),
             node_port_sockets: count,
         };
@@ -258,18 +277,18 @@ async fn send_descriptors(stream: &UnixStream, descriptors: &[RawFd]) -> io::Res
 ///
 /// # Errors
 /// When the other process has closed the connection, or speaks another version of the handshake.
-pub async fn receive_handshake(stream: &mut UnixStream) -> io::Result<(Listeners, ServerState)> {
+pub async fn receive_handshake(stream: &mut UnixStream) -> io::Result<(DataplaneListeners, DataplaneState)> {
     let socket = stream.as_raw_fd();
     let (version, descriptors) = stream.async_io(Interest::READABLE, || receive_descriptors(socket)).await?;
     if version != HANDSHAKE_VERSION {
         return Err(io::Error::other(format!("handshake version {version} is not supported")));
     }
-    let (listeners, bytes) = (Listeners::from_descriptors(descriptors)?, receive_bytes(stream).await?);
+    let (listeners, bytes) = (DataplaneListeners::from_descriptors(descriptors)?, receive_bytes(stream).await?);
     let decoded = blocking(move || {
-        let Snapshot { node, binary, view, node_ports: ports, floating, node_port_sockets } =
-            Snapshot::decode(&*bytes)?;
-        let view = View::default().updated(view)?;
-        let mut state = ServerState { node, binary, view, floating: floating.into(), ..Default::default() };
+        let DataplaneSnapshot { node, binary, view, node_ports: ports, floating, node_port_sockets } =
+            DataplaneSnapshot::decode(&*bytes)?;
+        let view = NetworkState::default().updated(view)?;
+        let mut state = DataplaneState { node, binary, view, floating: floating.into(), ..Default::default() };
         patch_node_ports(&mut state.node_ports, ports);
         io::Result::Ok((state, node_port_sockets))
     });

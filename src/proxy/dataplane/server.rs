@@ -16,27 +16,28 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::listeners::{AsyncListeners, Listeners};
-use super::log::LogBuffer;
-use super::protocol::{self, NodeIdentity, Report, ServerState, Update};
+use super::listeners::{AsyncDataplaneListeners, DataplaneListeners};
+use super::log::DataplaneLogBuffer;
+use super::protocol::{self, DataplaneNodeIdentity, DataplaneReport, DataplaneState, DataplaneUpdate};
 use super::{SOCKET_NAME, socket_path, with_short_path};
-use crate::ports::PortServers;
-use crate::problems::Problems;
-use crate::run::{Shared, blocking, publish};
+use crate::ports::NodePortServers;
+use crate::problems::ProblemReporter;
+use crate::run::{ProxyContext, blocking, publish};
 use crate::{Error, dns, floating, forward, ingress, traffic};
 
 /// How long a replaced server keeps its open connections. Watches and WebSockets never end by themselves.
 const REPLACED_DRAIN_TIMEOUT: Duration = Duration::from_secs(3600);
-/// How long a server that was told to stop keeps its open connections.
+/// How long the dataplane keeps its open connections after a request to stop.
 const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the server checks that the control socket's path is still its own.
 const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the view counts as current after a supervisor last said so. It covers a restart of the supervisor.
-const INFORMED_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// How long the network state counts as current after a supervisor last confirmed it. It covers a restart of the
+/// supervisor.
+const FEED_CURRENT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Why the server stops accepting connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StopReason {
+pub enum DataplaneStopReason {
     /// Another server has taken over the sockets and the floating addresses.
     Replaced,
     /// SIGTERM, or the control socket was removed, with or without the data dir.
@@ -48,15 +49,15 @@ pub enum StopReason {
 /// # Errors
 /// When no supervisor started it, or one of its tasks panicked.
 pub async fn run(data_dir: PathBuf) -> Result<(), Error> {
-    let log = Arc::new(LogBuffer::default());
-    tracing::subscriber::set_global_default(log.clone()).map_err(Error::of("failed to set up logging"))?;
-    let supervisor = detach().map_err(Error::of("the dataplane is started by `hactl run`, not by hand"))?;
-    let listen = |kind| signal(kind).map_err(Error::of("failed to listen for signals"));
+    let log = Arc::new(DataplaneLogBuffer::default());
+    tracing::subscriber::set_global_default(log.clone()).map_err(Error::context("failed to set up logging"))?;
+    let supervisor = detach().map_err(Error::context("the dataplane is started by `hactl run`, not by hand"))?;
+    let listen = |kind| signal(kind).map_err(Error::context("failed to listen for signals"));
     let (mut terminate, mut replace) = (listen(SignalKind::terminate())?, listen(SignalKind::user_defined1())?);
     let next_signal = async move || {
         tokio::select! {
-            _ = terminate.recv() => StopReason::Terminated,
-            _ = replace.recv() => StopReason::Replaced,
+            _ = terminate.recv() => DataplaneStopReason::Terminated,
+            _ = replace.recv() => DataplaneStopReason::Replaced,
         }
     };
     serve(&data_dir, supervisor, log, next_signal).await
@@ -86,39 +87,40 @@ fn detach() -> io::Result<UnixStream> {
 pub async fn serve(
     data_dir: &Path,
     mut supervisor: UnixStream,
-    log: Arc<LogBuffer>,
-    mut next_signal: impl AsyncFnMut() -> StopReason,
+    log: Arc<DataplaneLogBuffer>,
+    mut next_signal: impl AsyncFnMut() -> DataplaneStopReason,
 ) -> Result<(), Error> {
     let handshake = protocol::receive_handshake(&mut supervisor).await;
-    let (listeners, state) = handshake.map_err(Error::of("the handshake with `hactl run` failed"))?;
-    let (problems, queued_problems) = Problems::new();
-    let shared = Shared::new(Arc::default(), state.view, problems, CancellationToken::new());
+    let (listeners, state) = handshake.map_err(Error::context("the handshake with `hactl run` failed"))?;
+    let (problems, queued_problems) = ProblemReporter::new();
+    let shared = ProxyContext::new(Arc::default(), state.view, problems, CancellationToken::new());
     shared.node_ports.send_replace(state.node_ports);
     shared.floating.send_replace(state.floating);
 
-    let mut tasks = spawn_servers(&shared, &listeners).map_err(Error::of("failed to use the listening sockets"))?;
+    let mut tasks =
+        spawn_servers(&shared, &listeners).map_err(Error::context("failed to use the listening sockets"))?;
     let prefix = rpc::link::interface_prefix(&state.node.cluster_id);
     let floating = tasks.spawn(floating::services::run(shared.clone(), state.node.node_name.clone(), prefix));
     let informed = watch::Sender::new(());
-    tasks.spawn(expire_informed(shared.clone(), informed.subscribe()));
-    let control = ControlServer {
-        port_servers: PortServers::start(shared.clone(), state.node.node_name.clone(), state.node_port_sockets),
+    tasks.spawn(expire_feed_is_current(shared.clone(), informed.subscribe()));
+    let control = DataplaneControlServer {
+        port_servers: NodePortServers::start(shared.clone(), state.node.node_name.clone(), state.node_port_sockets),
         shared: shared.clone(),
         node: state.node,
         binary: state.binary,
         listeners,
         log,
         queued_problems,
-        informed,
+        feed_confirmations: informed,
     };
     let reason = tokio::select! {
         reason = control.run(data_dir, supervisor) => reason,
         reason = next_signal() => reason,
-        Some(Err(error)) = tasks.join_next() => return Err(Error::of("a task of the dataplane failed")(error)),
+        Some(Err(error)) = tasks.join_next() => return Err(Error::context("a task of the dataplane failed")(error)),
     };
 
-    if reason == StopReason::Replaced {
-        // The addresses stay on this machine, so other nodes must not be told that they are free.
+    if reason == DataplaneStopReason::Replaced {
+        // The addresses stay on this machine, so the election task must not announce their release.
         floating.abort();
         while !floating.is_finished() {
             tokio::task::yield_now().await;
@@ -127,11 +129,11 @@ pub async fn serve(
     shared.shutdown.cancel();
     shared.draining.close();
     let deadline = async {
-        if reason == StopReason::Replaced {
+        if reason == DataplaneStopReason::Replaced {
             tokio::select! {
                 () = tokio::time::sleep(REPLACED_DRAIN_TIMEOUT) => return,
-                () = async { while next_signal().await != StopReason::Terminated {} } => {}
-                () = async { while next_path_check(data_dir).await != PathState::Removed {} } => {}
+                () = async { while next_signal().await != DataplaneStopReason::Terminated {} } => {}
+                () = async { while next_path_check(data_dir).await != ControlSocketPathState::Removed {} } => {}
             }
         }
         tokio::time::sleep(STOP_DRAIN_TIMEOUT).await;
@@ -144,10 +146,10 @@ pub async fn serve(
 }
 
 /// Starts the servers. They stop accepting on `shared.shutdown`, and register their connections with `shared.draining`.
-fn spawn_servers(shared: &Arc<Shared>, listeners: &Listeners) -> io::Result<JoinSet<()>> {
-    let AsyncListeners { api, dns_udp, dns_tcp, http, https } = listeners.to_async()?;
+fn spawn_servers(shared: &Arc<ProxyContext>, listeners: &DataplaneListeners) -> io::Result<JoinSet<()>> {
+    let AsyncDataplaneListeners { api, dns_udp, dns_tcp, http, https } = listeners.to_async()?;
     let (api, ingress) =
-        (forward::api(shared.clone(), api), ingress::run(shared.clone(), listeners.gateway, http, https));
+        (forward::serve_api(shared.clone(), api), ingress::run(shared.clone(), listeners.gateway, http, https));
     let (mut tasks, [stop_api, stop_ingress]) = (JoinSet::new(), [(); 2].map(|()| shared.shutdown.clone()));
     // Tracked themselves, so that a connection accepted at the last moment is waited for.
     let draining = &shared.draining;
@@ -159,31 +161,32 @@ fn spawn_servers(shared: &Arc<Shared>, listeners: &Listeners) -> io::Result<Join
     Ok(tasks)
 }
 
-/// Keeps `shared.informed` true for a grace period after each confirmation.
-async fn expire_informed(shared: Arc<Shared>, mut confirmations: watch::Receiver<()>) {
+/// Keeps `shared.feed_is_current` true for a grace period after each confirmation from the supervisor.
+async fn expire_feed_is_current(shared: Arc<ProxyContext>, mut confirmations: watch::Receiver<()>) {
     loop {
-        match tokio::time::timeout(INFORMED_GRACE_PERIOD, confirmations.changed()).await {
-            Ok(Ok(())) => publish(&shared.informed, true),
+        match tokio::time::timeout(FEED_CURRENT_GRACE_PERIOD, confirmations.changed()).await {
+            Ok(Ok(())) => publish(&shared.feed_is_current, true),
             Ok(Err(_)) => return,
-            Err(_) => publish(&shared.informed, false),
+            Err(_) => publish(&shared.feed_is_current, false),
         }
     }
 }
 
-/// Responds to supervisors, one at a time. Dropping it closes the control socket and the node ports.
-struct ControlServer {
-    shared: Arc<Shared>,
-    node: NodeIdentity,
+/// The dataplane's side of the control socket. It responds to one supervisor at a time; dropping it closes the control
+/// socket and the node ports.
+struct DataplaneControlServer {
+    shared: Arc<ProxyContext>,
+    node: DataplaneNodeIdentity,
     binary: String,
-    listeners: Listeners,
-    port_servers: PortServers,
-    log: Arc<LogBuffer>,
+    listeners: DataplaneListeners,
+    port_servers: NodePortServers,
+    log: Arc<DataplaneLogBuffer>,
     queued_problems: mpsc::Receiver<pb::Problem>,
-    informed: watch::Sender<()>,
+    feed_confirmations: watch::Sender<()>,
 }
 
-impl ControlServer {
-    async fn run(mut self, data_dir: &Path, mut first: UnixStream) -> StopReason {
+impl DataplaneControlServer {
+    async fn run(mut self, data_dir: &Path, mut first: UnixStream) -> DataplaneStopReason {
         let (problems, orphaned) = (self.shared.problems.clone(), AtomicBool::new(false));
         let (accepted, mut supervisors) = mpsc::channel(1);
         let sessions = async {
@@ -221,7 +224,7 @@ impl ControlServer {
 
     /// Hands the sockets and the state to a restarted supervisor, then follows its updates.
     async fn resume(&mut self, mut stream: UnixStream) -> io::Result<()> {
-        let state = ServerState {
+        let state = DataplaneState {
             node: self.node.clone(),
             binary: self.binary.clone(),
             view: self.shared.view.borrow().clone(),
@@ -230,7 +233,8 @@ impl ControlServer {
             node_port_sockets: self.port_servers.listeners(),
         };
         protocol::send_handshake(&mut stream, &self.listeners, state).await?;
-        // The requests of minutes would be reported as those of the last seconds, and autoscalers would react.
+        // Discard the counts gathered without a supervisor. They would be reported as the traffic of the last seconds,
+        // and autoscalers would react.
         self.shared.requests.take();
         self.respond(&mut stream).await
     }
@@ -240,18 +244,18 @@ impl ControlServer {
         let mut floating = self.shared.floating.subscribe();
         floating.mark_changed();
         loop {
-            let update: Update = protocol::receive(stream).await?;
+            let update: DataplaneUpdate = protocol::receive(stream).await?;
             if let Some(changes) = update.view {
                 let view = self.shared.view.borrow().clone();
                 self.shared.view.send_replace(blocking(move || view.updated(changes)).await?);
             }
             self.shared.node_ports.send_modify(|ports| protocol::patch_node_ports(ports, update.node_ports));
             self.port_servers.reconcile();
-            if update.informed {
-                self.informed.send_replace(());
+            if update.feed_is_current {
+                self.feed_confirmations.send_replace(());
             }
             let requests = if update.collect_requests { self.shared.requests.take() } else { Default::default() };
-            let report = Report {
+            let report = DataplaneReport {
                 problems: std::iter::from_fn(|| self.queued_problems.try_recv().ok()).collect(),
                 log: self.log.take(update.debug_log),
                 requests: requests.into_iter().map(traffic::to_wire).collect(),
@@ -269,21 +273,21 @@ async fn accept_supervisors(
     data_dir: &Path,
     accepted: &mpsc::Sender<UnixStream>,
     orphaned: &AtomicBool,
-    problems: &Problems,
-) -> StopReason {
+    problems: &ProblemReporter,
+) -> DataplaneStopReason {
     let (listener, inode) = loop {
         let directory = data_dir.to_owned();
         let bound = blocking(move || bind_control_socket(&directory)).await;
         match bound.and_then(|(listener, inode)| Ok((UnixListener::from_std(listener)?, inode))) {
             Ok(bound) => break bound,
             // No later supervisor could find this process.
-            Err(_) if orphaned.load(Ordering::Relaxed) => return StopReason::Terminated,
+            Err(_) if orphaned.load(Ordering::Relaxed) => return DataplaneStopReason::Terminated,
             Err(error) => {
                 let message = format!(
                     "failed to create {}; DNS and Ingress will not survive a restart of hactl: {error}",
                     socket_path(data_dir).display()
                 );
-                problems.say("", "DataplaneFailed", message);
+                problems.report("", "DataplaneFailed", message);
                 tokio::time::sleep(PATH_CHECK_INTERVAL).await;
             }
         }
@@ -293,7 +297,7 @@ async fn accept_supervisors(
             connection = listener.accept() => match connection {
                 Ok((stream, _)) => {
                     if accepted.send(stream).await.is_err() {
-                        return StopReason::Terminated;
+                        return DataplaneStopReason::Terminated;
                     }
                 }
                 Err(error) => {
@@ -302,9 +306,9 @@ async fn accept_supervisors(
                 }
             },
             state = next_path_check(data_dir) => match state {
-                PathState::Removed => return StopReason::Terminated,
-                PathState::Inode(found) if found != inode => return StopReason::Replaced,
-                PathState::Inode(_) | PathState::Unknown => {}
+                ControlSocketPathState::Removed => return DataplaneStopReason::Terminated,
+                ControlSocketPathState::Inode(found) if found != inode => return DataplaneStopReason::Replaced,
+                ControlSocketPathState::Inode(_) | ControlSocketPathState::Unknown => {}
             },
         }
     }
@@ -328,18 +332,18 @@ fn bind_control_socket(data_dir: &Path) -> io::Result<(std::os::unix::net::UnixL
 
 /// The state of the control socket's path.
 #[derive(PartialEq, Eq)]
-enum PathState {
+enum ControlSocketPathState {
     Inode(u64),
     Removed,
-    /// The disk fails, which is no reason to stop serving.
+    /// The path cannot be read because of a disk error, which is no reason to stop serving.
     Unknown,
 }
 
-async fn next_path_check(data_dir: &Path) -> PathState {
+async fn next_path_check(data_dir: &Path) -> ControlSocketPathState {
     tokio::time::sleep(PATH_CHECK_INTERVAL).await;
     match tokio::fs::metadata(socket_path(data_dir)).await {
-        Ok(metadata) => PathState::Inode(metadata.ino()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => PathState::Removed,
-        Err(_) => PathState::Unknown,
+        Ok(metadata) => ControlSocketPathState::Inode(metadata.ino()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => ControlSocketPathState::Removed,
+        Err(_) => ControlSocketPathState::Unknown,
     }
 }

@@ -1,4 +1,5 @@
-//! The side of `hactl run`: adopts, starts and replaces the dataplane process, and keeps its state current.
+//! The dataplane's supervisor in `hactl run`: it adopts, starts and replaces the dataplane process, and keeps its state
+//! current.
 
 use std::io;
 use std::net::IpAddr;
@@ -17,69 +18,74 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::listeners::Listeners;
-use super::protocol::{self, NodeIdentity, Report, ServerState, Update};
+use super::listeners::DataplaneListeners;
+use super::protocol::{self, DataplaneNodeIdentity, DataplaneReport, DataplaneState, DataplaneUpdate};
 use super::{connect, log, send_signal, signal_until_exit, systemd};
-use crate::floating::Standing;
-use crate::ports::NodePorts;
-use crate::run::{Shared, blocking, place, publish};
-use crate::tables::{OwnPorts, gateway};
-use crate::view::View;
+use crate::feed::network_state::NetworkState;
+use crate::floating::FloatingIpState;
+use crate::ports::NodePortsByService;
+use crate::run::{ProxyContext, blocking, network_config, publish};
+use crate::tables::{DataplanePorts, gateway};
 use crate::{Config, Error};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// A server that does not respond for so many seconds is replaced. If it was only slow, it drains and no connection is lost.
+/// A dataplane process that does not respond for this many seconds is replaced. If it was only slow, it drains and no
+/// connection is lost.
 const RESPONSE_TIMEOUT_S: u32 = 3;
-/// The limit for steps that transfer the whole view, and for a replaced server to react before it is killed.
+/// Timeout, in seconds, for steps that transfer the whole network state, and for a replaced dataplane to react before
+/// it is killed.
 const HANDOVER_TIMEOUT_S: u32 = 10;
 /// The delay before a restart doubles while servers fail sooner than this after their start.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 const MIN_RESTART_DELAY: Duration = Duration::from_millis(50);
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(2);
-/// How many replaced servers may drain at once. Each holds a whole view in memory.
+/// Maximum number of replaced dataplane processes that may drain at once. Each holds the whole network state in memory.
 const MAX_DRAINING_SERVERS: usize = 2;
 /// Longer lines of the server's standard error are split.
 const MAX_STDERR_LINE_BYTES: u64 = 2048;
 
 /// The gateway address and the ports at which the dataplane listens, or why it cannot. `None` until that is known.
-pub type ListenStatus = Option<Result<(IpAddr, OwnPorts), Error>>;
+pub type DataplaneListenStatus = Option<Result<(IpAddr, DataplanePorts), Error>>;
 
-/// Keeps one dataplane process running. Dropping it leaves that process alone.
-pub struct Supervisor {
+/// Keeps one dataplane process running. Dropping the supervisor leaves that process running.
+pub struct DataplaneSupervisor {
     config: Config,
     data_dir: PathBuf,
-    node: NodeIdentity,
+    node: DataplaneNodeIdentity,
     binary: String,
     /// Duplicates of the server's sockets, for its successor.
-    listeners: Option<Arc<Listeners>>,
-    server: Option<ServerConnection>,
+    listeners: Option<Arc<DataplaneListeners>>,
+    server: Option<DataplaneConnection>,
     /// The node ports' sockets of a server that runs another binary, until its successor starts.
     node_port_sockets: Vec<Arc<OwnedFd>>,
     /// The servers that this supervisor replaced, oldest first, each with its [`start_time`].
     draining: Vec<(Pid, u64)>,
 }
 
-/// A connection to a server, with the state that the server has.
-struct ServerConnection {
+/// The supervisor's connection to a dataplane process, with the state that has been sent to it.
+struct DataplaneConnection {
     stream: UnixStream,
     pid: Option<Pid>,
     /// False when the server must be replaced: it runs another binary, has other sockets, or does not respond.
     usable: bool,
-    view: View,
-    node_ports: NodePorts,
+    view: NetworkState,
+    node_ports: NodePortsByService,
 }
 
-impl Supervisor {
+impl DataplaneSupervisor {
     /// Connects to the server that an earlier `hactl run` left, and returns its state. `stored` are the sockets from systemd.
     ///
     /// # Errors
     /// When `/proc` or the working directory cannot be read.
-    pub async fn attach(config: &Config, stored: Option<Listeners>) -> io::Result<(Self, Option<ServerState>)> {
+    pub async fn attach(
+        config: &Config,
+        stored: Option<DataplaneListeners>,
+    ) -> io::Result<(Self, Option<DataplaneState>)> {
         let executable = tokio::fs::metadata("/proc/self/exe").await?;
         let mut supervisor = Self {
             config: config.clone(),
             data_dir: std::path::absolute(&config.data_dir)?,
-            node: NodeIdentity {
+            node: DataplaneNodeIdentity {
                 cluster_id: config.cluster_id.clone(),
                 node_name: config.node_name.clone(),
                 network_namespace: tokio::fs::metadata("/proc/self/ns/net").await?.ino(),
@@ -98,9 +104,9 @@ impl Supervisor {
         Ok((supervisor, state))
     }
 
-    async fn adopt(&mut self) -> io::Result<Option<ServerState>> {
+    async fn adopt(&mut self) -> io::Result<Option<DataplaneState>> {
         let Some((mut stream, pid)) = connect(&self.data_dir).await? else { return Ok(None) };
-        let handshake = within(HANDOVER_TIMEOUT_S, protocol::receive_handshake(&mut stream)).await;
+        let handshake = with_timeout(HANDOVER_TIMEOUT_S, protocol::receive_handshake(&mut stream)).await;
         let handshake = handshake.and_then(|(listeners, state)| match state.node == self.node {
             true => Ok((listeners, state)),
             false => Err(io::Error::other("it belongs to another cluster, node or network namespace")),
@@ -116,7 +122,7 @@ impl Supervisor {
         }
         tracing::info!(pid = pid.map(Pid::as_raw), same_binary = usable, "found a running dataplane");
         self.listeners = Some(Arc::new(listeners));
-        self.server = Some(ServerConnection {
+        self.server = Some(DataplaneConnection {
             stream,
             pid,
             usable,
@@ -127,7 +133,7 @@ impl Supervisor {
     }
 
     /// Runs for as long as the node does. Failures are reported as problems and retried.
-    pub async fn run(mut self, shared: Arc<Shared>, status: watch::Sender<ListenStatus>) {
+    pub async fn run(mut self, shared: Arc<ProxyContext>, status: watch::Sender<DataplaneListenStatus>) {
         let (mut views, mut delay) = (shared.view.subscribe(), Duration::ZERO);
         loop {
             let Some(address) = gateway_of(&self.config, &views.borrow_and_update()) else {
@@ -137,7 +143,7 @@ impl Supervisor {
             };
             let started = Instant::now();
             if let Err(error) = self.supervise(&shared, address, &status).await {
-                shared.problems.say("", "DataplaneFailed", format!("restarting the dataplane process: {error}"));
+                shared.problems.report("", "DataplaneFailed", format!("restarting the dataplane process: {error}"));
             }
             if started.elapsed() > STABLE_AFTER {
                 delay = Duration::ZERO;
@@ -150,22 +156,22 @@ impl Supervisor {
     /// Keeps one server current until it fails or the node's gateway address changes.
     async fn supervise(
         &mut self,
-        shared: &Shared,
+        shared: &ProxyContext,
         address: IpAddr,
-        status: &watch::Sender<ListenStatus>,
+        status: &watch::Sender<DataplaneListenStatus>,
     ) -> Result<(), Error> {
-        let listeners = self.listen(address).await.map_err(Error::of("listening for pods"));
+        let listeners = self.listen(address).await.map_err(Error::context("listening for pods"));
         let ports = listeners.as_ref().map(|listeners| (address, listeners.ports)).map_err(Error::clone);
         publish(status, Some(ports));
         let listeners = listeners?;
         let mut server = match self.server.take_if(|server| server.usable) {
             Some(server) => server,
-            None => self.start(shared, &listeners).await.map_err(Error::of("it failed to start"))?,
+            None => self.start(shared, &listeners).await.map_err(Error::context("it failed to start"))?,
         };
         if let Some(old) = self.server.take() {
             self.retire(old).await;
         }
-        let moved = |view: &View| gateway_of(&self.config, view).is_some_and(|new| new != address);
+        let moved = |view: &NetworkState| gateway_of(&self.config, view).is_some_and(|new| new != address);
         let result = server.follow(shared, moved).await;
         let exited = result.as_ref().is_err_and(|error| {
             use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
@@ -174,17 +180,17 @@ impl Supervisor {
         if exited {
             return Err(Error("it exited".into()));
         }
-        self.server = Some(ServerConnection { usable: false, ..server });
-        result.map_err(Error::of("it does not respond"))
+        self.server = Some(DataplaneConnection { usable: false, ..server });
+        result.map_err(Error::context("it does not respond"))
     }
 
     /// Returns the existing sockets if they are bound to `address`, or else new ones.
-    async fn listen(&mut self, address: IpAddr) -> io::Result<Arc<Listeners>> {
+    async fn listen(&mut self, address: IpAddr) -> io::Result<Arc<DataplaneListeners>> {
         let listeners = match self.listeners.clone().filter(|listeners| listeners.gateway == address) {
             Some(listeners) => listeners,
             None => {
                 self.server.iter_mut().for_each(|server| server.usable = false);
-                self.listeners.insert(Arc::new(Listeners::bind(address)?)).clone()
+                self.listeners.insert(Arc::new(DataplaneListeners::bind(address)?)).clone()
             }
         };
         let stored = listeners.clone();
@@ -195,11 +201,15 @@ impl Supervisor {
     }
 
     /// Starts a server and returns when it serves.
-    async fn start(&mut self, shared: &Shared, listeners: &Listeners) -> io::Result<ServerConnection> {
+    async fn start(
+        &mut self,
+        shared: &ProxyContext,
+        listeners: &DataplaneListeners,
+    ) -> io::Result<DataplaneConnection> {
         let (stream, child) = self.spawn()?;
         let pid = child.id().and_then(|pid| pid.try_into().ok()).map(Pid::from_raw);
         tokio::spawn(reap(child));
-        let state = ServerState {
+        let state = DataplaneState {
             node: self.node.clone(),
             binary: self.binary.clone(),
             view: shared.view.borrow().clone(),
@@ -207,7 +217,7 @@ impl Supervisor {
             floating: shared.floating.borrow().clone(),
             node_port_sockets: std::mem::take(&mut self.node_port_sockets),
         };
-        let mut server = ServerConnection {
+        let mut server = DataplaneConnection {
             stream,
             pid,
             usable: true,
@@ -219,7 +229,7 @@ impl Supervisor {
             protocol::send_handshake(&mut server.stream, listeners, state).await?;
             server.exchange(shared, &update).await
         };
-        if let Err(error) = within(HANDOVER_TIMEOUT_S, handshake).await {
+        if let Err(error) = with_timeout(HANDOVER_TIMEOUT_S, handshake).await {
             self.retire(server).await;
             return Err(error);
         }
@@ -228,7 +238,7 @@ impl Supervisor {
     }
 
     /// Lets a replaced server drain, and terminates the oldest ones beyond [`MAX_DRAINING_SERVERS`].
-    async fn retire(&mut self, server: ServerConnection) {
+    async fn retire(&mut self, server: DataplaneConnection) {
         let (mut draining, pid) = (std::mem::take(&mut self.draining), server.pid);
         self.draining = blocking(move || {
             draining.retain(|(pid, started)| start_time(*pid) == Some(*started));
@@ -268,18 +278,18 @@ fn start_time(pid: Pid) -> Option<u64> {
     fields.nth(18)?.parse().ok()
 }
 
-fn gateway_of(config: &Config, view: &View) -> Option<IpAddr> {
-    place(config, view).map(|place| gateway(place.subnet))
+fn gateway_of(config: &Config, view: &NetworkState) -> Option<IpAddr> {
+    network_config(config, view).map(|place| gateway(place.subnet))
 }
 
-impl ServerConnection {
+impl DataplaneConnection {
     /// Sends every change, and heartbeats in between, until `is_done` or an error.
-    async fn follow(&mut self, shared: &Shared, is_done: impl Fn(&View) -> bool) -> io::Result<()> {
+    async fn follow(&mut self, shared: &ProxyContext, is_done: impl Fn(&NetworkState) -> bool) -> io::Result<()> {
         let (mut views, mut node_ports) = (shared.view.subscribe(), shared.node_ports.subscribe());
         let mut collect_requests = false;
         while !is_done(&self.view) {
             let update = self.next_update(shared, collect_requests).await;
-            within(RESPONSE_TIMEOUT_S, self.exchange(shared, &update)).await?;
+            with_timeout(RESPONSE_TIMEOUT_S, self.exchange(shared, &update)).await?;
             collect_requests = tokio::select! {
                 () = shared.requests.collection_requested.notified() => true,
                 _ = views.changed() => false,
@@ -292,14 +302,15 @@ impl ServerConnection {
         Ok(())
     }
 
-    /// Computes what the server lacks, and records it as sent. The time that this takes must not count against the server.
-    async fn next_update(&mut self, shared: &Shared, collect_requests: bool) -> Update {
+    /// Computes the changes that the dataplane lacks, and records them as sent. This runs outside the response timeout,
+    /// because it can be slow.
+    async fn next_update(&mut self, shared: &ProxyContext, collect_requests: bool) -> DataplaneUpdate {
         let (view, node_ports) = (shared.view.borrow().clone(), shared.node_ports.borrow().clone());
         let old = std::mem::replace(&mut self.view, view.clone());
-        let update = Update {
+        let update = DataplaneUpdate {
             view: blocking(move || view.update_since(&old)).await,
             node_ports: protocol::diff_node_ports(&self.node_ports, &node_ports),
-            informed: *shared.informed.borrow(),
+            feed_is_current: *shared.feed_is_current.borrow(),
             collect_requests,
             debug_log: tracing::enabled!(tracing::Level::DEBUG),
         };
@@ -308,18 +319,18 @@ impl ServerConnection {
     }
 
     /// Sends one update and processes the report.
-    async fn exchange(&mut self, shared: &Shared, update: &Update) -> io::Result<()> {
+    async fn exchange(&mut self, shared: &ProxyContext, update: &DataplaneUpdate) -> io::Result<()> {
         protocol::send(&mut self.stream, update).await?;
-        let report: Report = protocol::receive(&mut self.stream).await?;
+        let report: DataplaneReport = protocol::receive(&mut self.stream).await?;
         report.log.iter().for_each(log::emit);
         for problem in report.problems {
-            shared.problems.say(&problem.about, &problem.reason, problem.message);
+            shared.problems.report(&problem.about, &problem.reason, problem.message);
         }
         metrics::counter!("hactl_dns_queries_total").increment(report.dns_queries);
         metrics::counter!("hactl_dns_upstream_failures_total").increment(report.dns_upstream_failures);
-        // The health check takes these.
+        // The upstream DNS health check reads and resets this counter.
         shared.dns.upstream_failures.fetch_add(report.dns_upstream_failures, std::sync::atomic::Ordering::Relaxed);
-        if let Some(floating) = report.floating.map(Standing::from) {
+        if let Some(floating) = report.floating.map(FloatingIpState::from) {
             metrics::gauge!("hactl_proxy_floating_addresses").set(floating.held.len() as f64);
             publish(&shared.floating, floating);
         }
@@ -339,7 +350,7 @@ impl ServerConnection {
             return;
         }
         let mut result = send_signal(pid, Signal::SIGUSR1);
-        let closed = within(HANDOVER_TIMEOUT_S, tokio::io::copy(&mut self.stream, &mut sink)).await;
+        let closed = with_timeout(HANDOVER_TIMEOUT_S, tokio::io::copy(&mut self.stream, &mut sink)).await;
         if closed.is_err_and(|error| error.kind() == io::ErrorKind::TimedOut) {
             tracing::warn!(pid = pid.as_raw(), "killing a replaced dataplane that does not respond");
             result = send_signal(pid, Signal::SIGKILL);
@@ -367,7 +378,7 @@ async fn reap(mut child: Child) {
 }
 
 /// A timeout that counts single seconds, so that a long pause of this process is not blamed on the server.
-async fn within<T>(seconds: u32, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_timeout<T>(seconds: u32, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let mut work = std::pin::pin!(work);
     for _ in 0..seconds {
         if let Ok(result) = tokio::time::timeout(Duration::from_secs(1), &mut work).await {

@@ -12,14 +12,14 @@ use std::time::Duration;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 
-use super::listeners::{Listeners, NAMES};
+use super::listeners::{DataplaneListeners, NAMES};
 
 /// `SD_LISTEN_FDS_START`.
 const FIRST_DESCRIPTOR: RawFd = 3;
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes the sockets that systemd passed to this process. Call it before other programs are started, which would inherit them.
-pub fn take_stored_listeners() -> Option<Listeners> {
+pub fn take_stored_listeners() -> Option<DataplaneListeners> {
     static TAKEN: AtomicBool = AtomicBool::new(false);
     let variable = |name| std::env::var(name).ok();
     if variable("LISTEN_PID")?.parse() != Ok(std::process::id()) || TAKEN.swap(true, Ordering::Relaxed) {
@@ -34,7 +34,7 @@ pub fn take_stored_listeners() -> Option<Listeners> {
             passed.insert(name, descriptor);
         }
     }
-    Listeners::from_descriptors(NAMES.iter().filter_map(|name| passed.remove(name)).collect())
+    DataplaneListeners::from_descriptors(NAMES.iter().filter_map(|name| passed.remove(name)).collect())
         .inspect_err(|error| tracing::warn!(%error, "ignoring the sockets from systemd's file descriptor store"))
         .ok()
 }
@@ -52,7 +52,7 @@ pub fn warn_if_store_is_missing() {
 }
 
 /// Replaces the sockets in the store. Does nothing when systemd did not start this process. Blocks.
-pub fn store_listeners(listeners: &Listeners) -> io::Result<()> {
+pub fn store_listeners(listeners: &DataplaneListeners) -> io::Result<()> {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return Ok(()) };
     let address = match path.as_bytes().strip_prefix(b"@") {
         Some(name) => UnixAddr::new_abstract(name)?,

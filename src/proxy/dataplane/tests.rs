@@ -10,19 +10,19 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinHandle;
 
-use super::listeners::Listeners;
-use super::protocol::{self, Report, ServerState, Update};
+use super::listeners::DataplaneListeners;
+use super::protocol::{self, DataplaneReport, DataplaneState, DataplaneUpdate};
 use super::*;
-use crate::bench::{question, service, slice};
-use crate::ports::{NodePorts, Port};
-use crate::view::View;
+use crate::bench::{dns_query, service, slice};
+use crate::feed::network_state::NetworkState;
+use crate::ports::{NodePortsByService, ServiceHostPort};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A data dir whose path is too long for a socket address.
-struct DataDir(PathBuf);
+struct LongPathDataDir(PathBuf);
 
-impl DataDir {
+impl LongPathDataDir {
     fn new() -> Self {
         let path = std::env::temp_dir().join(format!("dataplane-{}-{}", rand::random::<u64>(), "x".repeat(120)));
         std::fs::create_dir_all(path.join("proxy")).expect("a directory");
@@ -30,7 +30,11 @@ impl DataDir {
     }
 
     /// Starts a server, and returns once its control socket is in place.
-    async fn start(&self, listeners: &Listeners, state: ServerState) -> (UnixStream, JoinHandle<Result<(), Error>>) {
+    async fn start(
+        &self,
+        listeners: &DataplaneListeners,
+        state: DataplaneState,
+    ) -> (UnixStream, JoinHandle<Result<(), Error>>) {
         use std::os::unix::fs::MetadataExt as _;
         let inode = || std::fs::metadata(socket_path(&self.0)).ok().map(|metadata| metadata.ino());
         let ((mut ours, theirs), path, before) = (UnixStream::pair().expect("a pair"), self.0.clone(), inode());
@@ -47,14 +51,14 @@ impl DataDir {
     }
 }
 
-impl Drop for DataDir {
+impl Drop for LongPathDataDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
-fn view(revision: u64, address: &str) -> View {
-    let mut view = View::default();
+fn view(revision: u64, address: &str) -> NetworkState {
+    let mut view = NetworkState::default();
     view.position = pb::FeedPosition { epoch: 1, revision, digest: 0 };
     view.set("service/a/web", Some(Item::Service(service(address))));
     view
@@ -62,7 +66,7 @@ fn view(revision: u64, address: &str) -> View {
 
 async fn resolve(port: u16) -> String {
     let (socket, mut bytes) = (UdpSocket::bind("127.0.0.1:0").await.expect("a socket"), Vec::with_capacity(512));
-    let query = question("web.a.svc.cluster.local.", RecordType::A).expect("a query");
+    let query = dns_query("web.a.svc.cluster.local.", RecordType::A).expect("a query");
     socket.send_to(&query, (Ipv4Addr::LOCALHOST, port)).await.expect("sent");
     tokio::time::timeout(TIMEOUT, socket.recv_buf(&mut bytes)).await.expect("in time").expect("a response");
     Message::from_vec(&bytes).expect("a message").answers.iter().map(|record| record.data.to_string()).collect()
@@ -70,13 +74,16 @@ async fn resolve(port: u16) -> String {
 
 #[tokio::test]
 async fn a_server_outlives_its_supervisor_and_gives_the_next_one_its_sockets_and_state() {
-    let (dir, listeners) = (DataDir::new(), Listeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound"));
+    let (dir, listeners) =
+        (LongPathDataDir::new(), DataplaneListeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound"));
     let (old, new, ports) = (view(1, "10.96.0.5"), view(2, "10.96.0.6"), listeners.ports);
-    let state = ServerState { binary: "first".into(), view: old.clone(), ..Default::default() };
+    let state = DataplaneState { binary: "first".into(), view: old.clone(), ..Default::default() };
     let (mut stream, server) = dir.start(&listeners, state).await;
     assert_eq!(resolve(ports.dns_udp).await, "10.96.0.5");
-    protocol::send(&mut stream, &Update { view: new.update_since(&old), ..Default::default() }).await.expect("sent");
-    assert_eq!(protocol::receive::<Report>(&mut stream).await.expect("a report").dns_queries, 1);
+    protocol::send(&mut stream, &DataplaneUpdate { view: new.update_since(&old), ..Default::default() })
+        .await
+        .expect("sent");
+    assert_eq!(protocol::receive::<DataplaneReport>(&mut stream).await.expect("a report").dns_queries, 1);
 
     drop((stream, listeners));
     assert_eq!(resolve(ports.dns_udp).await, "10.96.0.6");
@@ -91,7 +98,8 @@ async fn a_server_outlives_its_supervisor_and_gives_the_next_one_its_sockets_and
 
 #[tokio::test]
 async fn a_replaced_server_keeps_its_connections_and_exits_after_the_last() {
-    let (dir, listeners) = (DataDir::new(), Listeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound"));
+    let (dir, listeners) =
+        (LongPathDataDir::new(), DataplaneListeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound"));
     let master = TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let (mut old_view, mut masters) = (view(1, "10.96.0.5"), slice(["127.0.0.1".to_owned()].into_iter()));
     masters.ports[0] = pb::Port {
@@ -100,11 +108,11 @@ async fn a_replaced_server_keeps_its_connections_and_exits_after_the_last() {
         ..Default::default()
     };
     old_view.set("slice/default/kubernetes/1", Some(Item::Slice(masters)));
-    let (mut old_stream, old) = dir.start(&listeners, ServerState { view: old_view, ..Default::default() }).await;
+    let (mut old_stream, old) = dir.start(&listeners, DataplaneState { view: old_view, ..Default::default() }).await;
     let mut client = TcpStream::connect((Ipv4Addr::LOCALHOST, listeners.ports.api)).await.expect("connected");
     let (mut forwarded, _) = master.accept().await.expect("accepted");
 
-    let _new = dir.start(&listeners, ServerState { view: view(2, "10.96.0.6"), ..Default::default() }).await;
+    let _new = dir.start(&listeners, DataplaneState { view: view(2, "10.96.0.6"), ..Default::default() }).await;
     tokio::time::timeout(TIMEOUT, old_stream.read_u8()).await.expect("the old one notices").expect_err("closed");
     for _ in 0..20 {
         assert_eq!(resolve(listeners.ports.dns_udp).await, "10.96.0.6");
@@ -118,13 +126,15 @@ async fn a_replaced_server_keeps_its_connections_and_exits_after_the_last() {
 
 #[tokio::test]
 async fn a_connection_queued_at_a_node_port_survives_the_replacement_of_its_server() {
-    let (dir, listeners) = (DataDir::new(), Listeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound"));
+    let (dir, listeners) =
+        (LongPathDataDir::new(), DataplaneListeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound"));
     let backend = TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let socket = crate::sockets::bound((Ipv4Addr::LOCALHOST, 0).into(), socket2::Type::STREAM, true).expect("bound");
     socket.listen(8).expect("listening");
     let address = socket.local_addr().ok().and_then(|address| address.as_socket()).expect("an address");
-    let port = Port { protocol: pb::Protocol::Tcp, number: address.port(), leads_to: backend.local_addr().ok() };
-    let mut state = ServerState { node_port_sockets: vec![Arc::new(socket.into())], ..Default::default() };
+    let port =
+        ServiceHostPort { protocol: pb::Protocol::Tcp, number: address.port(), target: backend.local_addr().ok() };
+    let mut state = DataplaneState { node_port_sockets: vec![Arc::new(socket.into())], ..Default::default() };
     state.node_ports.insert("a/web".into(), [port].into());
 
     let _queued = TcpStream::connect(address).await.expect("connected");
@@ -136,10 +146,14 @@ async fn a_connection_queued_at_a_node_port_survives_the_replacement_of_its_serv
 }
 
 #[test]
-fn changes_of_node_ports_arrive_whole() {
-    let port = |number, leads_to: Option<SocketAddr>| Port { protocol: pb::Protocol::Udp, number, leads_to };
-    let all = |entries: &[(&str, Port)]| {
-        NodePorts::from_iter(
+fn patching_with_a_node_port_diff_yields_the_new_ports() {
+    let port = |number, leads_to: Option<SocketAddr>| ServiceHostPort {
+        protocol: pb::Protocol::Udp,
+        number,
+        target: leads_to,
+    };
+    let all = |entries: &[(&str, ServiceHostPort)]| {
+        NodePortsByService::from_iter(
             entries.iter().map(|(name, port)| (name.to_string(), std::collections::BTreeSet::from([*port]))),
         )
     };
@@ -157,7 +171,7 @@ fn changes_of_node_ports_arrive_whole() {
 
 #[test]
 fn the_log_keeps_only_the_most_recent_lines() {
-    let buffer = Arc::new(log::LogBuffer::default());
+    let buffer = Arc::new(log::DataplaneLogBuffer::default());
     tracing::subscriber::with_default(buffer.clone(), || (0..1000).for_each(|number| tracing::warn!(number, "failed")));
     let lines = buffer.take(false);
     assert_eq!((lines.len(), &*lines[255].level, &*lines[255].text), (256, "WARN", "failed number=999"));

@@ -22,7 +22,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::codec::LengthDelimitedCodec;
 
-use super::DATAGRAM_MAX;
+use super::MAX_DATAGRAM_BYTES;
 
 /// The resolvers of glibc, musl and Go wait 5 s for the response.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(4500);
@@ -35,14 +35,14 @@ const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(1500);
 const RECEIVE_BUFFER_BYTES: usize = 4096;
 const MAX_CACHE_ENTRIES: usize = 10_000;
 const MAX_CACHED_BYTES: usize = 2048;
-/// As CoreDNS is configured in Kubernetes.
+/// Maximum TTL of cached responses, in seconds. Kubernetes configures CoreDNS with the same value.
 const MAX_TTL_S: u32 = 30;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-struct Server {
+struct UpstreamNameServer {
     address: SocketAddr,
     tcp_only: bool,
     /// `Some` while the server counts as silent and is asked last. It holds the time of the next probe.
@@ -50,30 +50,31 @@ struct Server {
 }
 
 /// A response in wire format, which is smaller than a parsed one.
-struct CachedResponse {
+struct CachedDnsResponse {
     bytes: Vec<u8>,
     received: Instant,
     ttl: Duration,
 }
 
-/// It is empty while the lookup runs, and holds `None` after a failure.
-type CacheSlot = OnceCell<Option<CachedResponse>>;
+/// A DNS cache entry. It is empty while the lookup runs, and holds `None` after a failure.
+type DnsCacheSlot = OnceCell<Option<CachedDnsResponse>>;
 
-fn is_expired(slot: &CacheSlot) -> bool {
+fn is_expired(slot: &DnsCacheSlot) -> bool {
     slot.get().is_some_and(|result| result.as_ref().is_none_or(|cached| cached.received.elapsed() >= cached.ttl))
 }
 
-/// One list of name servers with its cache.
-pub struct Forwarder {
-    servers: Vec<Arc<Server>>,
-    cache: Mutex<HashMap<(Name, RecordType), Arc<CacheSlot>>>,
+/// Forwards DNS queries to one list of name servers and caches the responses.
+pub struct DnsForwarder {
+    servers: Vec<Arc<UpstreamNameServer>>,
+    cache: Mutex<HashMap<(Name, RecordType), Arc<DnsCacheSlot>>>,
 }
 
-impl Forwarder {
-    /// The servers are in the order of preference.
+impl DnsForwarder {
+    /// Creates a forwarder for `servers`, which are in order of preference.
     pub fn new(servers: &[SocketAddr], tcp_only: bool) -> Self {
-        let server =
-            |address: &SocketAddr| Arc::new(Server { address: *address, tcp_only, probe_at: Mutex::default() });
+        let server = |address: &SocketAddr| {
+            Arc::new(UpstreamNameServer { address: *address, tcp_only, probe_at: Mutex::default() })
+        };
         Self { servers: servers.iter().map(server).collect(), cache: Mutex::default() }
     }
 
@@ -81,7 +82,8 @@ impl Forwarder {
     pub async fn lookup(&self, name: Name, kind: RecordType) -> Option<Message> {
         let key = (name.clone(), kind);
         let slot = self.slot(&key);
-        let resolve = || async move { self.ask_servers(&Query::query(name, kind)).await.and_then(CachedResponse::new) };
+        let resolve =
+            || async move { self.ask_servers(&Query::query(name, kind)).await.and_then(CachedDnsResponse::new) };
         let result = slot.get_or_init(resolve).await;
         if is_expired(&slot) {
             let mut cache = lock(&self.cache);
@@ -92,7 +94,7 @@ impl Forwarder {
         result.as_ref()?.message()
     }
 
-    fn slot(&self, key: &(Name, RecordType)) -> Arc<CacheSlot> {
+    fn slot(&self, key: &(Name, RecordType)) -> Arc<DnsCacheSlot> {
         let mut cache = lock(&self.cache);
         if let Some(slot) = cache.get(key).filter(|slot| !is_expired(slot)) {
             return slot.clone();
@@ -101,13 +103,13 @@ impl Forwarder {
             // Running lookups stay. Dropping half of the rest at random keeps this scan rare.
             cache.retain(|_, slot| Arc::strong_count(slot) > 1 || (!is_expired(slot) && rand::random::<bool>()));
         }
-        let slot = Arc::new(CacheSlot::new());
+        let slot = Arc::new(DnsCacheSlot::new());
         cache.insert(key.clone(), slot.clone());
         slot
     }
 
     async fn ask_servers(&self, query: &Query) -> Option<Message> {
-        let (mut servers, silent): (Vec<&Arc<Server>>, Vec<&Arc<Server>>) =
+        let (mut servers, silent): (Vec<&Arc<UpstreamNameServer>>, Vec<&Arc<UpstreamNameServer>>) =
             self.servers.iter().partition(|server| lock(&server.probe_at).is_none());
         if !servers.is_empty() {
             for server in &silent {
@@ -181,7 +183,7 @@ fn is_conclusive(response: &Message) -> bool {
     }
 }
 
-impl CachedResponse {
+impl CachedDnsResponse {
     fn new(mut response: Message) -> Option<Self> {
         response.additionals.clear();
         response.authorities.retain(|record| record.record_type() == RecordType::SOA);
@@ -210,7 +212,7 @@ impl CachedResponse {
     }
 }
 
-impl Server {
+impl UpstreamNameServer {
     /// Sends a silent server a copy of the query in the background, one at a time. A response restores its rank.
     fn probe(self: &Arc<Self>, query: &Query) {
         let mut probe_at = lock(&self.probe_at);
@@ -227,7 +229,7 @@ impl Server {
         request.metadata.id = rand::random();
         request.metadata.recursion_desired = true;
         request.add_query(query.clone());
-        request.edns.insert(Edns::new()).set_max_payload(DATAGRAM_MAX);
+        request.edns.insert(Edns::new()).set_max_payload(MAX_DATAGRAM_BYTES);
         let mut response = self.send(&request).await?;
         // The server does not know EDNS (RFC 6891, section 7).
         if matches!(response.metadata.response_code, ResponseCode::FormErr | ResponseCode::NotImp) {
@@ -278,7 +280,7 @@ impl Server {
     }
 }
 
-/// Errors may come without the question.
+/// Returns true if `response` matches `request`. An error response may omit the question section.
 fn responds_to(request: &Message, response: &Message) -> bool {
     response.metadata.id == request.metadata.id
         && response.metadata.message_type == MessageType::Response

@@ -1,10 +1,9 @@
-//! The name server of this node's pods. The wire format is hickory's.
+//! The cluster DNS server for this node's pods, like CoreDNS. It uses hickory for the wire format.
 //!
-//! **Invariant:** a name of the cluster is answered from the view at once, whatever masters and other name servers do.
+//! **Invariant:** a query for a cluster name gets an immediate response from the local network state, even if masters
+//! and upstream servers are down.
 
 mod forwarder;
-#[cfg(test)]
-mod forwarder_tests;
 mod resolv_conf;
 #[cfg(test)]
 mod tests;
@@ -23,58 +22,61 @@ use rand::seq::SliceRandom as _;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio_util::codec::LengthDelimitedCodec;
 
-use crate::run::Shared;
-use crate::view::View;
-use upstream::Upstream;
-use zone::{Found, TTL_S};
+use crate::feed::network_state::NetworkState;
+use crate::run::ProxyContext;
+use upstream::UpstreamResolver;
+use zone::{TTL_S, ZoneLookupResult};
 
-/// Passes every tunnel in one piece.
-const DATAGRAM_MAX: u16 = 1232;
-/// A compressed name, the type, the class, the TTL and the length.
+/// Maximum size of a UDP DNS message, in bytes. It passes every tunnel without fragmentation.
+const MAX_DATAGRAM_BYTES: u16 = 1232;
+/// Minimum size of a DNS record, in bytes: a compressed name, the type, the class, the TTL and the length.
 const MIN_RECORD_BYTES: usize = 12;
-const FORWARDED_MAX: usize = 1000;
-const CONNECTIONS_MAX: usize = 512;
-const IDLE_MAX: Duration = Duration::from_secs(10);
-/// ExternalNames may name each other in a circle.
-const ALIASES_MAX: usize = 8;
+const MAX_FORWARDED_QUERIES: usize = 1000;
+const MAX_CONNECTIONS: usize = 512;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum length of a CNAME chain, because ExternalName Services may form a cycle.
+const MAX_CNAME_CHAIN: usize = 8;
 
 /// The name server's counts since they were last reported to `hactl run`, which exports them as metrics.
 #[derive(Default)]
 pub struct DnsCounters {
+    /// Number of DNS queries received.
     pub queries: AtomicU64,
+    /// Number of pods' queries to which no upstream server responded.
     pub upstream_failures: AtomicU64,
 }
 
-/// An answer, as far as the view has it.
-struct Draft {
+/// A DNS response built from the cluster's own records, which may still need an upstream lookup.
+struct PendingDnsResponse {
     message: Message,
-    /// What others must be asked.
-    open: Option<(Name, RecordType)>,
-    datagram_max: u16,
+    /// The name and record type that must still be resolved upstream.
+    unresolved: Option<(Name, RecordType)>,
+    max_datagram_bytes: u16,
 }
 
-impl Draft {
-    /// `None` for what is no question.
-    fn of(view: &View, bytes: &[u8]) -> Option<Self> {
-        let asked = Header::from_bytes(bytes)
+impl PendingDnsResponse {
+    /// Resolves a DNS query from the network state as far as possible. Returns `None` if `bytes` is not a query.
+    fn for_query(view: &NetworkState, bytes: &[u8]) -> Option<Self> {
+        let request = Header::from_bytes(bytes)
             .ok()
             .filter(|header| header.metadata.message_type == MessageType::Query)?
             .metadata;
-        let mut draft = Self { message: Message::response(asked.id, asked.op_code), open: None, datagram_max: 512 };
-        draft.message.metadata = Metadata::response_from_request(&asked);
-        draft.message.metadata.recursion_available = true;
-        draft.message.metadata.response_code = match Message::from_vec(bytes) {
-            Ok(_) if asked.op_code != OpCode::Query => ResponseCode::NotImp,
-            Ok(question) if question.queries.len() == 1 => draft.fill(view, question),
+        let mut response =
+            Self { message: Message::response(request.id, request.op_code), unresolved: None, max_datagram_bytes: 512 };
+        response.message.metadata = Metadata::response_from_request(&request);
+        response.message.metadata.recursion_available = true;
+        response.message.metadata.response_code = match Message::from_vec(bytes) {
+            Ok(_) if request.op_code != OpCode::Query => ResponseCode::NotImp,
+            Ok(question) if question.queries.len() == 1 => response.fill(view, question),
             _ => ResponseCode::FormErr,
         };
-        Some(draft)
+        Some(response)
     }
 
-    fn fill(&mut self, view: &View, question: Message) -> ResponseCode {
+    fn fill(&mut self, view: &NetworkState, question: Message) -> ResponseCode {
         if question.edns.is_some() {
-            self.datagram_max = question.max_payload().min(DATAGRAM_MAX);
-            self.message.edns.insert(Edns::new()).set_max_payload(DATAGRAM_MAX);
+            self.max_datagram_bytes = question.max_payload().min(MAX_DATAGRAM_BYTES);
+            self.message.edns.insert(Edns::new()).set_max_payload(MAX_DATAGRAM_BYTES);
         }
         self.message.queries = question.queries;
         let query = &self.message.queries[0];
@@ -82,18 +84,18 @@ impl Draft {
         if query.query_class() != DNSClass::IN || matches!(kind, RecordType::AXFR | RecordType::IXFR) {
             return ResponseCode::Refused;
         }
-        for _ in 0..ALIASES_MAX {
+        for _ in 0..MAX_CNAME_CHAIN {
             let (mut records, code) = match zone::find(view, &name, kind) {
-                Found::Records(records) => (records, ResponseCode::NoError),
-                Found::NoSuchName => (Vec::new(), ResponseCode::NXDomain),
-                Found::Elsewhere => {
-                    self.open = Some((name, kind));
+                ZoneLookupResult::Records(records) => (records, ResponseCode::NoError),
+                ZoneLookupResult::NoSuchName => (Vec::new(), ResponseCode::NXDomain),
+                ZoneLookupResult::OutsideZone => {
+                    self.unresolved = Some((name, kind));
                     return ResponseCode::ServFail;
                 }
             };
             records.shuffle(&mut rand::rng());
             self.message.metadata.authoritative = true;
-            self.message.authorities.extend(records.is_empty().then(zone::authority).flatten());
+            self.message.authorities.extend(records.is_empty().then(zone::soa_record).flatten());
             self.message
                 .answers
                 .extend(records.iter().map(|data| Record::from_rdata(name.clone(), TTL_S, data.clone())));
@@ -105,15 +107,16 @@ impl Draft {
         ResponseCode::ServFail
     }
 
-    async fn complete(&mut self, upstream: &Upstream) {
-        if let Some((name, kind)) = self.open.take() {
-            self.message.metadata.response_code = upstream.ask(name, kind, &mut self.message).await;
+    async fn complete(&mut self, upstream: &UpstreamResolver) {
+        if let Some((name, kind)) = self.unresolved.take() {
+            self.message.metadata.response_code = upstream.resolve(name, kind, &mut self.message).await;
         }
     }
 
-    /// With as many records as fit: some resolvers never come back by TCP.
-    fn datagram(mut self) -> Vec<u8> {
-        let (bytes, limit) = (self.message.to_vec().unwrap_or_default(), usize::from(self.datagram_max));
+    /// Encodes the response for UDP. A truncated response keeps as many records as fit, because some resolvers never
+    /// retry over TCP.
+    fn into_datagram(mut self) -> Vec<u8> {
+        let (bytes, limit) = (self.message.to_vec().unwrap_or_default(), usize::from(self.max_datagram_bytes));
         if bytes.len() <= limit {
             return bytes;
         }
@@ -130,19 +133,20 @@ impl Draft {
     }
 }
 
-/// Serves until `shared.shutdown`. Queries that were already received are still answered.
-pub async fn run(shared: Arc<Shared>, udp: UdpSocket, tcp: TcpListener) {
-    let upstream = Arc::new(Upstream::new(shared.clone()));
-    let streams = crate::sockets::serve(tcp, CONNECTIONS_MAX, |stream| {
-        shared.draining.track_future(over_tcp(shared.clone(), upstream.clone(), stream))
+/// Serves DNS until `shared.shutdown`. Queries that were already received still get a response.
+pub async fn run(shared: Arc<ProxyContext>, udp: UdpSocket, tcp: TcpListener) {
+    let upstream = Arc::new(UpstreamResolver::new(shared.clone()));
+    let streams = crate::sockets::serve(tcp, MAX_CONNECTIONS, |stream| {
+        shared.draining.track_future(serve_tcp(shared.clone(), upstream.clone(), stream))
     });
-    tokio::join!(shared.shutdown.run_until_cancelled(streams), over_udp(&shared, &upstream, Arc::new(udp)));
+    tokio::join!(shared.shutdown.run_until_cancelled(streams), serve_udp(&shared, &upstream, Arc::new(udp)));
 }
 
-/// A client whose answer is lost asks again.
-async fn over_udp(shared: &Shared, upstream: &Arc<Upstream>, socket: Arc<UdpSocket>) {
-    let (seats, mut stopped) = (crate::sockets::Seats::new(FORWARDED_MAX), std::pin::pin!(shared.shutdown.cancelled()));
-    let mut bytes = [0; DATAGRAM_MAX as usize];
+/// Serves DNS over UDP. Send errors are ignored, because the client retries.
+async fn serve_udp(shared: &ProxyContext, upstream: &Arc<UpstreamResolver>, socket: Arc<UdpSocket>) {
+    let (limiter, mut stopped) =
+        (crate::sockets::FairLimiter::new(MAX_FORWARDED_QUERIES), std::pin::pin!(shared.shutdown.cancelled()));
+    let mut bytes = [0; MAX_DATAGRAM_BYTES as usize];
     loop {
         let received = tokio::select! {
             biased;
@@ -150,35 +154,37 @@ async fn over_udp(shared: &Shared, upstream: &Arc<Upstream>, socket: Arc<UdpSock
             received = socket.recv_from(&mut bytes) => received,
         };
         let Ok((length, client)) = received else { continue };
-        let Some(mut draft) = Draft::of(&shared.view.borrow(), &bytes[..length]) else { continue };
+        let Some(mut response) = PendingDnsResponse::for_query(&shared.view.borrow(), &bytes[..length]) else {
+            continue;
+        };
         shared.dns.queries.fetch_add(1, Ordering::Relaxed);
-        if draft.open.is_some()
-            && let Some(seat) = seats.take(client.ip())
+        if response.unresolved.is_some()
+            && let Some(permit) = limiter.try_acquire(client.ip())
         {
             let (upstream, socket) = (upstream.clone(), socket.clone());
             shared.draining.spawn(async move {
-                draft.complete(&upstream).await;
-                let _ = socket.send_to(&draft.datagram(), client).await;
-                drop(seat);
+                response.complete(&upstream).await;
+                let _ = socket.send_to(&response.into_datagram(), client).await;
+                drop(permit);
             });
         } else {
-            let _ = socket.send_to(&draft.datagram(), client).await;
+            let _ = socket.send_to(&response.into_datagram(), client).await;
         }
     }
 }
 
-async fn over_tcp(shared: Arc<Shared>, upstream: Arc<Upstream>, stream: TcpStream) -> Option<()> {
+async fn serve_tcp(shared: Arc<ProxyContext>, upstream: Arc<UpstreamResolver>, stream: TcpStream) -> Option<()> {
     let mut frames = LengthDelimitedCodec::builder().length_field_length(2).new_framed(stream);
     loop {
-        let question = tokio::time::timeout(IDLE_MAX, frames.next()).await.ok()??.ok()?;
-        let mut draft = Draft::of(&shared.view.borrow(), &question)?;
+        let question = tokio::time::timeout(IDLE_TIMEOUT, frames.next()).await.ok()??.ok()?;
+        let mut response = PendingDnsResponse::for_query(&shared.view.borrow(), &question)?;
         shared.dns.queries.fetch_add(1, Ordering::Relaxed);
-        draft.complete(&upstream).await;
-        tokio::time::timeout(IDLE_MAX, frames.send(bytes::Bytes::from(draft.message.to_vec().ok()?)))
+        response.complete(&upstream).await;
+        tokio::time::timeout(IDLE_TIMEOUT, frames.send(bytes::Bytes::from(response.message.to_vec().ok()?)))
             .await
             .ok()?
             .ok()?;
-        // The view of a replaced server no longer changes, so the client must reconnect to its successor.
+        // The network state of a replaced dataplane no longer changes, so the client must reconnect to its successor.
         if shared.shutdown.is_cancelled() {
             return Some(());
         }

@@ -12,14 +12,16 @@ const MAX_SERVERS: usize = 8;
 
 /// The parts of resolv.conf(5) that matter to a forwarder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ResolvConf {
+pub struct UpstreamResolvConf {
+    /// The `nameserver` addresses, in order of preference.
     pub servers: Vec<SocketAddr>,
+    /// The search domains, from the last `search` or `domain` line.
     pub searches: Vec<Name>,
     /// `options use-vc`: the servers are asked over TCP.
     pub tcp_only: bool,
 }
 
-impl ResolvConf {
+impl UpstreamResolvConf {
     /// Reads the file. A missing one counts as empty. Blocks.
     pub fn read() -> io::Result<Self> {
         match std::fs::read(PATH) {
@@ -29,7 +31,7 @@ impl ResolvConf {
         }
     }
 
-    /// Without a `nameserver` line, the server is the one on the loopback address.
+    /// Parses the text of a resolv.conf. Without a `nameserver` line, the server on the loopback address is used.
     pub fn parse(text: &str) -> Self {
         let mut config = Self::default();
         for line in text.lines() {
@@ -75,9 +77,9 @@ fn odd_lines_do_not_hide_the_servers() {
         ("nameserver\nnameserver ns.example\nlookup file\r\nnameserver\t::1\r\ndomain lan", "[::1]:53", "lan."),
         ("nameserver fe80::1%lo\nnameserver fe80::2%7\nnameserver fe80::3%no", "[fe80::1%1]:53 [fe80::2%7]:53", ""),
     ] {
-        let config = ResolvConf::parse(text);
+        let config = UpstreamResolvConf::parse(text);
         assert_eq!(Vec::from_iter(config.servers.iter().map(ToString::to_string)).join(" "), servers, "{text}");
         assert_eq!(Vec::from_iter(config.searches.iter().map(ToString::to_string)).join(" "), searches, "{text}");
     }
-    assert!(ResolvConf::parse("options use-vc\noptions ndots:2").tcp_only);
+    assert!(UpstreamResolvConf::parse("options use-vc\noptions ndots:2").tcp_only);
 }

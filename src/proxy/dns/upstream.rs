@@ -9,47 +9,49 @@ use hickory_proto::rr::{Name, RecordType};
 use rpc::pb::Builtin;
 use tokio::time::Instant;
 
-use super::forwarder::Forwarder;
-use super::resolv_conf::ResolvConf;
-use crate::run::Shared;
+use super::forwarder::DnsForwarder;
+use super::resolv_conf::UpstreamResolvConf;
+use crate::feed::network_state::parse_valid;
+use crate::run::ProxyContext;
 use crate::tables::dns_fallback::DNS_SERVICE;
-use crate::view::parsed;
 
 /// The settings and /etc/resolv.conf are read at most this often.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 const LOOP_PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// Begins the name of a question that shows a loop by coming back, to whichever node.
-const PROBE: &str = "hactl-loop-probe";
+/// Prefix of the name in a loop probe. If such a query comes back to any node, the upstream servers forward to the
+/// cluster.
+const LOOP_PROBE_PREFIX: &str = "hactl-loop-probe";
 
-struct Forwarding {
+struct DnsForwardZone {
     domain: Name,
-    config: ResolvConf,
-    forwarder: Forwarder,
-    probe_from: Mutex<Instant>,
+    config: UpstreamResolvConf,
+    forwarder: DnsForwarder,
+    next_probe: Mutex<Instant>,
 }
 
 #[derive(Default)]
-struct Forwardings {
+struct DnsForwardZones {
     loaded: Option<Instant>,
-    node: ResolvConf,
-    all: Vec<Arc<Forwarding>>,
+    node: UpstreamResolvConf,
+    all: Vec<Arc<DnsForwardZone>>,
 }
 
-pub struct Upstream {
-    shared: Arc<Shared>,
-    forwardings: tokio::sync::Mutex<Forwardings>,
+/// Resolves names outside the cluster through the upstream servers configured for their domain.
+pub struct UpstreamResolver {
+    shared: Arc<ProxyContext>,
+    forwardings: tokio::sync::Mutex<DnsForwardZones>,
 }
 
-impl Forwarding {
-    fn new(domain: Name, config: ResolvConf) -> Self {
-        let forwarder = Forwarder::new(&config.servers, config.tcp_only);
-        Self { domain, config, forwarder, probe_from: Mutex::new(Instant::now()) }
+impl DnsForwardZone {
+    fn new(domain: Name, config: UpstreamResolvConf) -> Self {
+        let forwarder = DnsForwarder::new(&config.servers, config.tcp_only);
+        Self { domain, config, forwarder, next_probe: Mutex::new(Instant::now()) }
     }
 
-    fn look_for_loop(self: &Arc<Self>) {
-        let mut from = self.probe_from.lock().unwrap_or_else(PoisonError::into_inner);
+    fn probe_for_loop(self: &Arc<Self>) {
+        let mut from = self.next_probe.lock().unwrap_or_else(PoisonError::into_inner);
         if *from <= Instant::now()
-            && let Ok(name) = self.domain.prepend_label(format!("{PROBE}-{}", rand::random::<u32>()))
+            && let Ok(name) = self.domain.prepend_label(format!("{LOOP_PROBE_PREFIX}-{}", rand::random::<u32>()))
         {
             *from = Instant::now() + LOOP_PROBE_INTERVAL;
             let forwarding = self.clone();
@@ -70,38 +72,43 @@ pub(super) fn is_expanded_cluster_name(name: &Name, searches: &[Name]) -> bool {
     })
 }
 
-impl Upstream {
-    pub fn new(shared: Arc<Shared>) -> Self {
+impl UpstreamResolver {
+    /// Creates a resolver that loads its configuration at the first query.
+    pub fn new(shared: Arc<ProxyContext>) -> Self {
         Self { shared, forwardings: Default::default() }
     }
 
-    /// Rebuilds the forwardings. Those that have not changed keep their caches.
-    async fn reload(&self, current: &mut Forwardings) {
-        match crate::run::blocking(ResolvConf::read).await {
+    /// Rebuilds the forward zones. Those that have not changed keep their caches.
+    async fn reload(&self, current: &mut DnsForwardZones) {
+        match crate::run::blocking(UpstreamResolvConf::read).await {
             Ok(node) => current.node = node,
             Err(error) => {
-                self.shared.problems.say("", "DNSUpstreamFails", format!("failed to read /etc/resolv.conf: {error}"));
+                self.shared.problems.report(
+                    "",
+                    "DNSUpstreamFails",
+                    format!("failed to read /etc/resolv.conf: {error}"),
+                );
             }
         }
         let view = self.shared.view.borrow().clone();
         // A node may list the cluster's DNS first, to resolve Services itself.
         let service = view.service(DNS_SERVICE).filter(|service| service.builtin() == Builtin::Dns);
-        let own = Vec::from_iter(service.into_iter().flat_map(|service| parsed::<IpAddr>(&service.cluster_ips)));
-        let stated = view.cluster().into_iter().flat_map(|cluster| &cluster.forwardings).filter_map(|one| {
-            let servers = parsed::<SocketAddr>(&one.servers).collect();
-            Some((Name::from_ascii(&one.domain).ok()?, ResolvConf { servers, ..Default::default() }))
+        let own = Vec::from_iter(service.into_iter().flat_map(|service| parse_valid::<IpAddr>(&service.cluster_ips)));
+        let configured = view.cluster().into_iter().flat_map(|cluster| &cluster.forwardings).filter_map(|one| {
+            let servers = parse_valid::<SocketAddr>(&one.servers).collect();
+            Some((Name::from_ascii(&one.domain).ok()?, UpstreamResolvConf { servers, ..Default::default() }))
         });
-        let all = [(Name::root(), current.node.clone())].into_iter().chain(stated).map(|(domain, mut config)| {
+        let all = [(Name::root(), current.node.clone())].into_iter().chain(configured).map(|(domain, mut config)| {
             config.servers.retain(|server| !own.contains(&server.ip()));
             let same = current.all.iter().find(|known| known.domain == domain && known.config == config).cloned();
-            same.unwrap_or_else(|| Arc::new(Forwarding::new(domain, config)))
+            same.unwrap_or_else(|| Arc::new(DnsForwardZone::new(domain, config)))
         });
         current.all = all.collect();
         current.loaded = Some(Instant::now());
     }
 
-    /// Returns the forwarding of the longest domain that holds the name, or `None` when the name cannot exist.
-    async fn forwarding(&self, name: &Name) -> Option<Arc<Forwarding>> {
+    /// Returns the forward zone with the longest domain that contains `name`, or `None` if the name cannot exist.
+    async fn forwarding(&self, name: &Name) -> Option<Arc<DnsForwardZone>> {
         let mut current = self.forwardings.lock().await;
         if current.loaded.is_none_or(|loaded| loaded.elapsed() >= RELOAD_INTERVAL) {
             self.reload(&mut current).await;
@@ -113,25 +120,25 @@ impl Upstream {
     }
 
     /// Adds the records of the upstream response to `answer`, and returns its code.
-    pub async fn ask(&self, name: Name, kind: RecordType, answer: &mut Message) -> ResponseCode {
+    pub async fn resolve(&self, name: Name, kind: RecordType, answer: &mut Message) -> ResponseCode {
         let Some(forwarding) = self.forwarding(&name).await else { return ResponseCode::NXDomain };
         let (domain, servers) = (&forwarding.domain, &forwarding.config.servers);
         if servers.is_empty() {
             let why =
                 format!("there is no name server for {domain} but the cluster's own; name another in dns-forward");
-            self.shared.problems.say("", "DNSUpstreamFails", why);
-        } else if name.iter().next().is_some_and(|label| label.starts_with(PROBE.as_bytes())) {
+            self.shared.problems.report("", "DNSUpstreamFails", why);
+        } else if name.iter().next().is_some_and(|label| label.starts_with(LOOP_PROBE_PREFIX.as_bytes())) {
             let why = format!(
-                "the name servers {servers:?} send questions for {domain} back to the cluster; name others in dns-forward"
+                "the name servers {servers:?} forward queries for {domain} back to the cluster; name others in dns-forward"
             );
-            self.shared.problems.say("", "DNSLoop", why);
+            self.shared.problems.report("", "DNSLoop", why);
             return ResponseCode::ServFail;
         }
         // The health check queries the root while pods' queries fail, and must not keep itself running.
         let is_from_pod = !name.is_root();
         let Some(response) = forwarding.forwarder.lookup(name, kind).await else {
             self.shared.dns.upstream_failures.fetch_add(is_from_pod.into(), std::sync::atomic::Ordering::Relaxed);
-            forwarding.look_for_loop();
+            forwarding.probe_for_loop();
             return ResponseCode::ServFail;
         };
         answer.answers.extend(response.answers);

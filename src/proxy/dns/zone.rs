@@ -1,4 +1,4 @@
-//! The names of the cluster, as the Kubernetes DNS specification 1.1.0 and CoreDNS have them. Pure.
+//! The records of the cluster's DNS zone, following the Kubernetes DNS specification 1.1.0 and CoreDNS. Pure.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -8,24 +8,27 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use ipnet::IpNet;
 use rpc::pb::{self, feed_item::Item};
 
-use crate::view::{Handle, View, parsed};
+use crate::feed::network_state::{NetworkState, ServiceIndexKey, parse_valid};
 
 const DOMAIN: &str = "cluster.local.";
-/// Of what is there, and of what is not.
+/// TTL of the cluster's DNS records and of negative responses, in seconds.
 pub const TTL_S: u32 = 5;
 /// More SRV records do not fit into a message of 64 KiB.
 const MAX_SRV_RECORDS: usize = 2048;
 
+/// The result of looking up a name in the cluster's DNS zone.
 #[derive(Debug, PartialEq)]
-pub enum Found {
-    /// Those of the type, or an alias; there may be none.
+pub enum ZoneLookupResult {
+    /// The name exists. Holds its records of the requested type, or a CNAME; may be empty.
     Records(Vec<RData>),
+    /// The name belongs to the cluster's zone but does not exist (NXDOMAIN).
     NoSuchName,
-    /// Not ours to say.
-    Elsewhere,
+    /// The name is outside the cluster's zone and must be resolved upstream.
+    OutsideZone,
 }
 
-pub fn authority() -> Option<Record> {
+/// Returns the SOA record of the cluster's zone, which negative responses carry.
+pub fn soa_record() -> Option<Record> {
     let soa = SOA::new(name("ns.dns")?, name("hostmaster")?, 1, 7200, 1800, 86400, TTL_S);
     Some(Record::from_rdata(Name::from_ascii(DOMAIN).ok()?, TTL_S, RData::SOA(soa)))
 }
@@ -43,45 +46,48 @@ fn name_of(service: &str, endpoint: Option<&pb::Endpoint>) -> Option<Name> {
     name(&format!("{}{service}.{namespace}.svc", endpoint.map(|endpoint| host(endpoint) + ".").unwrap_or_default()))
 }
 
-pub fn find(view: &View, name: &Name, kind: RecordType) -> Found {
+/// Looks up the records of type `kind` for `name` in the cluster's zone.
+pub fn find(view: &NetworkState, name: &Name, kind: RecordType) -> ZoneLookupResult {
     let lower = name.to_lowercase();
     let labels = Vec::from_iter(lower.iter().map(|label| std::str::from_utf8(label).unwrap_or_default()));
     let records = match &labels[..] {
         [below @ .., "cluster", "local"] => records(view, below, kind),
-        [.., "arpa"] => match lower.parse_arpa_name().ok().and_then(|network| pointers(view, network.addr())) {
-            Some(pointers) => some(pointers),
-            None => return Found::Elsewhere,
+        [.., "arpa"] => match lower.parse_arpa_name().ok().and_then(|network| ptr_records(view, network.addr())) {
+            Some(pointers) => non_empty(pointers),
+            None => return ZoneLookupResult::OutsideZone,
         },
-        _ => return Found::Elsewhere,
+        _ => return ZoneLookupResult::OutsideZone,
     };
-    let Some(mut records) = records else { return Found::NoSuchName };
+    let Some(mut records) = records else { return ZoneLookupResult::NoSuchName };
     records.retain(|record| kind == RecordType::ANY || [kind, RecordType::CNAME].contains(&record.record_type()));
-    Found::Records(records)
+    ZoneLookupResult::Records(records)
 }
 
-fn some(records: Vec<RData>) -> Option<Vec<RData>> {
+fn non_empty(records: Vec<RData>) -> Option<Vec<RData>> {
     (!records.is_empty()).then_some(records)
 }
 
-fn records(view: &View, labels: &[&str], kind: RecordType) -> Option<Vec<RData>> {
+fn records(view: &NetworkState, labels: &[&str], kind: RecordType) -> Option<Vec<RData>> {
     match labels {
-        [] => Some(vec![authority()?.data]),
+        [] => Some(vec![soa_record()?.data]),
         ["dns-version"] => Some(vec![RData::TXT(TXT::try_from("1.1.0".to_owned()).ok()?)]),
         ["svc" | "pod"] | [_, "pod"] => Some(Vec::new()),
         [namespace, "svc"] => view.services(&format!("{namespace}/")).next().map(|_| Vec::new()),
         [dashed, _, "pod"] => {
             [".", ":"].iter().find_map(|by| Some(vec![dashed.replace('-', by).parse::<IpAddr>().ok()?.into()]))
         }
-        [below @ .., service, namespace, "svc"] => of_service(view, &format!("{namespace}/{service}"), below, kind),
+        [below @ .., service, namespace, "svc"] => {
+            service_records(view, &format!("{namespace}/{service}"), below, kind)
+        }
         _ => None,
     }
 }
 
-fn of_service(view: &View, name: &str, below: &[&str], kind: RecordType) -> Option<Vec<RData>> {
+fn service_records(view: &NetworkState, name: &str, below: &[&str], kind: RecordType) -> Option<Vec<RData>> {
     let service = view.service(name)?;
     let addresses = |of: &dyn Fn(&pb::Endpoint) -> bool| {
         let ready = view.endpoints(name).filter(|endpoint| endpoint.ready && of(endpoint));
-        some(
+        non_empty(
             BTreeSet::<IpAddr>::from_iter(ready.filter_map(|one| one.address.parse().ok()))
                 .into_iter()
                 .map(RData::from)
@@ -93,9 +99,9 @@ fn of_service(view: &View, name: &str, below: &[&str], kind: RecordType) -> Opti
             let target = Name::from_ascii(&service.external_name).ok()?.append_domain(&Name::root()).ok()?;
             Some(vec![RData::CNAME(CNAME(target))])
         }
-        [] if kind == RecordType::SRV => Some(servers(view, name, service, &service.ports)),
+        [] if kind == RecordType::SRV => Some(srv_records(view, name, service, &service.ports)),
         [] if service.cluster_ips.is_empty() => addresses(&|_| true),
-        [] => Some(parsed::<IpAddr>(&service.cluster_ips).map(RData::from).collect()),
+        [] => Some(parse_valid::<IpAddr>(&service.cluster_ips).map(RData::from).collect()),
         [wanted] => {
             addresses(&|endpoint| host(endpoint) == *wanted || endpoint.address.replace(['.', ':'], "-") == *wanted)
         }
@@ -104,14 +110,14 @@ fn of_service(view: &View, name: &str, below: &[&str], kind: RecordType) -> Opti
             let port = service
                 .ports
                 .iter()
-                .find(|one| one.name == port && crate::tables::protocol_word(one.protocol()) == protocol)?;
-            some(servers(view, name, service, std::slice::from_ref(port)))
+                .find(|one| one.name == port && crate::tables::protocol_name(one.protocol()) == protocol)?;
+            non_empty(srv_records(view, name, service, std::slice::from_ref(port)))
         }
         _ => None,
     }
 }
 
-fn servers(view: &View, name: &str, service: &pb::Service, ports: &[pb::Port]) -> Vec<RData> {
+fn srv_records(view: &NetworkState, name: &str, service: &pb::Service, ports: &[pb::Port]) -> Vec<RData> {
     let server = |port, endpoint| Some(RData::SRV(SRV::new(0, 100, port, name_of(name, endpoint)?)));
     let ports = ports.iter().take(MAX_SRV_RECORDS);
     if !service.cluster_ips.is_empty() {
@@ -123,18 +129,20 @@ fn servers(view: &View, name: &str, service: &pb::Service, ports: &[pb::Port]) -
     ready.filter_map(|(target, endpoint)| server(target.port(), Some(endpoint))).collect()
 }
 
-/// `None`: the address is not the cluster's.
-fn pointers(view: &View, address: IpAddr) -> Option<Vec<RData>> {
+/// Returns the PTR records of `address`, or `None` if it is outside the cluster's pod and Service CIDRs.
+fn ptr_records(view: &NetworkState, address: IpAddr) -> Option<Vec<RData>> {
     let cluster = view.cluster()?;
     [&cluster.pods, &cluster.services]
         .iter()
         .find(|range| range.parse::<IpNet>().is_ok_and(|range| range.contains(&address)))?;
     let has_it =
         |item: &Item| matches!(item, Item::Service(service) if service.cluster_ips.contains(&address.to_string()));
-    let services =
-        view.found(Handle::Address(address)).filter(|(_, item)| has_it(item)).map(|(name, _)| name_of(name, None));
+    let services = view
+        .lookup(ServiceIndexKey::Address(address))
+        .filter(|(_, item)| has_it(item))
+        .map(|(name, _)| name_of(name, None));
     let mut endpoints = Vec::from_iter(view.endpoints_at(address).filter(|(_, endpoint)| endpoint.ready));
-    // A pod that has a name of its own is known by that alone.
+    // An endpoint with a hostname is returned under that name only.
     if endpoints.iter().any(|(_, endpoint)| !endpoint.hostname.is_empty()) {
         endpoints.retain(|(_, endpoint)| !endpoint.hostname.is_empty());
     }

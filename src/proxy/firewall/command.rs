@@ -19,8 +19,8 @@ const MAX_MESSAGE_CHARS: usize = 300;
 pub async fn output(program: &str, arguments: &[impl AsRef<OsStr>]) -> Result<String, Error> {
     let mut command = Command::new(program);
     command.args(arguments).env("LC_ALL", "C").stdin(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(TIMEOUT, command.output()).await.map_err(Error::of(program))?;
-    let output = output.map_err(Error::of(program))?;
+    let output = tokio::time::timeout(TIMEOUT, command.output()).await.map_err(Error::context(program))?;
+    let output = output.map_err(Error::context(program))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }

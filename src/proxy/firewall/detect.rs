@@ -3,11 +3,11 @@
 use std::fmt;
 
 use super::plan;
-use super::ruleset::{self, Backend, Hook, Table};
+use super::ruleset::{self, FirewallBackend, FirewallTable, NetfilterHook};
 
 /// A host firewall that filters incoming connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Firewall {
+pub enum HostFirewall {
     /// The Uncomplicated Firewall of Debian and Ubuntu.
     Ufw,
     /// firewalld, with either of its backends.
@@ -18,7 +18,7 @@ pub enum Firewall {
     Iptables { program: &'static str },
 }
 
-impl Firewall {
+impl HostFirewall {
     /// Returns the shell command that opens a port. `protocol` is `tcp` or `udp`, in either case.
     ///
     /// The commands for nftables and iptables last until the rules are loaded again.
@@ -37,7 +37,7 @@ impl Firewall {
     }
 }
 
-impl fmt::Display for Firewall {
+impl fmt::Display for HostFirewall {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
             Self::Ufw => "ufw",
@@ -51,7 +51,7 @@ impl fmt::Display for Firewall {
 /// Returns the firewall that filters this host's incoming connections, judging by the rules in the kernel.
 ///
 /// Returns `None` if there is none, or if the rules cannot be read, which needs root. Runs a few short processes.
-pub async fn detect() -> Option<Firewall> {
+pub async fn detect() -> Option<HostFirewall> {
     let (tables, listed) = ruleset::read().await;
     if let Err(error) = listed {
         tracing::debug!(%error, "failed to read a table of the host firewall");
@@ -59,22 +59,24 @@ pub async fn detect() -> Option<Firewall> {
     identify(&tables)
 }
 
-pub(super) fn identify(tables: &[Table]) -> Option<Firewall> {
+pub(super) fn identify(tables: &[FirewallTable]) -> Option<HostFirewall> {
     let has_chain = |name: &str| tables.iter().any(|table| table.chain(name).is_some());
     if tables.iter().any(|table| table.name == "firewalld") || has_chain("INPUT_direct") {
-        return Some(Firewall::Firewalld);
+        return Some(HostFirewall::Firewalld);
     }
     // `ufw disable` deletes this chain and leaves some others.
     if has_chain("ufw-user-input") {
-        return Some(Firewall::Ufw);
+        return Some(HostFirewall::Ufw);
     }
     tables.iter().find_map(|table| {
-        let chain =
-            table.chains.iter().find(|chain| chain.hook == Some(Hook::Input) && plan::may_drop(table, chain))?;
+        let chain = table
+            .chains
+            .iter()
+            .find(|chain| chain.hook == Some(NetfilterHook::Input) && plan::may_drop(table, chain))?;
         Some(match &table.backend {
-            Backend::Iptables { program } => Firewall::Iptables { program },
-            Backend::Nftables { family } => {
-                Firewall::Nftables { family: family.clone(), table: table.name.clone(), chain: chain.name.clone() }
+            FirewallBackend::Iptables { program } => HostFirewall::Iptables { program },
+            FirewallBackend::Nftables { family } => {
+                HostFirewall::Nftables { family: family.clone(), table: table.name.clone(), chain: chain.name.clone() }
             }
         })
     })

@@ -12,15 +12,15 @@ use std::path::{Path, PathBuf};
 use ipnet::IpNet;
 
 use super::command;
-use super::ruleset::Table;
+use super::ruleset::FirewallTable;
 use crate::Error;
-use crate::tables::Place;
+use crate::tables::NodeNetworkConfig;
 
 const CONFIG_DIR: &str = "/etc/firewalld";
 const FIREWALL_CMD: &str = "firewall-cmd";
 
 /// Whether this is firewalld's table, and only firewalld may change it.
-pub fn owns(table: &Table) -> bool {
+pub fn owns(table: &FirewallTable) -> bool {
     table.name == "firewalld" && table.is_locked
 }
 
@@ -34,17 +34,18 @@ fn paths(name: &str) -> [PathBuf; 2] {
     [format!("zones/{name}.xml"), format!("policies/{name}-fw.xml")].map(|file| Path::new(CONFIG_DIR).join(file))
 }
 
-/// The permanent configuration for one node.
-pub struct Policy {
+/// The permanent firewalld zone and policy that allow forwarding for one node's pods.
+pub struct FirewalldPolicy {
     name: String,
     subnet: IpNet,
     /// A reload interrupts new connections for a moment, so one that did not help is not repeated.
     has_reloaded: bool,
 }
 
-impl Policy {
-    pub fn new(place: &Place) -> Self {
-        Self { name: object_name(&place.bridge), subnet: place.subnet, has_reloaded: false }
+impl FirewalldPolicy {
+    /// Creates the firewalld configuration for this node's bridge and pod CIDR. Nothing is written yet.
+    pub fn new(network: &NodeNetworkConfig) -> Self {
+        Self { name: object_name(&network.bridge), subnet: network.subnet, has_reloaded: false }
     }
 
     /// Returns the contents of the files of [`paths`].
@@ -76,7 +77,7 @@ impl Policy {
 
     /// Whether firewalld forwards to the pods already, by this policy or by the one that Docker 28 and later add for their bridges.
     /// That one counts as soon as it is active for any bridge, because this node's may not exist yet.
-    pub(super) fn is_effective(&self, table: &Table) -> bool {
+    pub(super) fn is_effective(&self, table: &FirewallTable) -> bool {
         let subnet = self.subnet.to_string();
         let own = table.chain(&format!("filter_FWD_policy_{}-fw_allow", self.name));
         let mut rules = table.chains.iter().flat_map(|chain| &chain.rules);
@@ -85,14 +86,14 @@ impl Policy {
     }
 
     /// Writes the permanent configuration, and reloads firewalld if the pods are cut off without it.
-    pub async fn reconcile(&mut self, table: &Table) -> Result<(), Error> {
+    pub async fn reconcile(&mut self, table: &FirewallTable) -> Result<(), Error> {
         for (path, contents) in paths(&self.name).iter().zip(self.files()) {
-            write_if_changed(path, &contents).await.map_err(Error::of(path.display()))?;
+            write_if_changed(path, &contents).await.map_err(Error::context(path.display()))?;
         }
         if self.is_effective(table) {
             return Ok(());
         }
-        // The table is incomplete during somebody else's reload. The daemon responds only after that.
+        // The table is incomplete while another program reloads firewalld. The daemon responds only after the reload.
         let policies = command::output(FIREWALL_CMD, &["--list-all-policies"]).await?;
         if policies.contains(&format!("{}-fw", self.name)) && policies.contains(&self.subnet.to_string()) {
             return Ok(());
@@ -104,7 +105,7 @@ impl Policy {
         self.has_reloaded = true;
         tracing::info!(zone = self.name, "reloading firewalld to activate the policy for pods");
         // The task outlives a cancellation, which would otherwise lose the runtime settings.
-        tokio::spawn(reload(before)).await.map_err(Error::of("reloading firewalld"))?
+        tokio::spawn(reload(before)).await.map_err(Error::context("reloading firewalld"))?
     }
 }
 
@@ -151,10 +152,10 @@ pub(super) fn restore_commands(before: &str, after: &str) -> Vec<[String; 2]> {
     let (mut removals, mut additions) = (Vec::new(), Vec::new());
     // Docker restores its zone by itself, and hactl's zones are meant to change.
     for (zone, wanted) in before.iter().filter(|(zone, _)| **zone != "docker" && !zone.starts_with("hactl-")) {
-        let Some(present) = after.get(zone) else { continue };
+        let Some(current) = after.get(zone) else { continue };
         let call = |verb: &str, setting: &String| [format!("--zone={zone}"), format!("--{verb}-{setting}")];
-        removals.extend(present.difference(wanted).map(|setting| call("remove", setting)));
-        additions.extend(wanted.difference(present).map(|setting| call("add", setting)));
+        removals.extend(current.difference(wanted).map(|setting| call("remove", setting)));
+        additions.extend(wanted.difference(current).map(|setting| call("add", setting)));
     }
     // An interface or a source must leave one zone before it can enter another.
     removals.extend(additions);
@@ -163,7 +164,7 @@ pub(super) fn restore_commands(before: &str, after: &str) -> Vec<[String; 2]> {
 
 /// Replaces the file atomically: firewalld does not start with a partial one.
 async fn write_if_changed(path: &Path, contents: &str) -> io::Result<()> {
-    if tokio::fs::read(path).await.is_ok_and(|present| present == contents.as_bytes()) {
+    if tokio::fs::read(path).await.is_ok_and(|current| current == contents.as_bytes()) {
         return Ok(());
     }
     let (path, contents) = (path.to_owned(), contents.to_owned());
@@ -181,7 +182,7 @@ pub async fn remove(bridge: &str, is_running: bool) -> Result<(), Error> {
     let name = object_name(bridge);
     for path in paths(&name) {
         match tokio::fs::remove_file(&path).await {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(Error::of(path.display())(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(Error::context(path.display())(error)),
             _ => {}
         }
     }

@@ -25,16 +25,18 @@ use rpc::node_problems::{NodeProblems, ProblemType};
 use tokio::sync::Notify;
 
 use crate::Error;
-use crate::tables::{Place, table_name};
-pub use detect::{Firewall, detect};
-use plan::Edit;
-use ruleset::{Backend, Table};
+use crate::tables::{NodeNetworkConfig, table_name};
+pub use detect::{HostFirewall, detect};
+use plan::FirewallEdit;
+use ruleset::{FirewallBackend, FirewallTable};
 
-/// The pause after each pass, which bounds the cost of a program that changes its rules all the time.
+/// The pause after each pass over the host firewall, which limits the cost of a program that changes its rules all the
+/// time.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
 /// The time between passes when nothing is reported. The kernel reports every change of nftables.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
-/// The same after a failure, and on hosts with legacy iptables, whose changes the kernel does not report.
+/// The time between passes after a failure, and on hosts with legacy iptables, whose changes the kernel does not
+/// report.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// A single pass may fail because the firewall is being reloaded, so only this many failures in a row are reported.
 const FAILURE_THRESHOLD: u32 = 3;
@@ -42,10 +44,10 @@ const FAILURE_THRESHOLD: u32 = 3;
 /// Keeps the exceptions for this node in place, and raises `FirewallProblem` while it cannot. Never returns.
 ///
 /// `changed` must be notified when another program changes nftables.
-pub(crate) async fn run(place: &Place, changed: &Notify, problems: &NodeProblems) {
-    let (mut firewalld, mut failures) = (firewalld::Policy::new(place), 0_u32);
+pub(crate) async fn run(network: &NodeNetworkConfig, changed: &Notify, problems: &NodeProblems) {
+    let (mut firewalld, mut failures) = (firewalld::FirewalldPolicy::new(network), 0_u32);
     loop {
-        match reconcile(place, &mut firewalld).await {
+        match reconcile(network, &mut firewalld).await {
             Ok(()) => {
                 failures = 0;
                 problems.clear(ProblemType::Firewall);
@@ -73,8 +75,8 @@ pub(crate) async fn run(place: &Place, changed: &Notify, problems: &NodeProblems
 }
 
 /// Makes one pass over all tables. A table that fails does not keep the others from being handled.
-async fn reconcile(place: &Place, firewalld: &mut firewalld::Policy) -> Result<(), Error> {
-    let (comment, (mut tables, mut result)) = (table_name(&place.bridge), ruleset::read().await);
+async fn reconcile(network: &NodeNetworkConfig, firewalld: &mut firewalld::FirewalldPolicy) -> Result<(), Error> {
+    let (comment, (mut tables, mut result)) = (table_name(&network.bridge), ruleset::read().await);
     // firewalld comes last because it is slow.
     tables.sort_by_key(firewalld::owns);
     for table in &tables {
@@ -82,7 +84,7 @@ async fn reconcile(place: &Place, firewalld: &mut firewalld::Policy) -> Result<(
             result = result.and(firewalld.reconcile(table).await);
             continue;
         }
-        for edit in plan::open(table, &comment, &place.bridge, place.subnet) {
+        for edit in plan::add_exceptions(table, &comment, &network.bridge, network.subnet) {
             result = result.and(apply(table, &edit).await);
         }
     }
@@ -98,17 +100,17 @@ pub(crate) async fn remove(bridge: &str) -> Result<(), Error> {
     }
     let mut result = firewalld::remove(bridge, tables.iter().any(firewalld::owns)).await;
     for table in &tables {
-        for edit in plan::close(table, &table_name(bridge)) {
+        for edit in plan::remove_exceptions(table, &table_name(bridge)) {
             result = result.and(apply(table, &edit).await);
         }
     }
     result
 }
 
-async fn apply(table: &Table, edit: &Edit) -> Result<(), Error> {
+async fn apply(table: &FirewallTable, edit: &FirewallEdit) -> Result<(), Error> {
     let program = match table.backend {
-        Backend::Iptables { program } => program,
-        Backend::Nftables { .. } => "nft",
+        FirewallBackend::Iptables { program } => program,
+        FirewallBackend::Nftables { .. } => "nft",
     };
     let arguments = edit.arguments(table);
     match command::output(program, &arguments).await {

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 
-use super::ruleset::{Backend, Chain, Hook, Rule, Table};
+use super::ruleset::{FirewallBackend, FirewallChain, FirewallRule, FirewallTable, NetfilterHook};
 use crate::tables::ADMITTED;
 
 /// Docker evaluates this chain before its own rules and never flushes it, so an exception here survives a restart of Docker.
@@ -31,53 +31,54 @@ const SELECTORS: [&str; 14] = [
     "--dst-range",
 ];
 
-/// The packets that an exception accepts.
+/// The packets that hactl's exception in the host firewall accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exception {
+pub enum FirewallException {
     /// Connections that hactl's table has marked.
     Admitted,
     /// Packets for this node's pods. Docker's raw rules run before connection tracking, where there is no mark.
     Destination(IpNet),
 }
 
-/// One change to a table.
+/// One change to a table of the host firewall.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Edit {
+pub enum FirewallEdit {
     /// Adds an exception before the rule with this [`Rule::id`], or at the end of the chain.
-    Insert { chain: String, before: Option<u64>, exception: Exception, comment: String },
+    Insert { chain: String, before: Option<u64>, exception: FirewallException, comment: String },
     /// Deletes an exception.
     Delete { chain: String, id: u64, text: String },
 }
 
-impl Edit {
+impl FirewallEdit {
     /// Returns the arguments for the table's tool.
-    pub fn arguments(&self, table: &Table) -> Vec<String> {
+    pub fn arguments(&self, table: &FirewallTable) -> Vec<String> {
         let name = &table.name;
         let line = match (&table.backend, self) {
-            (Backend::Iptables { .. }, Self::Insert { chain, before, exception, comment }) => {
-                let place = before.map_or_else(|| format!("-A {chain}"), |position| format!("-I {chain} {position}"));
+            (FirewallBackend::Iptables { .. }, Self::Insert { chain, before, exception, comment }) => {
+                let location =
+                    before.map_or_else(|| format!("-A {chain}"), |position| format!("-I {chain} {position}"));
                 let matches = match exception {
-                    Exception::Admitted => format!("-m connmark --mark {ADMITTED}/{ADMITTED}"),
-                    Exception::Destination(subnet) => format!("-d {subnet}"),
+                    FirewallException::Admitted => format!("-m connmark --mark {ADMITTED}/{ADMITTED}"),
+                    FirewallException::Destination(subnet) => format!("-d {subnet}"),
                 };
-                format!("-w 10 -t {name} {place} {matches} -m comment --comment {comment} -j ACCEPT")
+                format!("-w 10 -t {name} {location} {matches} -m comment --comment {comment} -j ACCEPT")
             }
-            // A position could name somebody else's rule by now.
-            (Backend::Iptables { .. }, Self::Delete { chain, text, .. }) => {
+            // Delete by text, because the position may refer to another program's rule by now.
+            (FirewallBackend::Iptables { .. }, Self::Delete { chain, text, .. }) => {
                 format!("-w 10 -t {name} -D {chain} {}", text.replace('"', ""))
             }
-            (Backend::Nftables { family }, Self::Insert { chain, before, exception, comment }) => {
-                let place = match before {
+            (FirewallBackend::Nftables { family }, Self::Insert { chain, before, exception, comment }) => {
+                let location = match before {
                     Some(handle) => format!("insert rule {family} {name} {chain} position {handle}"),
                     None => format!("add rule {family} {name} {chain}"),
                 };
                 let matches = match exception {
-                    Exception::Admitted => format!("ct mark & {ADMITTED} == {ADMITTED}"),
-                    Exception::Destination(subnet) => format!("ip daddr {subnet}"),
+                    FirewallException::Admitted => format!("ct mark & {ADMITTED} == {ADMITTED}"),
+                    FirewallException::Destination(subnet) => format!("ip daddr {subnet}"),
                 };
-                format!("{place} {matches} accept comment \"{comment}\"")
+                format!("{location} {matches} accept comment \"{comment}\"")
             }
-            (Backend::Nftables { family }, Self::Delete { chain, id, .. }) => {
+            (FirewallBackend::Nftables { family }, Self::Delete { chain, id, .. }) => {
                 format!("delete rule {family} {name} {chain} handle {id}")
             }
         };
@@ -86,7 +87,7 @@ impl Edit {
 }
 
 /// Splits a rule into words, without comments, log prefixes and other quoted text.
-fn words(rule: &Rule) -> Vec<&str> {
+fn words(rule: &FirewallRule) -> Vec<&str> {
     let unquoted = rule.text.split('"').step_by(2);
     unquoted.flat_map(|part| part.split([' ', ','])).filter(|word| !word.is_empty()).collect()
 }
@@ -106,7 +107,7 @@ fn is_selective(words: &[&str]) -> bool {
 /// Whether a rule drops packets whatever their addresses and ports, itself or in a chain that it jumps to.
 ///
 /// `visited` holds the chains that were searched already, so that each is searched once.
-fn denies_by_default<'a>(table: &'a Table, rule: &Rule, visited: &mut BTreeSet<&'a str>) -> bool {
+fn denies_by_default<'a>(table: &'a FirewallTable, rule: &FirewallRule, visited: &mut BTreeSet<&'a str>) -> bool {
     let words = words(rule);
     // hactl drops invalid packets too.
     let is_for_invalid = words.iter().any(|word| word.eq_ignore_ascii_case("invalid"));
@@ -118,7 +119,7 @@ fn denies_by_default<'a>(table: &'a Table, rule: &Rule, visited: &mut BTreeSet<&
     }
     // The listing omits the elements of named maps, so such a map may lead to any regular chain.
     let uses_named_map = words.windows(2).any(|pair| pair[0] == "vmap" && pair[1].starts_with('@'));
-    let jumps_to = |chain: &Chain| {
+    let jumps_to = |chain: &FirewallChain| {
         words.windows(2).any(|pair| matches!(pair[0], "jump" | "goto" | "-j" | "-g") && pair[1] == chain.name)
     };
     let mut targets = table.chains.iter().filter(|chain| chain.hook.is_none() && (uses_named_map || jumps_to(chain)));
@@ -128,7 +129,7 @@ fn denies_by_default<'a>(table: &'a Table, rule: &Rule, visited: &mut BTreeSet<&
 }
 
 /// Returns the index of the rule before which the chain needs its exception, or the number of rules for its end.
-fn first_default_deny(table: &Table, chain: &Chain) -> Option<usize> {
+fn first_default_deny(table: &FirewallTable, chain: &FirewallChain) -> Option<usize> {
     let mut visited = BTreeSet::new();
     let denying = chain.rules.iter().position(|rule| denies_by_default(table, rule, &mut visited));
     // A chain with a drop policy often logs last what it is about to drop.
@@ -141,65 +142,67 @@ fn first_default_deny(table: &Table, chain: &Chain) -> Option<usize> {
 }
 
 /// Whether a base chain drops anything that is valid, even if only for one port.
-pub fn may_drop(table: &Table, chain: &Chain) -> bool {
+pub fn may_drop(table: &FirewallTable, chain: &FirewallChain) -> bool {
     first_default_deny(table, chain).is_some() || chain.rules.iter().any(|rule| is_drop(&words(rule)))
 }
 
 /// Whether this is the rule with which Docker 28 and later drop packets that are routed to a container. Docker adds it for networks
 /// without the gateway mode `nat-unprotected`, which older versions do not have and which cannot be set afterwards.
-fn drops_direct_access(rule: &Rule, bridge: &str) -> bool {
+fn drops_direct_access(rule: &FirewallRule, bridge: &str) -> bool {
     let words = words(rule);
     is_drop(&words) && rule.text.contains(bridge) && words.iter().any(|word| matches!(*word, "-d" | "daddr"))
 }
 
-fn is_own(rule: &Rule, comment: &str) -> bool {
+fn is_own(rule: &FirewallRule, comment: &str) -> bool {
     rule.text.split([' ', '"']).any(|word| word == comment)
 }
 
-fn delete(chain: &Chain, rule: &Rule) -> Edit {
-    Edit::Delete { chain: chain.name.clone(), id: rule.id, text: rule.text.clone() }
+fn delete(chain: &FirewallChain, rule: &FirewallRule) -> FirewallEdit {
+    FirewallEdit::Delete { chain: chain.name.clone(), id: rule.id, text: rule.text.clone() }
 }
 
 /// Returns the edits after which the table lets the cluster's traffic pass. `comment` identifies this node's exceptions.
 ///
 /// An exception that is no longer needed stays, so that it is in place if the firewall returns while hactl is not running.
-pub fn open(table: &Table, comment: &str, bridge: &str, subnet: IpNet) -> Vec<Edit> {
+pub fn add_exceptions(table: &FirewallTable, comment: &str, bridge: &str, subnet: IpNet) -> Vec<FirewallEdit> {
     let mut edits = Vec::new();
     for chain in &table.chains {
         let (exception, limit) = match chain.hook {
-            Some(Hook::Prerouting) => {
-                (Exception::Destination(subnet), chain.rules.iter().position(|rule| drops_direct_access(rule, bridge)))
-            }
-            Some(_) => (Exception::Admitted, first_default_deny(table, chain)),
+            Some(NetfilterHook::Prerouting) => (
+                FirewallException::Destination(subnet),
+                chain.rules.iter().position(|rule| drops_direct_access(rule, bridge)),
+            ),
+            Some(_) => (FirewallException::Admitted, first_default_deny(table, chain)),
             None if chain.name == DOCKER_USER => {
-                (Exception::Admitted, Some(first_default_deny(table, chain).unwrap_or(chain.rules.len())))
+                (FirewallException::Admitted, Some(first_default_deny(table, chain).unwrap_or(chain.rules.len())))
             }
             None => continue,
         };
         let Some(limit) = limit else { continue };
-        let is_current = |rule: &Rule| exception == Exception::Admitted || rule.text.contains(&subnet.to_string());
+        let is_current =
+            |rule: &FirewallRule| exception == FirewallException::Admitted || rule.text.contains(&subnet.to_string());
         // Only the owner of a locked table can add the exception, and it has no reason to use the comment.
-        let is_by_owner = |rule: &Rule| table.is_locked && rule.text.starts_with("ct mark & 0x00001000 ");
+        let is_by_owner = |rule: &FirewallRule| table.is_locked && rule.text.starts_with("ct mark & 0x00001000 ");
         if chain.rules.iter().take(limit).any(|rule| (is_own(rule, comment) && is_current(rule)) || is_by_owner(rule)) {
             continue;
         }
         // Docker ends its user chain with a RETURN, and appends to its raw chain.
-        let index = if matches!(chain.hook, None | Some(Hook::Prerouting)) { 0 } else { limit };
+        let index = if matches!(chain.hook, None | Some(NetfilterHook::Prerouting)) { 0 } else { limit };
         edits.extend(chain.rules.iter().filter(|rule| is_own(rule, comment)).map(|rule| delete(chain, rule)));
         let before = match table.backend {
             // All deleted rules come after `index`, so the position stays valid.
-            Backend::Iptables { .. } => chain.rules.get(index).map(|rule| rule.id),
-            Backend::Nftables { .. } => {
+            FirewallBackend::Iptables { .. } => chain.rules.get(index).map(|rule| rule.id),
+            FirewallBackend::Nftables { .. } => {
                 chain.rules.iter().skip(index).find(|rule| !is_own(rule, comment)).map(|rule| rule.id)
             }
         };
-        edits.push(Edit::Insert { chain: chain.name.clone(), before, exception, comment: comment.to_owned() });
+        edits.push(FirewallEdit::Insert { chain: chain.name.clone(), before, exception, comment: comment.to_owned() });
     }
     edits
 }
 
 /// Returns the edits that remove this node's exceptions from the table.
-pub fn close(table: &Table, comment: &str) -> Vec<Edit> {
+pub fn remove_exceptions(table: &FirewallTable, comment: &str) -> Vec<FirewallEdit> {
     let mut edits = Vec::new();
     for chain in &table.chains {
         edits.extend(chain.rules.iter().filter(|rule| is_own(rule, comment)).map(|rule| delete(chain, rule)));

@@ -12,21 +12,27 @@ const IPTABLES_CHAINS: [&str; 5] = ["PREROUTING", "INPUT", "FORWARD", "OUTPUT", 
 
 /// The tool through which a table must be changed. iptables rejects its own tables once `nft` has added a rule to them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Backend {
+pub enum FirewallBackend {
+    /// The table is changed with this variant of iptables.
     Iptables { program: &'static str },
+    /// The table is changed with `nft`, and has this address family.
     Nftables { family: String },
 }
 
 /// The netfilter hooks on which hactl adds exceptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Hook {
+pub enum NetfilterHook {
+    /// Sees incoming packets before the routing decision.
     Prerouting,
+    /// Sees packets addressed to the host.
     Input,
+    /// Sees packets that the host routes.
     Forward,
+    /// Sees packets that the host sends.
     Output,
 }
 
-impl Hook {
+impl NetfilterHook {
     fn parse(name: &str) -> Option<Self> {
         match name.to_ascii_lowercase().as_str() {
             "prerouting" => Some(Self::Prerouting),
@@ -38,66 +44,76 @@ impl Hook {
     }
 }
 
-/// A table of another program.
+/// An nftables or iptables table that belongs to another program, such as the host firewall or Docker.
 #[derive(Clone, Debug)]
-pub struct Table {
-    pub backend: Backend,
+pub struct FirewallTable {
+    /// The tool through which the table must be changed.
+    pub backend: FirewallBackend,
+    /// Name of the table, such as `filter`.
     pub name: String,
     /// Only the process that created the table may change it (`flags owner`).
     pub is_locked: bool,
-    pub chains: Vec<Chain>,
+    /// The table's chains, in the order of the listing.
+    pub chains: Vec<FirewallChain>,
 }
 
-/// A chain with its rules in order.
+/// A chain of the host firewall, with its rules in order.
 #[derive(Clone, Debug, Default)]
-pub struct Chain {
+pub struct FirewallChain {
+    /// Name of the chain, such as `INPUT`.
     pub name: String,
     /// The hook of a base chain of type filter.
-    pub hook: Option<Hook>,
+    pub hook: Option<NetfilterHook>,
+    /// Whether the chain drops the packets that no rule accepts.
     pub has_drop_policy: bool,
-    pub rules: Vec<Rule>,
+    /// The chain's rules, in order of evaluation.
+    pub rules: Vec<FirewallRule>,
 }
 
-/// A rule as its tool prints it.
+/// A rule of the host firewall, as `nft` or iptables prints it.
 #[derive(Clone, Debug)]
-pub struct Rule {
+pub struct FirewallRule {
     /// The handle in nftables; the position, counted from 1, in iptables.
     pub id: u64,
+    /// The rule's matches and verdict, without the chain name and the handle.
     pub text: String,
 }
 
-impl Table {
+impl FirewallTable {
     /// Parses the output of `iptables -t NAME -S`.
     pub fn parse_iptables(program: &'static str, name: &str, listing: &str) -> Self {
-        let mut chains: Vec<Chain> = Vec::new();
+        let mut chains: Vec<FirewallChain> = Vec::new();
         for line in listing.lines() {
             let mut parts = line.splitn(3, ' ');
             let (Some(verb), Some(chain)) = (parts.next(), parts.next()) else { continue };
             let rest = parts.next().unwrap_or_default();
             match verb {
-                "-P" | "-N" => chains.push(Chain {
+                "-P" | "-N" => chains.push(FirewallChain {
                     name: chain.to_owned(),
-                    hook: Hook::parse(chain).filter(|_| verb == "-P"),
+                    hook: NetfilterHook::parse(chain).filter(|_| verb == "-P"),
                     has_drop_policy: rest == "DROP",
                     rules: Vec::new(),
                 }),
                 "-A" => {
                     if let Some(chain) = chains.iter_mut().find(|known| known.name == chain) {
-                        chain.rules.push(Rule { id: chain.rules.len() as u64 + 1, text: rest.to_owned() });
+                        chain.rules.push(FirewallRule { id: chain.rules.len() as u64 + 1, text: rest.to_owned() });
                     }
                 }
                 _ => {}
             }
         }
-        Self { backend: Backend::Iptables { program }, name: name.to_owned(), is_locked: false, chains }
+        Self { backend: FirewallBackend::Iptables { program }, name: name.to_owned(), is_locked: false, chains }
     }
 
     /// Parses the output of `nft --handle --terse list table FAMILY NAME`.
     pub fn parse_nftables(family: &str, name: &str, listing: &str) -> Self {
-        let (mut chains, mut current, mut is_locked) = (Vec::new(), None::<Chain>, false);
+        let (mut chains, mut current, mut is_locked) = (Vec::new(), None::<FirewallChain>, false);
         for line in listing.lines() {
             if let Some(header) = line.strip_prefix("\tchain ") {
-                current = header.split(' ').next().map(|name| Chain { name: name.to_owned(), ..Chain::default() });
+                current = header
+                    .split(' ')
+                    .next()
+                    .map(|name| FirewallChain { name: name.to_owned(), ..FirewallChain::default() });
             } else if line == "\t}" {
                 chains.extend(current.take());
             } else if let Some(flags) = line.strip_prefix("\tflags ") {
@@ -105,20 +121,25 @@ impl Table {
             } else if let Some(chain) = &mut current {
                 let line = line.trim();
                 if let Some(definition) = line.strip_prefix("type filter hook ") {
-                    chain.hook = definition.split(' ').next().and_then(Hook::parse);
+                    chain.hook = definition.split(' ').next().and_then(NetfilterHook::parse);
                     chain.has_drop_policy = definition.contains("policy drop");
                 } else if let Some((text, handle)) = line.rsplit_once(" # handle ")
                     && let Ok(id) = handle.parse()
                 {
-                    chain.rules.push(Rule { id, text: text.to_owned() });
+                    chain.rules.push(FirewallRule { id, text: text.to_owned() });
                 }
             }
         }
-        Self { backend: Backend::Nftables { family: family.to_owned() }, name: name.to_owned(), is_locked, chains }
+        Self {
+            backend: FirewallBackend::Nftables { family: family.to_owned() },
+            name: name.to_owned(),
+            is_locked,
+            chains,
+        }
     }
 
     /// Returns the chain with this name.
-    pub fn chain(&self, name: &str) -> Option<&Chain> {
+    pub fn chain(&self, name: &str) -> Option<&FirewallChain> {
         self.chains.iter().find(|chain| chain.name == name)
     }
 }
@@ -153,9 +174,9 @@ async fn list_iptables(program: &str, table: &str, chain: Option<&str>) -> Resul
 }
 
 /// Reads a table of nftables into `tables`. The chains that iptables can read form a table of their own.
-async fn read_nftables(family: &str, name: &str, tables: &mut Vec<Table>) -> Result<(), Error> {
+async fn read_nftables(family: &str, name: &str, tables: &mut Vec<FirewallTable>) -> Result<(), Error> {
     let listing = command::output("nft", &["--handle", "--terse", "list", "table", family, name]).await?;
-    let mut table = Table::parse_nftables(family, name, &listing);
+    let mut table = FirewallTable::parse_nftables(family, name, &listing);
     if family == "ip"
         && IPTABLES_TABLES.contains(&name)
         && let Some(program) = iptables_program("iptables-nft").await
@@ -169,7 +190,7 @@ async fn read_nftables(family: &str, name: &str, tables: &mut Vec<Table>) -> Res
                 }
             }
         }
-        let compatible = Table::parse_iptables(program, name, &listing);
+        let compatible = FirewallTable::parse_iptables(program, name, &listing);
         table.chains.retain(|chain| compatible.chain(&chain.name).is_none());
         tables.push(compatible);
     }
@@ -178,7 +199,7 @@ async fn read_nftables(family: &str, name: &str, tables: &mut Vec<Table>) -> Res
 }
 
 /// Returns all foreign tables that filter IPv4 and could be read, and the first error.
-pub async fn read() -> (Vec<Table>, Result<(), Error>) {
+pub async fn read() -> (Vec<FirewallTable>, Result<(), Error>) {
     let mut tables = Vec::new();
     let (names, mut result) = match command::output("nft", &["list", "tables"]).await {
         Ok(names) => (names, Ok(())),
@@ -198,7 +219,7 @@ pub async fn read() -> (Vec<Table>, Result<(), Error>) {
         // A host without the tool has such tables when a container has loaded the module, and they are empty.
         let Some(program) = iptables_program("iptables-legacy").await else { break };
         match list_iptables(program, name, None).await {
-            Ok(listing) => tables.extend(listing.map(|listing| Table::parse_iptables(program, name, &listing))),
+            Ok(listing) => tables.extend(listing.map(|listing| FirewallTable::parse_iptables(program, name, &listing))),
             Err(error) => result = result.and(Err(error)),
         }
     }

@@ -3,22 +3,22 @@
 use std::process::Command;
 
 use super::*;
-use crate::mesh::Mode;
+use crate::mesh::PodNetworkMode;
 
 const BRIDGE: &str = "h012345n6789abc";
 const NFT_EXCEPTION: &str = r#"ct mark & 0x00001000 == 0x00001000 accept comment "hactl-h012345n6789abc""#;
 const IPTABLES_EXCEPTION: &str =
     "-m connmark --mark 0x1000/0x1000 -m comment --comment hactl-h012345n6789abc -j ACCEPT";
 
-fn place() -> Place {
-    Place {
+fn network_config() -> NodeNetworkConfig {
+    NodeNetworkConfig {
         node: "node".into(),
         bridge: BRIDGE.into(),
         prefix: "h012345".into(),
         subnet: "10.244.1.0/24".parse().expect("a network"),
         pods: "10.244.0.0/16".parse().expect("a network"),
         services: "10.96.0.0/16".parse().expect("a network"),
-        mode: Mode::Auto,
+        mode: PodNetworkMode::Auto,
     }
 }
 
@@ -39,10 +39,10 @@ fn in_namespace(test: impl AsyncFnOnce() + Send + 'static) {
 
 /// Reconciles, and checks that a second pass would change nothing.
 async fn open() {
-    let place = place();
-    reconcile(&place, &mut firewalld::Policy::new(&place)).await.expect("reconciled");
+    let network = network_config();
+    reconcile(&network, &mut firewalld::FirewalldPolicy::new(&network)).await.expect("reconciled");
     for table in ruleset::read().await.0 {
-        assert_eq!(plan::open(&table, &table_name(BRIDGE), BRIDGE, place.subnet), [], "{table:?}");
+        assert_eq!(plan::add_exceptions(&table, &table_name(BRIDGE), BRIDGE, network.subnet), [], "{table:?}");
     }
 }
 
@@ -163,16 +163,20 @@ END"#
 
 #[test]
 fn firewall_is_identified_by_its_rules() {
-    let command = |table: Table| detect::identify(&[table]).map(|firewall| firewall.open_port_command(6443, "tcp"));
-    let iptables = |listing| Table::parse_iptables("iptables", "filter", listing);
+    let command =
+        |table: FirewallTable| detect::identify(&[table]).map(|firewall| firewall.open_port_command(6443, "tcp"));
+    let iptables = |listing| FirewallTable::parse_iptables("iptables", "filter", listing);
     let input = "\tchain in { # handle 1\n\t\ttype filter hook input priority filter; policy drop;\n\t}\n";
     assert_eq!(command(iptables("-P INPUT DROP\n-N ufw-user-input")).as_deref(), Some("ufw allow 6443/tcp"));
     assert_eq!(command(iptables("-P INPUT ACCEPT\n-N ufw-before-input\n-A INPUT -j ufw-before-input")), None);
     assert_eq!(
-        command(Table::parse_nftables("inet", "filter", input)).as_deref(),
+        command(FirewallTable::parse_nftables("inet", "filter", input)).as_deref(),
         Some("nft insert rule inet filter in tcp dport 6443 accept")
     );
-    assert_eq!(detect::identify(&[Table::parse_nftables("inet", "firewalld", input)]), Some(Firewall::Firewalld));
+    assert_eq!(
+        detect::identify(&[FirewallTable::parse_nftables("inet", "firewalld", input)]),
+        Some(HostFirewall::Firewalld)
+    );
 }
 
 #[test]
@@ -182,9 +186,9 @@ fn firewalld_is_not_reloaded_if_dockers_policy_is_active() {
             "\tflags owner,persist\n\tchain filter_FORWARD_POLICIES {{ # handle 1\n\
              \t\toifname \"docker0\" jump {target} # handle 2\n\t}}\n"
         );
-        let table = Table::parse_nftables("inet", "firewalld", &listing);
+        let table = FirewallTable::parse_nftables("inet", "firewalld", &listing);
         assert!(firewalld::owns(&table));
-        firewalld::Policy::new(&place()).is_effective(&table)
+        firewalld::FirewalldPolicy::new(&network_config()).is_effective(&table)
     };
     assert!(is_effective("filter_FWD_policy_docker-forwarding"));
     assert!(!is_effective("filter_FWD_public"));
@@ -215,7 +219,13 @@ fn exception_that_the_owner_of_a_locked_table_has_added_is_accepted() {
         let listing = format!(
             "\tflags owner\n\tchain in {{ # handle 1\n\t\ttype filter hook input priority filter; policy drop;\n\t\t{rule} # handle 2\n\t}}\n"
         );
-        plan::open(&Table::parse_nftables("inet", "host", &listing), "hactl", BRIDGE, place().subnet).len()
+        plan::add_exceptions(
+            &FirewallTable::parse_nftables("inet", "host", &listing),
+            "hactl",
+            BRIDGE,
+            network_config().subnet,
+        )
+        .len()
     };
     assert_eq!(edits("tcp dport 22 accept"), 1);
     assert_eq!(edits("ct mark & 0x00001000 == 0x00001000 accept"), 0);

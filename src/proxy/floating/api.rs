@@ -1,4 +1,4 @@
-//! The virtual address of the API: a master that is ready holds it, and leads its port to its own.
+//! The virtual IP of the API server: one ready master holds it and forwards its port to its own API port.
 
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::process::Stdio;
@@ -8,16 +8,17 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{Candidacy, Standing, Wanted};
+use super::{DesiredFloatingIps, FloatingIpCandidacy, FloatingIpState};
 use crate::Error;
-use crate::kernel::nft::Nft;
+use crate::kernel::nft::NftRunner;
 use crate::run::publish;
 
-/// Stands for `address` until `shutdown`; one that is not `ready` has it only where none is, and says why. `api`: where this
-/// master listens.
+/// Takes part in the election for the virtual IP `address` until `shutdown`, and forwards it to `api`, where this
+/// master listens. A master that is not `ready` holds the address only if no master is ready, so that clients get its
+/// explanation.
 ///
 /// # Errors
-/// When the machine's nftables cannot lead the one to the other.
+/// Fails if nftables rejects the forwarding rule.
 pub async fn hold(
     cluster_id: &str,
     address: SocketAddrV4,
@@ -27,55 +28,60 @@ pub async fn hold(
 ) -> Result<(), Error> {
     let (prefix, ip) = (rpc::link::interface_prefix(cluster_id), *address.ip());
     let script = script(&format!("hactl-{prefix}-api-{}", api.port()), address, api);
-    Nft::default().run(&script).await?;
-    let (wanted, standing) = (watch::Sender::new(Wanted::new()), watch::Sender::new(Standing::default()));
-    let (election, mut stands) = (super::run(&prefix, wanted.subscribe(), &standing), standing.subscribe());
+    NftRunner::default().run(&script).await?;
+    let (desired, state) =
+        (watch::Sender::new(DesiredFloatingIps::new()), watch::Sender::new(FloatingIpState::default()));
+    let (election, mut results) = (super::run(&prefix, desired.subscribe(), &state), state.subscribe());
     let follow = async move {
         let mut owner = None;
         while !shutdown.is_cancelled() {
             let priority = 1 + u8::from(*ready.borrow_and_update());
-            publish(&wanted, [(ip, Candidacy { priority, backends_digest: 0 })].into());
+            publish(&desired, [(ip, FloatingIpCandidacy { priority, backends_digest: 0 })].into());
             tokio::select! {
                 () = shutdown.cancelled() => {}
                 Ok(()) = ready.changed() => {}
-                _ = stands.changed() => say(&stands.borrow()),
+                _ = results.changed() => log_state(&results.borrow()),
             }
-            if stands.borrow().held.is_empty() {
+            if results.borrow().held.is_empty() {
                 owner = None;
             } else if owner.as_mut().is_none_or(|owner: &mut Child| !matches!(owner.try_wait(), Ok(None))) {
-                owner =
-                    own(&script).await.inspect_err(|error| tracing::error!(%error, "virtual-ip leads nowhere")).ok();
+                owner = spawn_table_owner(&script)
+                    .await
+                    .inspect_err(|error| tracing::error!(%error, "failed to forward virtual-ip"))
+                    .ok();
             }
         }
-        wanted.send_replace(Wanted::new());
+        desired.send_replace(DesiredFloatingIps::new());
     };
     tokio::join!(election, follow);
     Ok(())
 }
 
-fn say(standing: &Standing) {
-    match standing.refused.values().next() {
-        Some(why) => tracing::error!("virtual-ip is not taken: {why}"),
-        None if !standing.elsewhere.is_empty() => tracing::warn!("virtual-ip is on no link of this master"),
-        None => tracing::info!(held = !standing.held.is_empty(), "virtual-ip"),
+fn log_state(state: &FloatingIpState) {
+    match state.rejected.values().next() {
+        Some(why) => tracing::error!("cannot acquire virtual-ip: {why}"),
+        None if !state.off_link.is_empty() => tracing::warn!("virtual-ip is not in any subnet of this master"),
+        None => tracing::info!(held = !state.held.is_empty(), "virtual-ip state changed"),
     }
 }
 
-/// The table belongs to the process that made it: no reload of the firewall takes it, and it goes with that.
+/// Returns the nftables script that forwards the virtual IP. The table is owned by the process that creates it, so it
+/// survives firewall reloads and disappears with that process.
 fn script(table: &str, address: SocketAddrV4, api: SocketAddr) -> String {
-    let lead = if IpAddr::is_unspecified(&api.ip()) {
+    let translation = if IpAddr::is_unspecified(&api.ip()) {
         format!("redirect to :{}", api.port())
     } else {
         format!("dnat to {api}")
     };
-    let rule = format!("ip daddr {} tcp dport {} {lead}", address.ip(), address.port());
+    let rule = format!("ip daddr {} tcp dport {} {translation}", address.ip(), address.port());
     let chains = ["prerouting", "output"]
         .map(|hook| format!("chain nat-{hook} {{ type nat hook {hook} priority -150; {rule}; }};"));
     format!("table ip {table} {{ flags owner; {} }}\n", chains.join(" "))
 }
 
-/// It ends when its input does, so with this process however that ends.
-async fn own(script: &str) -> std::io::Result<Child> {
+/// Starts an `nft` process that creates and owns the table. It exits when its input closes, and therefore whenever this
+/// process ends.
+async fn spawn_table_owner(script: &str) -> std::io::Result<Child> {
     let mut child = Command::new("nft")
         .arg("--interactive")
         .stdin(Stdio::piped())

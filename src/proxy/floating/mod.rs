@@ -1,9 +1,11 @@
-//! Floating addresses: of all machines that want one, one answers ARP for it.
+//! Floating IP addresses, like MetalLB's layer 2 mode: of all candidate machines for an address, exactly one responds
+//! to ARP requests for it.
 //!
-//! No master has a say, so an address moves also while they elect. It is on no interface: this process answers, so it is gone with
-//! the process, and no port of the machine is reached by it but those that a rule leads to.
+//! The masters are not involved, so an address also fails over during a leader election. The address is not assigned to
+//! any interface. This process responds to ARP itself, so the address disappears with the process, and it reaches only
+//! the ports that a rule forwards to.
 //!
-//! **Invariant:** an address for which a stranger answers is not announced (RFC 5227).
+//! **Invariant:** an address for which a machine outside the cluster responds is never announced (RFC 5227).
 
 pub mod api;
 mod election;
@@ -24,63 +26,73 @@ use tokio::io::{Interest, unix::AsyncFd};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use election::{Election, Hardware, Phase};
+use election::{ElectionPhase, FloatingIpElection, MacAddress};
 
-/// For links that came or went.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// The type of the frame, then ARP's head for IPv4 over Ethernet up to the low byte of the operation (RFC 826).
+/// Interval between scans for network interfaces that were added or removed.
+const LINK_SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// The EtherType, followed by the ARP header for IPv4 over Ethernet up to the low byte of the operation (RFC 826).
 const ARP: [u8; 9] = [8, 6, 0, 1, 8, 0, 6, 4, 0];
 const REQUEST: u8 = 1;
 const REPLY: u8 = 2;
 
-/// This machine's bid for one address.
+/// This machine's entry in the election for one floating address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Candidacy {
+pub struct FloatingIpCandidacy {
+    /// Election priority. The machine with the highest one gets the address.
     pub priority: u8,
-    /// See [`Election::effective_priority`].
+    /// Digest of the backends to which this machine would send the traffic. See [`FloatingIpElection::effective_priority`].
     pub backends_digest: u64,
 }
 
-pub type Wanted = BTreeMap<Ipv4Addr, Candidacy>;
+/// The floating addresses for which this machine is a candidate.
+pub type DesiredFloatingIps = BTreeMap<Ipv4Addr, FloatingIpCandidacy>;
 
+/// The election results for the floating addresses that this machine is a candidate for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct FloatingIpState {
+    /// The addresses that this machine currently holds.
     pub held: BTreeSet<Ipv4Addr>,
-    /// With why.
-    pub refused: BTreeMap<Ipv4Addr, String>,
-    /// On no link of this machine.
-    pub elsewhere: BTreeSet<Ipv4Addr>,
+    /// The addresses that this machine cannot use, each with the reason.
+    pub rejected: BTreeMap<Ipv4Addr, String>,
+    /// The addresses that are not in the subnet of any interface of this machine.
+    pub off_link: BTreeSet<Ipv4Addr>,
 }
 
-struct Packet {
+struct ArpPacket {
     operation: u8,
-    sender: (Hardware, Ipv4Addr),
-    target: (Hardware, Ipv4Addr),
+    sender: (MacAddress, Ipv4Addr),
+    target: (MacAddress, Ipv4Addr),
     /// Follows the ARP packet of an announcement, in what would be the frame's padding.
     backends_digest: u64,
 }
 
-struct Wire {
+struct ArpSocket {
     socket: AsyncFd<Socket>,
-    own: Hardware,
+    local_mac: MacAddress,
 }
 
-impl Wire {
+impl ArpSocket {
     fn open(link: LinkAddr) -> io::Result<Self> {
         let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(i32::from(0x0806_u16.to_be()).into()))?;
         nix::sys::socket::bind(socket.as_raw_fd(), &link)?;
         // SAFETY: the socket owns its descriptor, and keeps it until it is dropped.
-        Ok(Self { socket: unsafe { AsyncFd::register(socket) }?, own: link.addr().unwrap_or_default() })
+        Ok(Self { socket: unsafe { AsyncFd::register(socket) }?, local_mac: link.addr().unwrap_or_default() })
     }
 
-    fn send(&self, operation: u8, sender: Ipv4Addr, target: (Hardware, Ipv4Addr), trailer: &[u8]) -> io::Result<usize> {
+    fn send(
+        &self,
+        operation: u8,
+        sender: Ipv4Addr,
+        target: (MacAddress, Ipv4Addr),
+        trailer: &[u8],
+    ) -> io::Result<usize> {
         let to = if operation == REPLY { target.0 } else { [0xff; 6] };
         let frame = [
             &to[..],
-            &self.own,
+            &self.local_mac,
             &ARP,
             &[operation],
-            &self.own,
+            &self.local_mac,
             &sender.octets(),
             &target.0,
             &target.1.octets(),
@@ -90,7 +102,7 @@ impl Wire {
         self.socket.get_ref().send(&frame)
     }
 
-    async fn receive(&self) -> Option<Packet> {
+    async fn receive(&self) -> Option<ArpPacket> {
         let mut frame = [0; 64];
         let length = self.socket.async_io(Interest::READABLE, |mut socket| socket.read(&mut frame)).await.ok()?;
         let (&operation, rest) = frame.get(12..length)?.strip_prefix(&ARP)?.split_first()?;
@@ -99,57 +111,63 @@ impl Wire {
         };
         let backends_digest =
             rest.get(20..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_be_bytes(*bytes));
-        Some(Packet { operation, sender: party(0)?, target: party(10)?, backends_digest })
+        Some(ArpPacket { operation, sender: party(0)?, target: party(10)?, backends_digest })
     }
 }
 
 #[derive(Default)]
-struct Holder {
-    /// With the priority, it fills the field of an announcement that ARP leaves unused.
+struct FloatingIpManager {
+    /// Identifies the cluster. With the priority, it fills the target hardware address, which an ARP announcement
+    /// leaves unused.
     tag: [u8; 5],
-    /// By the index of the link.
-    wires: BTreeMap<usize, Wire>,
-    elections: BTreeMap<Ipv4Addr, (usize, Election)>,
-    refused: BTreeMap<Ipv4Addr, String>,
+    /// The ARP sockets, by interface index.
+    sockets: BTreeMap<usize, ArpSocket>,
+    elections: BTreeMap<Ipv4Addr, (usize, FloatingIpElection)>,
+    rejected: BTreeMap<Ipv4Addr, String>,
     /// The election results of the previous process on this machine, used until this one has its own.
-    inherited: Standing,
+    inherited: FloatingIpState,
 }
 
-/// `prefix` tells this cluster's machines from others. Continues from the current value of `standing`. Ends with the sender of
-/// `wanted`.
-pub async fn run(prefix: &str, mut wanted: watch::Receiver<Wanted>, standing: &watch::Sender<Standing>) {
+/// Runs the elections for the addresses in `desired` and publishes the results in `state`, continuing from its current
+/// value. `prefix` distinguishes this cluster's machines from others. Returns when the sender of `desired` is dropped.
+pub async fn run(
+    prefix: &str,
+    mut desired: watch::Receiver<DesiredFloatingIps>,
+    state: &watch::Sender<FloatingIpState>,
+) {
     let [a, b, c, d, ..] = crate::digest(prefix);
-    let inherited = standing.borrow().clone();
-    let (mut holder, mut look_at) = (Holder { tag: [2, a, b, c, d], inherited, ..Holder::default() }, Instant::now());
+    let inherited = state.borrow().clone();
+    let (mut manager, mut next_scan) =
+        (FloatingIpManager { tag: [2, a, b, c, d], inherited, ..FloatingIpManager::default() }, Instant::now());
     loop {
-        let due = holder.elections.values().map(|(_, election)| election.due).fold(look_at, Instant::min);
-        let wants_any = !wanted.borrow().is_empty();
+        let due = manager.elections.values().map(|(_, election)| election.deadline).fold(next_scan, Instant::min);
+        let wants_any = !desired.borrow().is_empty();
         let receive = async {
-            let all = holder.wires.iter().map(|(link, wire)| async move { (*link, wire.receive().await) });
+            let all = manager.sockets.iter().map(|(link, socket)| async move { (*link, socket.receive().await) });
             FuturesUnordered::from_iter(all).next().await
         };
         tokio::select! {
-            // After a stall, what was said meanwhile counts before the silence.
+            // After a stall, queued announcements must be handled before the timeouts.
             biased;
-            changed = wanted.changed() => if changed.is_ok() { look_at = Instant::now() } else { return },
+            changed = desired.changed() => if changed.is_ok() { next_scan = Instant::now() } else { return },
             Some((link, packet)) = receive => {
                 if let Some(packet) = packet {
-                    holder.hear(link, &packet);
+                    manager.handle_packet(link, &packet);
                 }
                 continue;
             }
             () = tokio::time::sleep_until(due), if wants_any => {}
         }
-        if look_at <= Instant::now() {
-            look_at = Instant::now() + LOOK_EVERY;
-            holder.want(&wanted.borrow());
+        if next_scan <= Instant::now() {
+            next_scan = Instant::now() + LINK_SCAN_INTERVAL;
+            manager.set_desired(&desired.borrow());
         }
-        holder.advance();
-        crate::run::publish(standing, holder.standing(&wanted.borrow()));
+        manager.advance();
+        crate::run::publish(state, manager.state(&desired.borrow()));
     }
 }
 
-/// The machine's addresses on Ethernet.
+/// Returns the machine's IPv4 addresses on Ethernet interfaces, each with its interface.
 fn networks() -> Vec<(Ipv4Net, LinkAddr)> {
     let all = Vec::from_iter(nix::ifaddrs::getifaddrs().into_iter().flatten());
     let networks = all.iter().filter_map(|one| {
@@ -163,76 +181,83 @@ fn networks() -> Vec<(Ipv4Net, LinkAddr)> {
 }
 
 fn announce(
-    wire: &Wire,
+    socket: &ArpSocket,
     [a, b, c, d, e]: [u8; 5],
     address: Ipv4Addr,
     priority: u8,
     backends_digest: u64,
 ) -> io::Result<usize> {
-    wire.send(REQUEST, address, ([a, b, c, d, e, priority], address), &backends_digest.to_be_bytes())
+    socket.send(REQUEST, address, ([a, b, c, d, e, priority], address), &backends_digest.to_be_bytes())
 }
 
-impl Holder {
-    fn want(&mut self, wanted: &Wanted) {
+impl FloatingIpManager {
+    fn set_desired(&mut self, desired: &DesiredFloatingIps) {
         let (networks, mut before) = (networks(), std::mem::take(&mut self.elections));
-        self.refused.clear();
-        for (address, Candidacy { priority, backends_digest }) in wanted {
+        self.rejected.clear();
+        for (address, FloatingIpCandidacy { priority, backends_digest }) in desired {
             let Some((_, link)) = networks.iter().find(|(network, _)| network.contains(address)) else { continue };
             let (index, own) = (link.ifindex(), link.addr().unwrap_or_default());
-            let opened = match self.wires.contains_key(&index) {
+            let opened = match self.sockets.contains_key(&index) {
                 _ if networks.iter().any(|(network, _)| network.addr() == *address) => {
-                    Err("it is a machine's own".to_owned())
+                    Err("it is assigned to an interface of this machine".to_owned())
                 }
                 true => Ok(None),
-                false => Wire::open(*link)
-                    .map(|wire| self.wires.insert(index, wire))
+                false => ArpSocket::open(*link)
+                    .map(|socket| self.sockets.insert(index, socket))
                     .map_err(|error| format!("ARP: {error}")),
             };
             if let Err(why) = opened {
-                self.refused.insert(*address, why);
+                self.rejected.insert(*address, why);
                 continue;
             }
             let known = before.remove(address).filter(|(known, _)| *known == index).map(|(_, election)| election);
-            let mut election = known.unwrap_or_else(|| Election::new(own, *priority, rand::random(), Instant::now()));
+            let mut election =
+                known.unwrap_or_else(|| FloatingIpElection::new(own, *priority, rand::random(), Instant::now()));
             (election.priority, election.backends_digest) = (*priority, *backends_digest);
             if self.inherited.held.contains(address) {
-                (election.phase, election.due) = (Phase::Holding, Instant::now());
+                (election.phase, election.deadline) = (ElectionPhase::Holding, Instant::now());
             }
             self.elections.insert(*address, (index, election));
         }
         self.inherited.held.clear();
-        self.inherited.refused.retain(|address, _| self.elections.contains_key(address));
-        for (address, (link, _)) in before.iter().filter(|(_, (_, election))| election.phase == Phase::Holding) {
-            // Silence says the same, later.
-            let _ = announce(&self.wires[link], self.tag, *address, 0, 0);
+        self.inherited.rejected.retain(|address, _| self.elections.contains_key(address));
+        for (address, (link, _)) in before.iter().filter(|(_, (_, election))| election.phase == ElectionPhase::Holding)
+        {
+            // If this announcement is lost, the other machines take over after their timeout.
+            let _ = announce(&self.sockets[link], self.tag, *address, 0, 0);
         }
-        self.wires.retain(|index, _| self.elections.values().any(|(link, _)| link == index));
+        self.sockets.retain(|index, _| self.elections.values().any(|(link, _)| link == index));
     }
 
-    fn hear(&mut self, link: usize, Packet { operation, sender, target, backends_digest }: &Packet) {
+    fn handle_packet(&mut self, link: usize, ArpPacket { operation, sender, target, backends_digest }: &ArpPacket) {
         if let Some((_, election)) = self.elections.get_mut(&sender.1).filter(|(own, _)| *own == link) {
             let announced = target.0.starts_with(&self.tag).then_some(target.0[5]);
             let priority = announced.map(|announced| election.effective_priority(announced, *backends_digest));
-            election.heard(sender.0, priority, Instant::now());
-            self.inherited.refused.remove(&sender.1);
+            election.handle_claim(sender.0, priority, Instant::now());
+            self.inherited.rejected.remove(&sender.1);
         } else if *operation == REQUEST
-            && self.elections.get(&target.1).is_some_and(|(own, one)| *own == link && one.phase == Phase::Holding)
+            && self
+                .elections
+                .get(&target.1)
+                .is_some_and(|(own, one)| *own == link && one.phase == ElectionPhase::Holding)
         {
-            // It asks again.
-            let _ = self.wires[&link].send(REPLY, target.1, *sender, &[]);
+            // If the reply is lost, the client repeats its request.
+            let _ = self.sockets[&link].send(REPLY, target.1, *sender, &[]);
         }
     }
 
     fn advance(&mut self) {
         let now = Instant::now();
-        for (address, (link, election)) in self.elections.iter_mut().filter(|(_, (_, election))| election.due <= now) {
+        for (address, (link, election)) in
+            self.elections.iter_mut().filter(|(_, (_, election))| election.deadline <= now)
+        {
             election.advance(now);
             let sent = match election.phase {
-                Phase::Holding => {
-                    self.inherited.refused.remove(address);
-                    announce(&self.wires[link], self.tag, *address, election.priority, election.backends_digest)
+                ElectionPhase::Holding => {
+                    self.inherited.rejected.remove(address);
+                    announce(&self.sockets[link], self.tag, *address, election.priority, election.backends_digest)
                 }
-                _ => self.wires[link].send(REQUEST, Ipv4Addr::UNSPECIFIED, ([0; 6], *address), &[]),
+                _ => self.sockets[link].send(REQUEST, Ipv4Addr::UNSPECIFIED, ([0; 6], *address), &[]),
             };
             if sent.is_err() {
                 election.listen(now);
@@ -240,17 +265,17 @@ impl Holder {
         }
     }
 
-    fn standing(&self, wanted: &Wanted) -> Standing {
-        let mut standing = Standing { refused: self.refused.clone(), ..Standing::default() };
-        standing.refused.extend(self.inherited.refused.clone());
-        for address in wanted.keys().filter(|address| !self.refused.contains_key(address)) {
+    fn state(&self, desired: &DesiredFloatingIps) -> FloatingIpState {
+        let mut state = FloatingIpState { rejected: self.rejected.clone(), ..FloatingIpState::default() };
+        state.rejected.extend(self.inherited.rejected.clone());
+        for address in desired.keys().filter(|address| !self.rejected.contains_key(address)) {
             let election = self.elections.get(address).map(|(_, election)| election);
             let stranger =
-                election.and_then(|one| one.stranger).map(|one| one.map(|byte| format!("{byte:02x}")).join(":"));
-            standing.refused.extend(stranger.map(|stranger| (*address, format!("the machine {stranger} has it"))));
-            standing.held.extend(election.filter(|one| one.phase == Phase::Holding).map(|_| address));
-            standing.elsewhere.extend(election.is_none().then_some(address));
+                election.and_then(|one| one.conflict).map(|one| one.map(|byte| format!("{byte:02x}")).join(":"));
+            state.rejected.extend(stranger.map(|stranger| (*address, format!("the machine {stranger} has it"))));
+            state.held.extend(election.filter(|one| one.phase == ElectionPhase::Holding).map(|_| address));
+            state.off_link.extend(election.is_none().then_some(address));
         }
-        standing
+        state
     }
 }

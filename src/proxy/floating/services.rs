@@ -1,24 +1,24 @@
-//! Which addresses of LoadBalancers this node stands for.
+//! Decides for which floating addresses of LoadBalancer Services this node is a candidate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::{Candidacy, Wanted};
-use crate::run::{Shared, publish};
-use crate::view::{Changes, View, parsed};
+use super::{DesiredFloatingIps, FloatingIpCandidacy};
+use crate::feed::network_state::{ChangedFeedKeys, NetworkState, parse_valid};
+use crate::run::{ProxyContext, publish};
 
 /// Caches digests of what decides where the traffic of each Service goes.
 #[derive(Default)]
-struct BackendDigests {
+struct ServiceBackendDigests {
     services: BTreeMap<String, u64>,
     /// The digest of all Ingresses and their Secrets, and the Services that they name.
     ingresses: Option<(u64, BTreeSet<String>)>,
 }
 
-impl BackendDigests {
-    fn invalidate(&mut self, changes: &Changes) {
+impl ServiceBackendDigests {
+    fn invalidate(&mut self, changes: &ChangedFeedKeys) {
         for service in changes.services() {
             self.services.remove(service);
         }
@@ -27,7 +27,7 @@ impl BackendDigests {
         }
     }
 
-    fn get(&mut self, view: &View, service: &str) -> u64 {
+    fn get(&mut self, view: &NetworkState, service: &str) -> u64 {
         let mut digest_of = |name: &str| *self.services.entry(name.into()).or_insert_with(|| view.service_digest(name));
         let own = digest_of(service);
         if view.service(service).is_none_or(|service| service.builtin() != rpc::pb::Builtin::Ingress) {
@@ -45,70 +45,77 @@ impl BackendDigests {
     }
 }
 
-/// `None`: traffic that came here would be lost.
-fn candidacy(view: &View, node: &str, name: &str, informed: bool, digests: &mut BackendDigests) -> Option<Candidacy> {
+/// Returns this node's candidacy for the address of the Service `name`, or `None` if the node could not deliver its
+/// traffic.
+fn candidacy(
+    view: &NetworkState,
+    node: &str,
+    name: &str,
+    feed_is_current: bool,
+    digests: &mut ServiceBackendDigests,
+) -> Option<FloatingIpCandidacy> {
     let own = view.node(node).filter(|own| !own.excluded)?;
     let local = view.endpoints(name).filter(|one| (one.ready || one.draining) && view.share_machine(&one.node, node));
     let service = view.service(name)?;
-    let lasts =
+    let has_stable_backends =
         !service.external_local || service.builtin() != rpc::pb::Builtin::None || local.map(|one| one.ready).max()?;
-    Some(Candidacy {
-        priority: 1 + u8::from(lasts) + u8::from(own.ready) + 3 * u8::from(informed),
+    Some(FloatingIpCandidacy {
+        priority: 1 + u8::from(has_stable_backends) + u8::from(own.ready) + 3 * u8::from(feed_is_current),
         // A node whose last local endpoint terminates must lose the address although its view is current.
-        backends_digest: if lasts { digests.get(view, name) } else { 0 },
+        backends_digest: if has_stable_backends { digests.get(view, name) } else { 0 },
     })
 }
 
 /// Takes part in the elections until `shared.shutdown`, then releases the addresses. `prefix` is the cluster's interface prefix.
-pub async fn run(shared: Arc<Shared>, node: String, prefix: String) {
-    let (wanted, standing) = (watch::Sender::new(Wanted::new()), &shared.floating);
-    let (mut views, mut informed, mut stands) =
-        (shared.view.subscribe(), shared.informed.subscribe(), standing.subscribe());
+pub async fn run(shared: Arc<ProxyContext>, node: String, prefix: String) {
+    let (desired, standing) = (watch::Sender::new(DesiredFloatingIps::new()), &shared.floating);
+    let (mut views, mut feed_is_current, mut results) =
+        (shared.view.subscribe(), shared.feed_is_current.subscribe(), standing.subscribe());
     let follow = async {
-        let (mut view, mut services, mut held) = (View::default(), BTreeMap::new(), BTreeSet::new());
-        let mut digests = BackendDigests::default();
-        // Also when nothing is wanted, so that what a previous process held is forgotten.
-        wanted.send_modify(|_| {});
+        let (mut view, mut services, mut held) = (NetworkState::default(), BTreeMap::new(), BTreeSet::new());
+        let mut digests = ServiceBackendDigests::default();
+        // Notify even if no address is desired, so that the addresses of a previous process are forgotten.
+        desired.send_modify(|_| {});
         while !shared.shutdown.is_cancelled() {
             let old = std::mem::replace(&mut view, views.borrow_and_update().clone());
-            let changes = view.since(&old);
+            let changes = view.changes_since(&old);
             digests.invalidate(&changes);
-            for name in changes.of("service/") {
+            for name in changes.with_prefix("service/") {
                 services.remove(name);
                 services.extend(
-                    view.service(name).and_then(|one| Some((name.to_owned(), parsed(&one.floating_ips).next()?))),
+                    view.service(name).and_then(|one| Some((name.to_owned(), parse_valid(&one.floating_ips).next()?))),
                 );
             }
-            let is_informed = *informed.borrow_and_update();
+            let is_informed = *feed_is_current.borrow_and_update();
             let all = services.iter().filter_map(|(name, address)| {
                 Some((*address, candidacy(&view, &node, name, is_informed, &mut digests)?))
             });
-            publish(&wanted, all.collect());
+            publish(&desired, all.collect());
             for (name, address) in &services {
-                if let Some(why) = stands.borrow().refused.get(address) {
+                if let Some(why) = results.borrow().rejected.get(address) {
                     let why = format!(
-                        "{address} is not taken: {why}. Choose another as spec.loadBalancerIP, and mend load-balancer-pool"
+                        "{address} cannot be used: {why}. Choose another as spec.loadBalancerIP, and fix load-balancer-pool"
                     );
-                    shared.problems.say(&format!("service/{name}"), "AddressInUse", why);
+                    shared.problems.report(&format!("service/{name}"), "AddressInUse", why);
                 }
             }
-            if std::mem::replace(&mut held, stands.borrow().held.clone()) != held {
-                tracing::info!(addresses = ?held, "this node holds");
+            if std::mem::replace(&mut held, results.borrow().held.clone()) != held {
+                tracing::info!(addresses = ?held, "floating addresses held by this node changed");
             }
             tokio::select! {
                 () = shared.shutdown.cancelled() => {}
                 _ = views.changed() => {}
-                _ = informed.changed() => {}
-                _ = stands.changed() => {}
+                _ = feed_is_current.changed() => {}
+                _ = results.changed() => {}
             }
         }
-        wanted.send_replace(Wanted::new());
-        // Until the next has them, what comes here is served.
+        desired.send_replace(DesiredFloatingIps::new());
+        // Keep serving until another node has taken over the addresses.
         if !held.is_empty() {
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         }
     };
-    tokio::join!(super::run(&prefix, wanted.subscribe(), standing), shared.draining.track_future(follow));
+    tokio::join!(super::run(&prefix, desired.subscribe(), standing), shared.draining.track_future(follow));
 }
 
 #[cfg(test)]
@@ -120,7 +127,7 @@ mod tests {
 
     #[test]
     fn a_digest_changes_only_with_the_backends_of_its_service() {
-        let (mut view, mut digests) = (View::default(), BackendDigests::default());
+        let (mut view, mut digests) = (NetworkState::default(), ServiceBackendDigests::default());
         let ingress = pb::Service { builtin: pb::Builtin::Ingress.into(), ..service("10.96.0.2") };
         view.set("service/system/ingress", Some(Item::Service(ingress)));
         view.set("service/a/web", Some(Item::Service(service("10.96.0.5"))));
@@ -137,7 +144,7 @@ mod tests {
             let names = ["a/web", "system/ingress"];
             let (old, before) = (view.clone(), names.map(|name| digests.get(&view, name)));
             view.set(key, Some(item));
-            digests.invalidate(&view.since(&old));
+            digests.invalidate(&view.changes_since(&old));
             assert_eq!([0, 1].map(|at| digests.get(&view, names[at]) != before[at]), expected, "{key}");
         }
     }

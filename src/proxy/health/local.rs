@@ -10,12 +10,12 @@ use rpc::node_problems::ProblemType;
 use rpc::pb::Builtin;
 use tokio::time::Instant;
 
-use super::{Checker, HEALTHY_INTERVAL, PROBE_PORT, Streak, Transition, count_failure, probes};
-use crate::firewall::{self, Firewall};
-use crate::run::Shared;
-use crate::tables::Place;
+use super::{CheckResultStreak, CheckTransition, HEALTHY_INTERVAL, NetworkChecker, PROBE_PORT, count_failure, probes};
+use crate::feed::network_state::parse_valid;
+use crate::firewall::{self, HostFirewall};
+use crate::run::ProxyContext;
+use crate::tables::NodeNetworkConfig;
 use crate::tables::dns_fallback::DNS_SERVICE;
-use crate::view::parsed;
 
 const API_SERVICE: &str = "default/kubernetes";
 const API_NAME: &str = "kubernetes.default.svc.cluster.local.";
@@ -26,14 +26,14 @@ const CONNTRACK_FULL_PERCENT: u64 = 95;
 const CONNTRACK_RECOVERED_PERCENT: u64 = 80;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Check {
+enum LocalNetworkCheck {
     Dns,
     UpstreamDns,
     Api,
     Service,
 }
 
-impl Check {
+impl LocalNetworkCheck {
     /// Returns the label of the metric.
     fn label(self) -> &'static str {
         match self {
@@ -54,12 +54,12 @@ impl Check {
     }
 
     /// Returns the reason and the message of the problem.
-    fn describe(self, place: &Place, firewall: Option<&Firewall>) -> (&'static str, String) {
+    fn describe(self, network: &NodeNetworkConfig, firewall: Option<&HostFirewall>) -> (&'static str, String) {
         let allow_input = || {
             format!(
                 "the node serves it itself, so its firewall must accept input from the pod range {}: {}",
-                place.pods,
-                allow_input_advice(place, firewall)
+                network.pods,
+                allow_input_advice(network, firewall)
             )
         };
         match self {
@@ -80,8 +80,8 @@ impl Check {
                 format!(
                     "pods cannot reach other pods through a Service's ClusterIP; the node's firewall must forward the pod range \
                      {}: {}",
-                    place.pods,
-                    allow_forwarding_advice(place, firewall)
+                    network.pods,
+                    allow_forwarding_advice(network, firewall)
                 ),
             ),
         }
@@ -91,10 +91,10 @@ impl Check {
 /// Returns the advice for dropped traffic of pods. `command` is the one that would let it pass `firewall`.
 ///
 /// hactl keeps an exception in the firewall that it detects, so the rule is usually in another table.
-fn drop_advice(firewall: Option<&Firewall>, command: Option<String>) -> String {
+fn drop_advice(firewall: Option<&HostFirewall>, command: Option<String>) -> String {
     const FIND_RULE: &str = "remove the rule that drops it, which `nft list ruleset` or `iptables -S` shows";
     let owner = match firewall {
-        Some(Firewall::Nftables { table, .. }) => format!("the table {table}"),
+        Some(HostFirewall::Nftables { table, .. }) => format!("the table {table}"),
         Some(firewall) => firewall.to_string(),
         None => String::new(),
     };
@@ -105,62 +105,63 @@ fn drop_advice(firewall: Option<&Firewall>, command: Option<String>) -> String {
 }
 
 /// Returns how to let this node's firewall accept input from pods.
-fn allow_input_advice(place: &Place, firewall: Option<&Firewall>) -> String {
-    let pods = place.pods;
+fn allow_input_advice(network: &NodeNetworkConfig, firewall: Option<&HostFirewall>) -> String {
+    let pods = network.pods;
     let command = firewall.map(|firewall| match firewall {
-        Firewall::Ufw => format!("ufw prepend allow from {pods}"),
-        Firewall::Firewalld => trust_command(place),
-        Firewall::Nftables { family, table, chain } => {
+        HostFirewall::Ufw => format!("ufw prepend allow from {pods}"),
+        HostFirewall::Firewalld => trust_command(network),
+        HostFirewall::Nftables { family, table, chain } => {
             format!("nft insert rule {family} {table} {chain} ip saddr {pods} accept")
         }
-        Firewall::Iptables { program } => format!("{program} -I INPUT -s {pods} -j ACCEPT"),
+        HostFirewall::Iptables { program } => format!("{program} -I INPUT -s {pods} -j ACCEPT"),
     });
     drop_advice(firewall, command)
 }
 
 /// Returns how to let this node's firewall forward the traffic of pods.
-pub fn allow_forwarding_advice(place: &Place, firewall: Option<&Firewall>) -> String {
+pub fn allow_forwarding_advice(network: &NodeNetworkConfig, firewall: Option<&HostFirewall>) -> String {
     let command = match firewall {
-        Some(Firewall::Ufw) => Some(format!("ufw route prepend allow from {}", place.pods)),
-        Some(Firewall::Firewalld) => Some(trust_command(place)),
+        Some(HostFirewall::Ufw) => Some(format!("ufw route prepend allow from {}", network.pods)),
+        Some(HostFirewall::Firewalld) => Some(trust_command(network)),
         _ => None,
     };
     drop_advice(firewall, command)
 }
 
-fn trust_command(place: &Place) -> String {
-    format!("firewall-cmd --permanent --zone=trusted --add-source={} && firewall-cmd --reload", place.pods)
+fn trust_command(network: &NodeNetworkConfig) -> String {
+    format!("firewall-cmd --permanent --zone=trusted --add-source={} && firewall-cmd --reload", network.pods)
 }
 
 /// Runs the checks from the probe's namespace. Never returns.
-pub async fn run(checker: &Checker<'_>) {
-    let checks = [Check::Dns, Check::UpstreamDns, Check::Api, Check::Service];
+pub async fn run(checker: &NetworkChecker<'_>) {
+    let checks =
+        [LocalNetworkCheck::Dns, LocalNetworkCheck::UpstreamDns, LocalNetworkCheck::Api, LocalNetworkCheck::Service];
     futures::future::join_all(checks.map(|check| repeat(checker, check))).await;
 }
 
-async fn repeat(checker: &Checker<'_>, check: Check) {
-    let Checker { shared, place, .. } = checker;
-    let (mut streak, mut upstream_until) = (Streak::default(), Instant::now());
+async fn repeat(checker: &NetworkChecker<'_>, check: LocalNetworkCheck) {
+    let NetworkChecker { shared, network, .. } = checker;
+    let (mut streak, mut upstream_until) = (CheckResultStreak::default(), Instant::now());
     loop {
         let started = Instant::now();
-        if check == Check::UpstreamDns && shared.dns.upstream_failures.swap(0, Ordering::Relaxed) > 0 {
+        if check == LocalNetworkCheck::UpstreamDns && shared.dns.upstream_failures.swap(0, Ordering::Relaxed) > 0 {
             upstream_until = started + UPSTREAM_WINDOW;
         }
         // A cluster without access to the internet is healthy as long as its pods need none.
-        let is_unused = check == Check::UpstreamDns && upstream_until <= started;
+        let is_unused = check == LocalNetworkCheck::UpstreamDns && upstream_until <= started;
         let passed = is_unused || attempt(checker, check).await.unwrap_or(true);
         if !passed {
             count_failure(check.label());
         }
         match streak.record(passed) {
-            Some(Transition::Failed) => {
-                let (reason, message) = check.describe(place, firewall::detect().await.as_ref());
+            Some(CheckTransition::Failed) => {
+                let (reason, message) = check.describe(network, firewall::detect().await.as_ref());
                 shared.link.problems.raise(check.problem_type(), reason, message);
             }
-            Some(Transition::Recovered) => shared.link.problems.clear(check.problem_type()),
+            Some(CheckTransition::Recovered) => shared.link.problems.clear(check.problem_type()),
             None => {}
         }
-        if check == Check::Service {
+        if check == LocalNetworkCheck::Service {
             checker.forwarding_fails.store(streak.failures > 1, Ordering::Relaxed);
         }
         tokio::time::sleep_until(started + streak.interval()).await;
@@ -168,16 +169,16 @@ async fn repeat(checker: &Checker<'_>, check: Check) {
 }
 
 /// Returns whether the check passes, or `None` if it does not apply to this cluster.
-async fn attempt(checker: &Checker<'_>, check: Check) -> Option<bool> {
-    let Checker { shared, place, probe, .. } = checker;
+async fn attempt(checker: &NetworkChecker<'_>, check: LocalNetworkCheck) -> Option<bool> {
+    let NetworkChecker { shared, network, probe, .. } = checker;
     match check {
-        Check::Dns => {
+        LocalNetworkCheck::Dns => {
             let server = builtin_address(shared, DNS_SERVICE, Builtin::Dns)?;
             let both =
                 async move { tokio::join!(probes::query(server, API_NAME, RecordType::A), probes::connect(server)) };
             probe.run(both).await.map(|(udp, tcp)| udp.is_some() && tcp)
         }
-        Check::UpstreamDns => {
+        LocalNetworkCheck::UpstreamDns => {
             let server = builtin_address(shared, DNS_SERVICE, Builtin::Dns)?;
             let both = async move {
                 tokio::join!(probes::query(server, API_NAME, RecordType::A), probes::query(server, ".", RecordType::NS))
@@ -186,25 +187,25 @@ async fn attempt(checker: &Checker<'_>, check: Check) -> Option<bool> {
             // The other check reports a DNS server that does not respond at all.
             cluster.map(|_| matches!(upstream, Some(ResponseCode::NoError | ResponseCode::NXDomain)))
         }
-        Check::Api => probe.run(probes::connect(builtin_address(shared, API_SERVICE, Builtin::Api)?)).await,
-        Check::Service => {
-            let service = SocketAddr::new(place.services.network(), PROBE_PORT);
+        LocalNetworkCheck::Api => probe.run(probes::connect(builtin_address(shared, API_SERVICE, Builtin::Api)?)).await,
+        LocalNetworkCheck::Service => {
+            let service = SocketAddr::new(network.services.network(), PROBE_PORT);
             probe.run(probes::echo(service, probes::SMALL_PACKET_BYTES)).await
         }
     }
 }
 
 /// Returns the ClusterIP and port of a Service, if hactl serves it. The user's pods may reject the probe by a NetworkPolicy.
-fn builtin_address(shared: &Shared, name: &str, builtin: Builtin) -> Option<SocketAddr> {
+fn builtin_address(shared: &ProxyContext, name: &str, builtin: Builtin) -> Option<SocketAddr> {
     let view = shared.view.borrow();
     let service = view.service(name).filter(|service| service.builtin() == builtin && !service.foreign)?;
     let port = u16::try_from(service.ports.first()?.port).ok()?;
-    let address = parsed(&service.cluster_ips).next()?;
+    let address = parse_valid(&service.cluster_ips).next()?;
     Some(SocketAddr::new(address, port))
 }
 
 /// Reports a full conntrack table, with which the kernel drops new connections. Never returns.
-pub async fn check_conntrack(shared: &Shared) {
+pub async fn check_conntrack(shared: &ProxyContext) {
     let read = |name: &'static str| async move {
         let text = tokio::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}")).await;
         text.inspect_err(|error| tracing::debug!(%error, name, "failed to read a conntrack figure"))

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::future::join_all;
-use rpc::client::Masters;
+use rpc::client::MasterFailoverClient;
 use rpc::clock::{self, ClockOffset};
 use rpc::node_problems::ProblemType;
 use rpc::pb::{self, network_client::NetworkClient};
@@ -14,18 +14,18 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::{FAILING_INTERVAL, count_failure, probes};
-use crate::run::Shared;
+use crate::run::ProxyContext;
 
-/// The limit of one request to a master, including the connection.
+/// Timeout of one request to a master, including the time to connect.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
-/// Each measurement costs a master one TLS handshake.
+/// Interval between clock measurements. Each costs a master one TLS handshake.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(20);
 const CONNECTION_INTERVAL: Duration = Duration::from_secs(10);
 /// Another master is asked about a master after this many failed connections.
 const FAILURES_BEFORE_CONFIRMATION: u32 = 3;
 
-fn masters(shared: &Shared) -> Result<Masters, Status> {
-    let masters = shared.link.site.borrow().as_ref().map(|site| site.masters.clone());
+fn masters(shared: &ProxyContext) -> Result<MasterFailoverClient, Status> {
+    let masters = shared.link.registration.borrow().as_ref().map(|site| site.masters.clone());
     masters.ok_or_else(|| Status::unavailable("the masters are not known yet"))
 }
 
@@ -36,7 +36,7 @@ async fn within_timeout<T>(request: impl Future<Output = Result<T, Status>>) -> 
         .inspect_err(|status| tracing::debug!(%status, "a master did not respond to a health check"))
 }
 
-async fn connect_to_any(shared: &Shared) -> Result<Channel, Status> {
+async fn connect_to_any(shared: &ProxyContext) -> Result<Channel, Status> {
     let connected = masters(shared)?.connect().await;
     connected.map(|(_, channel)| channel).map_err(|error| Status::unavailable(error.to_string()))
 }
@@ -45,7 +45,7 @@ async fn connect_to_any(shared: &Shared) -> Result<Channel, Status> {
 ///
 /// # Errors
 /// When no master responds, or it is of a build without these checks.
-pub async fn check(shared: &Shared, request: pb::CheckRequest) -> Result<pb::CheckResponse, Status> {
+pub async fn check(shared: &ProxyContext, request: pb::CheckRequest) -> Result<pb::CheckResponse, Status> {
     within_timeout(async {
         let mut client = NetworkClient::new(connect_to_any(shared).await?);
         client.check(request).await.map(tonic::Response::into_inner)
@@ -58,7 +58,7 @@ fn now_ms() -> i64 {
 }
 
 /// Returns by how much this node's clock is ahead of that of the master at `address`, or of any master.
-async fn measure_offset(shared: &Shared, address: Option<&str>) -> Option<ClockOffset> {
+async fn measure_offset(shared: &ProxyContext, address: Option<&str>) -> Option<ClockOffset> {
     let measured = within_timeout(async {
         let channel = match address {
             Some(address) => masters(shared)?.connect_to(address).await?,
@@ -81,7 +81,7 @@ fn offset_to_report(reported: Option<ClockOffset>, measured: ClockOffset) -> Opt
 }
 
 /// Reports a clock that differs from those of all masters. The masters compare their own clocks. Never returns.
-pub async fn check_clock(shared: &Shared) {
+pub async fn check_clock(shared: &ProxyContext) {
     let mut reported = None;
     loop {
         let started = Instant::now();
@@ -111,7 +111,7 @@ pub async fn check_clock(shared: &Shared) {
 
 /// The state of the check of one master's API port.
 #[derive(Debug, Default)]
-struct MasterCheck {
+struct MasterConnectivityCheck {
     /// Failed connections since the last success or confirmation.
     failures: u32,
     /// The masters reached this one when they were last asked, and no connection has succeeded since.
@@ -119,7 +119,7 @@ struct MasterCheck {
     is_blocked: bool,
 }
 
-impl MasterCheck {
+impl MasterConnectivityCheck {
     fn record(&mut self, connected: bool) {
         if connected {
             *self = Self::default();
@@ -136,8 +136,8 @@ impl MasterCheck {
 }
 
 /// Reports masters that are alive but that this node cannot connect to. Never returns.
-pub async fn check_connections(shared: &Shared) {
-    let mut checks = BTreeMap::<SocketAddr, MasterCheck>::new();
+pub async fn check_connections(shared: &ProxyContext) {
+    let mut checks = BTreeMap::<SocketAddr, MasterConnectivityCheck>::new();
     loop {
         let started = Instant::now();
         let addresses = shared.view.borrow().masters();
@@ -193,7 +193,7 @@ mod tests {
 
     #[test]
     fn only_a_live_master_counts_as_blocked() {
-        let mut check = MasterCheck::default();
+        let mut check = MasterConnectivityCheck::default();
         check.record(false);
         check.confirm(false);
         check.record(false);

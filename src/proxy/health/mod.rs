@@ -29,10 +29,10 @@ use rpc::node_problems::ProblemType;
 use rpc::pb;
 use tokio::time::Instant;
 
-use crate::kernel::links::Netlink;
-use crate::run::Shared;
-use crate::tables::Place;
-use namespace::{Bridge, ProbeNamespace};
+use crate::kernel::links::RouteNetlink;
+use crate::run::ProxyContext;
+use crate::tables::NodeNetworkConfig;
+use namespace::{PodBridge, ProbeNamespace};
 
 /// The UDP and TCP port on which every node's probe responds. It is open only inside the probe's namespace.
 pub const PROBE_PORT: u16 = 8473;
@@ -56,28 +56,28 @@ pub fn probe_address(subnet: IpNet) -> IpAddr {
 
 /// A change of a check's result that has lasted long enough.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Transition {
+enum CheckTransition {
     Failed,
     Recovered,
 }
 
 /// Counts consecutive results, like the thresholds of a container probe.
 #[derive(Debug, Default)]
-struct Streak {
+struct CheckResultStreak {
     failures: u32,
     successes: u32,
 }
 
-impl Streak {
+impl CheckResultStreak {
     /// Records one result, and returns a transition when a threshold is reached.
-    fn record(&mut self, passed: bool) -> Option<Transition> {
+    fn record(&mut self, passed: bool) -> Option<CheckTransition> {
         (self.failures, self.successes) = match passed {
             true => (0, self.successes.saturating_add(1)),
             false => (self.failures.saturating_add(1), 0),
         };
         match (self.failures, self.successes) {
-            (FAILURE_THRESHOLD, _) => Some(Transition::Failed),
-            (_, SUCCESS_THRESHOLD) => Some(Transition::Recovered),
+            (FAILURE_THRESHOLD, _) => Some(CheckTransition::Failed),
+            (_, SUCCESS_THRESHOLD) => Some(CheckTransition::Recovered),
             _ => None,
         }
     }
@@ -93,27 +93,27 @@ fn count_failure(check: &'static str) {
 }
 
 /// The state that the checks from the probe's namespace share.
-struct Checker<'a> {
-    shared: &'a Shared,
-    place: &'a Place,
+struct NetworkChecker<'a> {
+    shared: &'a ProxyContext,
+    network: &'a NodeNetworkConfig,
     probe: &'a ProbeNamespace,
-    netlink: &'a Netlink,
+    netlink: &'a RouteNetlink,
     /// The Service check fails, so this node probably forwards no traffic of pods at all.
     forwarding_fails: AtomicBool,
 }
 
-impl Checker<'_> {
+impl NetworkChecker<'_> {
     /// Returns the MTU of this node's pods, or the one that its first pod will get.
     async fn pod_mtu(&self) -> u32 {
-        let bridge = Bridge::find(self.netlink, self.place).await;
-        let offered = || self.shared.link.offer.borrow().as_ref()?.as_ref().ok()?.mtu;
+        let bridge = PodBridge::find(self.netlink, self.network).await;
+        let offered = || self.shared.link.pod_network.borrow().as_ref()?.as_ref().ok()?.mtu;
         bridge.ok().and_then(|bridge| bridge.pod_mtu).or_else(offered).unwrap_or(FALLBACK_MTU)
     }
 
     /// Publishes what other nodes need to interpret their failed probes. Never returns.
     async fn publish_reports(&self) {
         let started = Instant::now();
-        let _withdrawn_on_drop = ReportGuard(self.shared);
+        let _withdrawn_on_drop = ProbeReportGuard(self.shared);
         loop {
             self.shared.link.probe_report.send_replace(Some(pb::ProbeReport {
                 uptime_seconds: started.elapsed().as_secs(),
@@ -126,18 +126,18 @@ impl Checker<'_> {
 }
 
 /// Withdraws the report when the probe stops, so that other nodes expect no responses.
-struct ReportGuard<'a>(&'a Shared);
+struct ProbeReportGuard<'a>(&'a ProxyContext);
 
-impl Drop for ReportGuard<'_> {
+impl Drop for ProbeReportGuard<'_> {
     fn drop(&mut self) {
         self.0.link.probe_report.send_replace(None);
     }
 }
 
 /// Runs all checks until the future is dropped, which also removes the probe from the machine.
-pub async fn run(shared: Arc<Shared>, place: Place) {
+pub async fn run(shared: Arc<ProxyContext>, network: NodeNetworkConfig) {
     tokio::join!(
-        keep_probing(&shared, &place),
+        keep_probing(&shared, &network),
         masters::check_clock(&shared),
         masters::check_connections(&shared),
         local::check_conntrack(&shared),
@@ -145,20 +145,20 @@ pub async fn run(shared: Arc<Shared>, place: Place) {
 }
 
 /// Attaches the probe whenever that is possible, and reports when it is not.
-async fn keep_probing(shared: &Shared, place: &Place) {
-    let mut streak = Streak::default();
+async fn keep_probing(shared: &ProxyContext, network: &NodeNetworkConfig) {
+    let mut streak = CheckResultStreak::default();
     loop {
-        let result = probe_until_detached(shared, place).await;
+        let result = probe_until_detached(shared, network).await;
         // The Ready condition explains a node that has no pod network yet.
-        let is_ready = shared.view.borrow().node(&place.node).is_some_and(|node| node.ready);
+        let is_ready = shared.view.borrow().node(&network.node).is_some_and(|node| node.ready);
         let error = result.err().filter(|_| is_ready);
         match (streak.record(error.is_none()), error) {
-            (Some(Transition::Failed), Some(error)) => shared.link.problems.raise(
+            (Some(CheckTransition::Failed), Some(error)) => shared.link.problems.raise(
                 ProblemType::NetworkCheck,
                 "ProbeUnavailable",
                 format!("the pod network cannot be checked ({error}): restart hactl, which must run as root"),
             ),
-            (Some(Transition::Recovered), _) => shared.link.problems.clear(ProblemType::NetworkCheck),
+            (Some(CheckTransition::Recovered), _) => shared.link.problems.clear(ProblemType::NetworkCheck),
             _ => {}
         }
         tokio::time::sleep(FAILING_INTERVAL).await;
@@ -169,26 +169,27 @@ async fn keep_probing(shared: &Shared, place: &Place) {
 ///
 /// # Errors
 /// When the probe cannot be attached although it should be.
-async fn probe_until_detached(shared: &Shared, place: &Place) -> Result<(), crate::Error> {
-    let address = probe_address(place.subnet);
+async fn probe_until_detached(shared: &ProxyContext, network: &NodeNetworkConfig) -> Result<(), crate::Error> {
+    let address = probe_address(network.subnet);
     // A pod may have received the address from a build that did not reserve it.
     let is_address_taken = || shared.link.pods.borrow().values().any(|pod| pod.address == address);
     if is_address_taken() {
         return Ok(());
     }
-    let netlink = Netlink::open()?;
-    let bridge = match Bridge::find(&netlink, place).await {
+    let netlink = RouteNetlink::open()?;
+    let bridge = match PodBridge::find(&netlink, network).await {
         Ok(bridge) => bridge,
         // `docker network prune` removes an unused bridge, and the kubelet creates it again for the next pod.
         Err(_) if shared.link.pods.borrow().is_empty() => return Ok(()),
         Err(error) => return Err(error),
     };
-    let probe = ProbeNamespace::attach(&netlink, place, bridge).await?;
+    let probe = ProbeNamespace::attach(&netlink, network, bridge).await?;
     shared.link.problems.clear(ProblemType::NetworkCheck);
-    let checker = Checker { shared, place, probe: &probe, netlink: &netlink, forwarding_fails: AtomicBool::new(false) };
+    let checker =
+        NetworkChecker { shared, network, probe: &probe, netlink: &netlink, forwarding_fails: AtomicBool::new(false) };
     let checks = async { tokio::join!(checker.publish_reports(), local::run(&checker), peers::run(&checker)) };
     let detached = async {
-        while !is_address_taken() && probe.is_attached(&netlink, place).await {
+        while !is_address_taken() && probe.is_attached(&netlink, network).await {
             tokio::time::sleep(FAILING_INTERVAL).await;
         }
     };
@@ -206,10 +207,10 @@ mod tests {
     #[test]
     fn only_lasting_results_are_transitions() {
         let transitions = |results: &str| {
-            let mut streak = Streak::default();
+            let mut streak = CheckResultStreak::default();
             String::from_iter(results.chars().map(|result| match streak.record(result == '+') {
-                Some(Transition::Failed) => 'F',
-                Some(Transition::Recovered) => 'R',
+                Some(CheckTransition::Failed) => 'F',
+                Some(CheckTransition::Recovered) => 'R',
                 None => '.',
             }))
         };

@@ -18,11 +18,11 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::probes::{self, Senders};
+use super::probes::{self, RecentProbeSenders};
 use super::{PROBE_PORT, probe_address};
 use crate::Error;
-use crate::kernel::links::Netlink;
-use crate::tables::{Place, gateway};
+use crate::kernel::links::RouteNetlink;
+use crate::tables::{NodeNetworkConfig, gateway};
 
 /// The probe's interface inside its namespace.
 const INTERFACE: &str = "eth0";
@@ -31,19 +31,19 @@ const MAX_MTU: u32 = 65_535;
 
 /// The properties of the pod bridge that the probe depends on.
 #[derive(Clone, Copy, Debug)]
-pub struct Bridge {
+pub struct PodBridge {
     index: u32,
     /// The MTU of this node's pods; `None` if the bridge follows its ports and has no pod.
     pub pod_mtu: Option<u32>,
 }
 
-impl Bridge {
+impl PodBridge {
     /// Reads the bridge of this node.
     ///
     /// # Errors
     /// When it does not exist.
-    pub async fn find(netlink: &Netlink, place: &Place) -> Result<Self, Error> {
-        let link = netlink.link(&place.bridge).await?;
+    pub async fn find(netlink: &RouteNetlink, network: &NodeNetworkConfig) -> Result<Self, Error> {
+        let link = netlink.link(&network.bridge).await?;
         let mtu = link.attributes.iter().find_map(|attribute| match attribute {
             LinkAttribute::Mtu(mtu) => Some(*mtu),
             _ => None,
@@ -53,16 +53,16 @@ impl Bridge {
 }
 
 /// Returns the name of the probe's port on the bridge, which is as long as the bridge's own.
-fn port_name(place: &Place) -> String {
-    let suffix = place.bridge.get(place.prefix.len() + 1..).unwrap_or_default();
-    format!("{}p{suffix}", place.prefix)
+fn port_name(network: &NodeNetworkConfig) -> String {
+    let suffix = network.bridge.get(network.prefix.len() + 1..).unwrap_or_default();
+    format!("{}p{suffix}", network.prefix)
 }
 
 /// An attached probe that responds to other nodes. Dropping it removes it from the machine.
 pub struct ProbeNamespace {
-    bridge: Bridge,
+    bridge: PodBridge,
     /// The probes of other nodes that have reached this one.
-    pub senders: Senders,
+    pub senders: RecentProbeSenders,
     runtime: Handle,
     _stop_on_drop: oneshot::Sender<()>,
 }
@@ -72,13 +72,13 @@ impl ProbeNamespace {
     ///
     /// # Errors
     /// When the kernel rejects a step.
-    pub async fn attach(netlink: &Netlink, place: &Place, bridge: Bridge) -> Result<Self, Error> {
+    pub async fn attach(netlink: &RouteNetlink, network: &NodeNetworkConfig, bridge: PodBridge) -> Result<Self, Error> {
         let (stop, stopped) = oneshot::channel();
         let (runtime, namespace) =
-            spawn_thread(stopped).await.map_err(Error::of("failed to create a network namespace"))?;
-        let probe = Self { bridge, senders: Senders::default(), runtime, _stop_on_drop: stop };
-        add_veth(netlink, place, bridge, &namespace).await?;
-        let configured = configure(place.clone(), probe.senders.clone());
+            spawn_thread(stopped).await.map_err(Error::context("failed to create a network namespace"))?;
+        let probe = Self { bridge, senders: RecentProbeSenders::default(), runtime, _stop_on_drop: stop };
+        add_veth(netlink, network, bridge, &namespace).await?;
+        let configured = configure(network.clone(), probe.senders.clone());
         probe.run(configured).await.ok_or_else(|| Error("the probe's thread has ended".into()))??;
         Ok(probe)
     }
@@ -89,9 +89,9 @@ impl ProbeNamespace {
     }
 
     /// Whether the probe is still a port of the bridge.
-    pub async fn is_attached(&self, netlink: &Netlink, place: &Place) -> bool {
+    pub async fn is_attached(&self, netlink: &RouteNetlink, network: &NodeNetworkConfig) -> bool {
         let controller = LinkAttribute::Controller(self.bridge.index);
-        netlink.link(&port_name(place)).await.is_ok_and(|port| port.attributes.contains(&controller))
+        netlink.link(&port_name(network)).await.is_ok_and(|port| port.attributes.contains(&controller))
     }
 }
 
@@ -114,8 +114,13 @@ async fn spawn_thread(stopped: oneshot::Receiver<()>) -> io::Result<(Handle, Fil
     response.await.map_err(io::Error::other)?
 }
 
-async fn add_veth(netlink: &Netlink, place: &Place, bridge: Bridge, namespace: &File) -> Result<(), Error> {
-    let name = port_name(place);
+async fn add_veth(
+    netlink: &RouteNetlink,
+    network: &NodeNetworkConfig,
+    bridge: PodBridge,
+    namespace: &File,
+) -> Result<(), Error> {
+    let name = port_name(network);
     // The kernel removes the pair of a previous probe only some time after its thread has ended.
     if let Ok(old) = netlink.link(&name).await
         && let Err(error) = netlink.handle.link().del(old.header.index).execute().await
@@ -124,7 +129,7 @@ async fn add_veth(netlink: &Netlink, place: &Place, bridge: Bridge, namespace: &
     }
     // A fixed MAC address keeps the host's ARP entry valid across restarts.
     let inner = LinkUnspec::new_with_name(INTERFACE)
-        .address(crate::mesh::hardware_address(probe_address(place.subnet)).to_vec())
+        .address(crate::mesh::hardware_address(probe_address(network.subnet)).to_vec())
         .mtu(MAX_MTU)
         .setns_by_fd(namespace.as_raw_fd())
         .build();
@@ -134,26 +139,26 @@ async fn add_veth(netlink: &Netlink, place: &Place, bridge: Bridge, namespace: &
         .controller(bridge.index)
         .up()
         .build();
-    netlink.handle.link().add(pair).execute().await.map_err(Error::of("failed to create a veth pair"))?;
+    netlink.handle.link().add(pair).execute().await.map_err(Error::context("failed to create a veth pair"))?;
     let hairpin = LinkBridgePort::new(netlink.link(&name).await?.header.index).hairpin(true).build();
-    netlink.handle.link().set_port(hairpin).execute().await.map_err(Error::of("failed to enable hairpin mode"))
+    netlink.handle.link().set_port(hairpin).execute().await.map_err(Error::context("failed to enable hairpin mode"))
 }
 
 /// Gives the probe its address and route, and starts its responder. Must run inside the namespace.
-async fn configure(place: Place, senders: Senders) -> Result<(), Error> {
-    let IpAddr::V4(gateway) = gateway(place.subnet) else { return Err(Error("the pod range is not IPv4".into())) };
-    let netlink = Netlink::open()?;
+async fn configure(network: NodeNetworkConfig, senders: RecentProbeSenders) -> Result<(), Error> {
+    let IpAddr::V4(gateway) = gateway(network.subnet) else { return Err(Error("the pod range is not IPv4".into())) };
+    let netlink = RouteNetlink::open()?;
     let (handle, index) = (&netlink.handle, netlink.link(INTERFACE).await?.header.index);
     let up = LinkUnspec::new_with_index(index).up().build();
-    handle.link().set(up).execute().await.map_err(Error::of("failed to enable the probe's interface"))?;
-    let address = handle.address().add(index, probe_address(place.subnet), place.subnet.prefix_len());
-    address.execute().await.map_err(Error::of("failed to set the probe's address"))?;
+    handle.link().set(up).execute().await.map_err(Error::context("failed to enable the probe's interface"))?;
+    let address = handle.address().add(index, probe_address(network.subnet), network.subnet.prefix_len());
+    address.execute().await.map_err(Error::context("failed to set the probe's address"))?;
     let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).output_interface(index).build();
-    handle.route().add(route).execute().await.map_err(Error::of("failed to set the probe's route"))?;
+    handle.route().add(route).execute().await.map_err(Error::context("failed to set the probe's route"))?;
 
     let local = (Ipv4Addr::UNSPECIFIED, PROBE_PORT);
-    let udp = UdpSocket::bind(local).await.map_err(Error::of("failed to open the probe's UDP port"))?;
-    let tcp = TcpListener::bind(local).await.map_err(Error::of("failed to open the probe's TCP port"))?;
+    let udp = UdpSocket::bind(local).await.map_err(Error::context("failed to open the probe's UDP port"))?;
+    let tcp = TcpListener::bind(local).await.map_err(Error::context("failed to open the probe's TCP port"))?;
     tokio::spawn(probes::respond_udp(udp, senders));
     tokio::spawn(probes::respond_tcp(tcp));
     Ok(())

@@ -18,11 +18,14 @@ use rpc::pb;
 use tokio::time::Instant;
 
 use super::local::allow_forwarding_advice;
-use super::{Checker, HEALTHY_INTERVAL, PROBE_PORT, Streak, Transition, count_failure, masters, probe_address, probes};
-use crate::firewall::{self, Firewall};
-use crate::mesh::{Mode, VXLAN_PORT, WIREGUARD_PORT};
-use crate::tables::{Place, gateway};
-use crate::view::View;
+use super::{
+    CheckResultStreak, CheckTransition, HEALTHY_INTERVAL, NetworkChecker, PROBE_PORT, count_failure, masters,
+    probe_address, probes,
+};
+use crate::feed::network_state::NetworkState;
+use crate::firewall::{self, HostFirewall};
+use crate::mesh::{PodNetworkMode, VXLAN_PORT, WIREGUARD_PORT};
+use crate::tables::{NodeNetworkConfig, gateway};
 
 const FIXED_PEERS: usize = 2;
 /// The peer's report is requested after this many failures. The next failure raises the problem.
@@ -32,17 +35,17 @@ const FAILURES_BETWEEN_REPORTS: u32 = 15;
 /// A probe that has run for a shorter time may have missed the failed attempts.
 const MIN_UPTIME_SECONDS: u64 = 10;
 
-/// The way in which one attempt failed.
+/// The way in which one probe of another node failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Symptom {
+enum PeerProbeFailure {
     NoResponse,
     TcpLost,
     UdpLost,
     LargePacketsLost,
 }
 
-impl Symptom {
-    fn of(udp: bool, tcp: bool, large: bool) -> Option<Self> {
+impl PeerProbeFailure {
+    fn from_results(udp: bool, tcp: bool, large: bool) -> Option<Self> {
         match (udp, tcp, large) {
             (false, false, _) => Some(Self::NoResponse),
             (true, false, _) => Some(Self::TcpLost),
@@ -55,7 +58,7 @@ impl Symptom {
 
 /// The way by which this machine sends packets to a peer's pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Route {
+enum PeerRouteKind {
     Missing,
     Tunnel,
     Direct,
@@ -64,48 +67,48 @@ enum Route {
 
 /// The facts that explain the failures to one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Evidence {
-    route: Route,
+struct PeerFailureEvidence {
+    route: PeerRouteKind,
     /// The peer receives this node's requests, so the responses are lost.
     requests_arrive: bool,
     own_forwarding_fails: bool,
     peer_forwarding_fails: bool,
 }
 
-/// A confirmed failure.
+/// A confirmed failure to reach another node's pods, with the evidence that explains it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Finding {
-    symptom: Symptom,
-    evidence: Evidence,
+struct ConfirmedPeerFailure {
+    symptom: PeerProbeFailure,
+    evidence: PeerFailureEvidence,
 }
 
 /// The state of the check of one peer.
 #[derive(Debug, Default)]
-struct PeerCheck {
-    streak: Streak,
-    symptom: Option<Symptom>,
+struct PeerConnectivityCheck {
+    streak: CheckResultStreak,
+    symptom: Option<PeerProbeFailure>,
     failures_since_report: u32,
     /// The last report, until the next attempt shows whether the failure lasts.
-    evidence: Option<Evidence>,
+    evidence: Option<PeerFailureEvidence>,
     /// The peer had no report, so it is not expected to respond.
-    is_excused: bool,
-    finding: Option<Finding>,
+    has_no_probe: bool,
+    finding: Option<ConfirmedPeerFailure>,
 }
 
-impl PeerCheck {
-    fn record(&mut self, symptom: Option<Symptom>) {
+impl PeerConnectivityCheck {
+    fn record(&mut self, symptom: Option<PeerProbeFailure>) {
         self.symptom = symptom;
-        if self.streak.record(symptom.is_none()) == Some(Transition::Recovered) {
+        if self.streak.record(symptom.is_none()) == Some(CheckTransition::Recovered) {
             self.finding = None;
         }
         let evidence = self.evidence.take();
         let Some(symptom) = symptom else {
-            (self.failures_since_report, self.is_excused) = (0, false);
+            (self.failures_since_report, self.has_no_probe) = (0, false);
             return;
         };
         self.failures_since_report = self.failures_since_report.saturating_add(1);
         if let Some(evidence) = evidence {
-            self.finding = Some(Finding { symptom, evidence });
+            self.finding = Some(ConfirmedPeerFailure { symptom, evidence });
         }
     }
 
@@ -115,41 +118,41 @@ impl PeerCheck {
     }
 
     /// Records a master's response. `None` means that the peer runs no probe, or not for long enough.
-    fn record_report(&mut self, evidence: Option<Evidence>) {
-        (self.failures_since_report, self.evidence, self.is_excused) = (0, evidence, evidence.is_none());
-        if self.is_excused {
+    fn record_report(&mut self, evidence: Option<PeerFailureEvidence>) {
+        (self.failures_since_report, self.evidence, self.has_no_probe) = (0, evidence, evidence.is_none());
+        if self.has_no_probe {
             self.finding = None;
         }
     }
 
     /// Whether the peer must be checked further, even if it is no longer its turn.
     fn is_open(&self) -> bool {
-        self.finding.is_some() || (self.symptom.is_some() && !self.is_excused)
+        self.finding.is_some() || (self.symptom.is_some() && !self.has_no_probe)
     }
 }
 
 #[derive(Debug)]
-struct Peer {
+struct ProbedNode {
     name: String,
     subnet: IpNet,
     shares_machine: bool,
 }
 
 /// Returns the other Ready nodes in the order of their names, beginning after `start` and wrapping around.
-fn ring<'a>(view: &'a View, own: &'a str, start: &'a str) -> impl Iterator<Item = Peer> + 'a {
+fn ring<'a>(view: &'a NetworkState, own: &'a str, start: &'a str) -> impl Iterator<Item = ProbedNode> + 'a {
     let nodes = view.nodes_after(start).chain(view.nodes("").take_while(move |(name, _)| *name <= start));
     nodes.filter_map(move |(name, _)| peer(view, own, name))
 }
 
-fn peer(view: &View, own: &str, name: &str) -> Option<Peer> {
+fn peer(view: &NetworkState, own: &str, name: &str) -> Option<ProbedNode> {
     let subnet = view.node(name).filter(|node| node.ready && name != own)?.subnet.parse::<IpNet>().ok()?.trunc();
-    Some(Peer { name: name.to_owned(), subnet, shares_machine: view.share_machine(name, own) })
+    Some(ProbedNode { name: name.to_owned(), subnet, shares_machine: view.share_machine(name, own) })
 }
 
 /// Returns the peers of the next round. `cursor` names the changing peer, which stays the same if `keep` is set.
-fn select_peers(view: &View, own: &str, cursor: &mut String, keep: bool) -> Vec<Peer> {
+fn select_peers(view: &NetworkState, own: &str, cursor: &mut String, keep: bool) -> Vec<ProbedNode> {
     let mut peers = Vec::from_iter(ring(view, own, own).take(FIXED_PEERS));
-    let is_new = |candidate: &Peer| peers.iter().all(|fixed| fixed.name != candidate.name);
+    let is_new = |candidate: &ProbedNode| peers.iter().all(|fixed| fixed.name != candidate.name);
     let kept = peer(view, own, cursor.as_str()).filter(|candidate| keep && is_new(candidate));
     if let Some(changing) = kept.or_else(|| ring(view, own, cursor.as_str()).find(is_new)) {
         cursor.clone_from(&changing.name);
@@ -159,14 +162,14 @@ fn select_peers(view: &View, own: &str, cursor: &mut String, keep: bool) -> Vec<
 }
 
 /// Checks the peers. Never returns.
-pub async fn run(checker: &Checker<'_>) {
-    let Checker { shared, place, .. } = checker;
-    let (mut checks, mut cursor) = (BTreeMap::<String, PeerCheck>::new(), place.node.clone());
+pub async fn run(checker: &NetworkChecker<'_>) {
+    let NetworkChecker { shared, network: config, .. } = checker;
+    let (mut checks, mut cursor) = (BTreeMap::<String, PeerConnectivityCheck>::new(), config.node.clone());
     let mut published = None;
     loop {
         let started = Instant::now();
-        let keep = checks.get(&cursor).is_some_and(PeerCheck::is_open);
-        let mut peers = select_peers(&shared.view.borrow(), &place.node, &mut cursor, keep);
+        let keep = checks.get(&cursor).is_some_and(PeerConnectivityCheck::is_open);
+        let mut peers = select_peers(&shared.view.borrow(), &config.node, &mut cursor, keep);
         // Packets for a node of this machine that has no bridge would leave by the default route.
         peers.retain(|peer| !peer.shares_machine || std::net::UdpSocket::bind((gateway(peer.subnet), 0)).is_ok());
         let mut previous = std::mem::take(&mut checks);
@@ -189,15 +192,21 @@ pub async fn run(checker: &Checker<'_>) {
 }
 
 /// Makes one attempt, and requests the peer's report if that is due.
-async fn check_peer(checker: &Checker<'_>, peer: Peer, mut check: PeerCheck, mtu: u32) -> (String, PeerCheck) {
+async fn check_peer(
+    checker: &NetworkChecker<'_>,
+    peer: ProbedNode,
+    mut check: PeerConnectivityCheck,
+    mtu: u32,
+) -> (String, PeerConnectivityCheck) {
     let target = SocketAddr::new(probe_address(peer.subnet), PROBE_PORT);
     let attempt = async move {
         let small = probes::echo(target, probes::SMALL_PACKET_BYTES);
         tokio::join!(small, probes::connect(target), probes::echo(target, mtu as usize))
     };
-    let symptom = checker.probe.run(attempt).await.and_then(|(udp, tcp, large)| Symptom::of(udp, tcp, large));
+    let symptom =
+        checker.probe.run(attempt).await.and_then(|(udp, tcp, large)| PeerProbeFailure::from_results(udp, tcp, large));
     match symptom {
-        Some(Symptom::LargePacketsLost) => count_failure("mtu"),
+        Some(PeerProbeFailure::LargePacketsLost) => count_failure("mtu"),
         Some(_) => count_failure("pod-network"),
         None => {}
     }
@@ -216,78 +225,83 @@ async fn check_peer(checker: &Checker<'_>, peer: Peer, mut check: PeerCheck, mtu
     (peer.name, check)
 }
 
-async fn gather_evidence(checker: &Checker<'_>, peer: &Peer, report: &pb::ProbeReport) -> Evidence {
-    let place = checker.place;
+async fn gather_evidence(
+    checker: &NetworkChecker<'_>,
+    peer: &ProbedNode,
+    report: &pb::ProbeReport,
+) -> PeerFailureEvidence {
+    let config = checker.network;
     let route = if peer.shares_machine {
-        Route::SameMachine
-    } else if place.mode == Mode::None {
-        Route::Direct
+        PeerRouteKind::SameMachine
+    } else if config.mode == PodNetworkMode::None {
+        PeerRouteKind::Direct
     } else {
         match tokio::fs::read_to_string("/proc/net/route").await {
-            Ok(routes) => find_route(&routes, &place.prefix, peer.subnet),
+            Ok(routes) => find_route(&routes, &config.prefix, peer.subnet),
             Err(error) => {
                 tracing::warn!(%error, "failed to read the routing table");
-                Route::Direct
+                PeerRouteKind::Direct
             }
         }
     };
-    Evidence {
+    PeerFailureEvidence {
         route,
-        requests_arrive: report.recent_senders.contains(&probe_address(place.subnet).to_string()),
+        requests_arrive: report.recent_senders.contains(&probe_address(config.subnet).to_string()),
         own_forwarding_fails: checker.forwarding_fails.load(Ordering::Relaxed),
         peer_forwarding_fails: report.forwarding_fails,
     }
 }
 
 /// Finds the route to `subnet` in the text of /proc/net/route.
-fn find_route(routes: &str, prefix: &str, subnet: IpNet) -> Route {
-    let IpAddr::V4(network) = subnet.network() else { return Route::Missing };
+fn find_route(routes: &str, prefix: &str, subnet: IpNet) -> PeerRouteKind {
+    let IpAddr::V4(network) = subnet.network() else { return PeerRouteKind::Missing };
     let destination = format!("{:08X}", u32::from_ne_bytes(network.octets()));
     let interface = routes.lines().find_map(|line| {
         let mut words = line.split_whitespace();
         words.next().filter(|_| words.next() == Some(destination.as_str()))
     });
     match interface {
-        None => Route::Missing,
-        Some(interface) if interface.starts_with(prefix) => Route::Tunnel,
-        Some(_) => Route::Direct,
+        None => PeerRouteKind::Missing,
+        Some(interface) if interface.starts_with(prefix) => PeerRouteKind::Tunnel,
+        Some(_) => PeerRouteKind::Direct,
     }
 }
 
 /// Raises or clears both problems. Each describes its first finding, and names all peers that share it.
-async fn publish(checker: &Checker<'_>, findings: &[(Finding, String)], mtu: u32) {
+async fn publish(checker: &NetworkChecker<'_>, findings: &[(ConfirmedPeerFailure, String)], mtu: u32) {
     let firewall = if findings.is_empty() { None } else { firewall::detect().await };
     for kind in [ProblemType::PodNetwork, ProblemType::MTU] {
-        let is_of_kind =
-            |finding: &Finding| (finding.symptom == Symptom::LargePacketsLost) == (kind == ProblemType::MTU);
+        let is_of_kind = |finding: &ConfirmedPeerFailure| {
+            (finding.symptom == PeerProbeFailure::LargePacketsLost) == (kind == ProblemType::MTU)
+        };
         let Some(first) = findings.iter().map(|(finding, _)| *finding).filter(is_of_kind).min() else {
             checker.shared.link.problems.clear(kind);
             continue;
         };
         let names =
             Vec::from_iter(findings.iter().filter(|(finding, _)| *finding == first).map(|(_, name)| name.as_str()));
-        let (reason, message) = describe(first, &names, checker.place, mtu, firewall.as_ref());
+        let (reason, message) = describe(first, &names, checker.network, mtu, firewall.as_ref());
         checker.shared.link.problems.raise(kind, reason, message);
     }
 }
 
 /// Returns the reason and the message for a finding about these peers.
 fn describe(
-    Finding { symptom, evidence }: Finding,
+    ConfirmedPeerFailure { symptom, evidence }: ConfirmedPeerFailure,
     names: &[&str],
-    place: &Place,
+    config: &NodeNetworkConfig,
     mtu: u32,
-    firewall: Option<&Firewall>,
+    firewall: Option<&HostFirewall>,
 ) -> (&'static str, String) {
     let peers = format!("{} {}", if names.len() == 1 { "node" } else { "nodes" }, names.join(", "));
-    let (pods, forward) = (place.pods, allow_forwarding_advice(place, firewall));
+    let (pods, forward) = (config.pods, allow_forwarding_advice(config, firewall));
     let lost = match evidence.requests_arrive {
         true => format!("the responses of {peers} do not arrive at the reporting node"),
         false => format!("its packets do not arrive at {peers}"),
     };
     let (reason, cause) = match (symptom, evidence.route) {
-        (Symptom::LargePacketsLost, _) => {
-            let link_mtu = mtu + if evidence.route == Route::Tunnel { place.mode.overhead() } else { 0 };
+        (PeerProbeFailure::LargePacketsLost, _) => {
+            let link_mtu = mtu + if evidence.route == PeerRouteKind::Tunnel { config.mode.overhead() } else { 0 };
             let message = format!(
                 "packets of the pods' MTU ({mtu} bytes) are lost between its pods and those of {peers} while small ones pass, \
                  so large transfers hang: give every interface and switch between the machines an MTU of at least {link_mtu}, \
@@ -302,20 +316,23 @@ fn describe(
             "PeerForwardingBlocked",
             format!("the firewall of {peers} does not forward the pod range {pods}; allow that on {peers}"),
         ),
-        (_, Route::Missing) => {
+        (_, PeerRouteKind::Missing) => {
             ("RouteMissing", "it has no route to them; its PodNetworkIncomplete Events say why".to_owned())
         }
-        (Symptom::TcpLost | Symptom::UdpLost, _) => {
-            let protocol = if symptom == Symptom::TcpLost { "TCP" } else { "UDP" };
+        (PeerProbeFailure::TcpLost | PeerProbeFailure::UdpLost, _) => {
+            let protocol = if symptom == PeerProbeFailure::TcpLost { "TCP" } else { "UDP" };
             let cause = format!(
                 "{protocol} is dropped while other traffic passes. Both nodes and the network between them must forward the \
                  pod range {pods}; on the reporting node, {forward}"
             );
             ("ProtocolBlocked", cause)
         }
-        (Symptom::NoResponse, Route::Tunnel) => {
-            let (tunnel, port) =
-                if place.mode == Mode::WireGuard { ("WireGuard", WIREGUARD_PORT) } else { ("VXLAN", VXLAN_PORT) };
+        (PeerProbeFailure::NoResponse, PeerRouteKind::Tunnel) => {
+            let (tunnel, port) = if config.mode == PodNetworkMode::WireGuard {
+                ("WireGuard", WIREGUARD_PORT)
+            } else {
+                ("VXLAN", VXLAN_PORT)
+            };
             // Only the local firewall is known, so a command is given only if this node is the receiver.
             let receiver = match (evidence.requests_arrive, firewall) {
                 (true, Some(firewall)) => format!("the reporting node (`{}`)", firewall.open_port_command(port, "udp")),
@@ -328,14 +345,14 @@ fn describe(
             );
             ("TunnelBlocked", cause)
         }
-        (Symptom::NoResponse, Route::Direct) => {
+        (PeerProbeFailure::NoResponse, PeerRouteKind::Direct) => {
             let cause = format!(
                 "{lost}. Both nodes must forward the pod range {pods} (on the reporting node, {forward}). If the network between them \
                  drops or does not route these addresses, as clouds do, use the setting pod-network: vxlan"
             );
             ("RouteBlocked", cause)
         }
-        (Symptom::NoResponse, Route::SameMachine) => {
+        (PeerProbeFailure::NoResponse, PeerRouteKind::SameMachine) => {
             ("ForwardingBlocked", format!("their machine's firewall does not forward the pod range {pods}; {forward}"))
         }
     };
@@ -350,18 +367,18 @@ mod tests {
 
     use super::*;
 
-    const TUNNEL: Evidence = Evidence {
-        route: Route::Tunnel,
+    const TUNNEL: PeerFailureEvidence = PeerFailureEvidence {
+        route: PeerRouteKind::Tunnel,
         requests_arrive: false,
         own_forwarding_fails: false,
         peer_forwarding_fails: false,
     };
 
     /// Runs attempts (`+` passes, `-` fails) against a peer with this report. Returns `!` for each round with a finding.
-    fn findings(attempts: &str, report: impl Fn(usize) -> Option<Evidence>) -> String {
-        let mut check = PeerCheck::default();
+    fn findings(attempts: &str, report: impl Fn(usize) -> Option<PeerFailureEvidence>) -> String {
+        let mut check = PeerConnectivityCheck::default();
         String::from_iter(attempts.chars().enumerate().map(|(round, attempt)| {
-            check.record((attempt == '-').then_some(Symptom::NoResponse));
+            check.record((attempt == '-').then_some(PeerProbeFailure::NoResponse));
             if check.needs_report() {
                 check.record_report(report(round));
             }
@@ -381,7 +398,7 @@ mod tests {
 
     #[test]
     fn every_node_is_checked_always_and_every_pair_eventually() {
-        let mut view = View::default();
+        let mut view = NetworkState::default();
         for at in 0..9 {
             let node = pb::NodeNetwork { subnet: format!("10.244.{at}.0/24"), ready: at != 0, ..Default::default() };
             view.set(&format!("node/n{at}"), Some(Item::Node(node)));
@@ -393,21 +410,42 @@ mod tests {
         assert_eq!(round(true), ["n8", "n1", "n2"]);
         let changing = BTreeSet::from_iter((0..5).map(|_| round(false).remove(2)));
         assert_eq!(Vec::from_iter(changing), ["n2", "n3", "n4", "n5", "n6"]);
-        assert!(select_peers(&View::default(), "n7", &mut cursor, false).is_empty());
+        assert!(select_peers(&NetworkState::default(), "n7", &mut cursor, false).is_empty());
     }
 
     #[test]
     fn the_message_names_the_cause() {
-        let place = crate::bench::place();
+        let config = crate::bench::test_network_config();
         for (symptom, evidence, reason, text) in [
-            (Symptom::NoResponse, TUNNEL, "TunnelBlocked", "8472 for incoming packets on nodes a, b."),
-            (Symptom::NoResponse, Evidence { requests_arrive: true, ..TUNNEL }, "TunnelBlocked", "ufw allow 8472/udp"),
-            (Symptom::NoResponse, Evidence { route: Route::Direct, ..TUNNEL }, "RouteBlocked", "pod-network: vxlan"),
-            (Symptom::NoResponse, Evidence { own_forwarding_fails: true, ..TUNNEL }, "ForwardingBlocked", "ufw route"),
-            (Symptom::TcpLost, TUNNEL, "ProtocolBlocked", "TCP is dropped"),
-            (Symptom::LargePacketsLost, TUNNEL, "MTUBlackHole", "an MTU of at least 1500"),
+            (PeerProbeFailure::NoResponse, TUNNEL, "TunnelBlocked", "8472 for incoming packets on nodes a, b."),
+            (
+                PeerProbeFailure::NoResponse,
+                PeerFailureEvidence { requests_arrive: true, ..TUNNEL },
+                "TunnelBlocked",
+                "ufw allow 8472/udp",
+            ),
+            (
+                PeerProbeFailure::NoResponse,
+                PeerFailureEvidence { route: PeerRouteKind::Direct, ..TUNNEL },
+                "RouteBlocked",
+                "pod-network: vxlan",
+            ),
+            (
+                PeerProbeFailure::NoResponse,
+                PeerFailureEvidence { own_forwarding_fails: true, ..TUNNEL },
+                "ForwardingBlocked",
+                "ufw route",
+            ),
+            (PeerProbeFailure::TcpLost, TUNNEL, "ProtocolBlocked", "TCP is dropped"),
+            (PeerProbeFailure::LargePacketsLost, TUNNEL, "MTUBlackHole", "an MTU of at least 1500"),
         ] {
-            let found = describe(Finding { symptom, evidence }, &["a", "b"], &place, 1450, Some(&Firewall::Ufw));
+            let found = describe(
+                ConfirmedPeerFailure { symptom, evidence },
+                &["a", "b"],
+                &config,
+                1450,
+                Some(&HostFirewall::Ufw),
+            );
             assert!(found.0 == reason && found.1.contains(text) && found.1.contains("nodes a, b"), "{found:?}");
             assert_eq!(found.1.contains("ufw allow 8472/udp"), evidence.requests_arrive, "{found:?}");
         }
@@ -418,6 +456,6 @@ mod tests {
         let routes = "Iface\tDestination\tGateway\nh123456t\t0001F40A\t0001F40A\neth0\t0002F40A\t060200C0\n";
         let route = |subnet: &str| find_route(routes, "h123456", subnet.parse().expect("a range"));
         let found = ["10.244.1.0/24", "10.244.2.0/24", "10.244.3.0/24"].map(route);
-        assert_eq!(found, [Route::Tunnel, Route::Direct, Route::Missing]);
+        assert_eq!(found, [PeerRouteKind::Tunnel, PeerRouteKind::Direct, PeerRouteKind::Missing]);
     }
 }

@@ -1,10 +1,11 @@
-//! The Ingress proxy of every node: HTTP/1.1, HTTP/2, WebSocket and gRPC by host and path. The protocols, the pools and the drain
-//! are hyper's, TLS is rustls'.
+//! The Ingress proxy that runs on every node. It routes HTTP/1.1, HTTP/2, WebSocket and gRPC by host and path, using
+//! hyper for the protocols, connection pools and draining, and rustls for TLS.
 //!
-//! Not here: annotations of other controllers, such as rewrites. **Invariant:** what a client says of its own address is never
-//! passed on.
+//! Annotations of other Ingress controllers, such as rewrites, are not supported.
+//!
+//! **Invariant:** forwarding headers sent by a client, such as `X-Forwarded-For`, never reach a pod.
 
-mod pods;
+mod backend_client;
 mod routes;
 #[cfg(test)]
 mod tests;
@@ -25,83 +26,87 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_rustls::LazyConfigAcceptor;
 
-use crate::run::{Shared, blocking};
+use crate::feed::network_state::{NetworkState, usable_targets};
+use crate::run::{ProxyContext, blocking};
 use crate::sockets;
-use crate::traffic::{Count, Tally};
-use crate::view::{View, usable};
-use pods::{Counted, Pods};
-use routes::Routes;
+use crate::traffic::{TrafficCounters, TrafficMetric};
+use backend_client::{CountingBody, IngressBackendClient};
+use routes::IngressRoutingTable;
 
-/// Of each of the two ports, and WebSockets.
-const CONNECTIONS_MAX: usize = 20_000;
-/// Requests that wait for a pod's response. One client, and one namespace, gets no more than are still free.
+/// Maximum number of connections on each of the two ports, and of WebSockets.
+const MAX_CONNECTIONS: usize = 20_000;
+/// Maximum number of requests that wait for a pod's response. No client or namespace may hold more than are still free.
 const MAX_PENDING_REQUESTS: usize = 20_000;
-/// The request line and headers of HTTP/1.1, and so the buffer of a connection. nginx allows 32 KiB.
+/// Maximum size of an HTTP/1.1 request line and headers, and therefore of a connection's buffer, in bytes. nginx allows
+/// 32 KiB.
 const MAX_HEAD_BYTES: usize = 64 << 10;
-const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
-/// A connection without a new request for so long ends, once those under way have.
-const IDLE_MAX: Duration = Duration::from_secs(75);
-/// How long an idle connection stays open after the server began to drain. A request in that time is told to close it.
+const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A connection without a new request for this long is closed once its in-flight requests have finished.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// How long an idle connection stays open after the dataplane began to drain. A response in that time has `Connection:
+/// close`.
 const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 const HOP_BY_HOP: [&str; 7] =
     ["connection", "keep-alive", "proxy-connection", "proxy-authorization", "te", "transfer-encoding", "upgrade"];
 
-type Refusal = (StatusCode, &'static str);
+type IngressRejection = (StatusCode, &'static str);
 
-struct Proxy {
-    shared: Arc<Shared>,
-    routes: watch::Sender<Routes>,
-    pods: Pods,
-    websockets: sockets::Seats,
-    client_requests: sockets::Seats,
-    namespace_requests: sockets::Seats<String>,
+struct IngressProxy {
+    shared: Arc<ProxyContext>,
+    routes: watch::Sender<IngressRoutingTable>,
+    pods: IngressBackendClient,
+    websockets: sockets::FairLimiter,
+    client_requests: sockets::FairLimiter,
+    namespace_requests: sockets::FairLimiter<String>,
 }
 
-/// One connection.
-struct Client {
+/// The state of one client connection to the Ingress proxy.
+struct IngressClientConnection {
     address: IpAddr,
     secure: bool,
     counted: AtomicBool,
-    asked: AtomicBool,
+    has_new_request: AtomicBool,
 }
 
-pub async fn run(shared: Arc<Shared>, gateway: IpAddr, http: TcpListener, https: TcpListener) {
-    let proxy = Arc::new(Proxy {
+/// Serves Ingresses on both listeners, and rebuilds the routing table when an Ingress or TLS Secret changes. Connects
+/// to pods from the address `gateway`.
+pub async fn run(shared: Arc<ProxyContext>, gateway: IpAddr, http: TcpListener, https: TcpListener) {
+    let proxy = Arc::new(IngressProxy {
         shared,
         routes: Default::default(),
-        pods: Pods::new(gateway),
-        websockets: sockets::Seats::new(CONNECTIONS_MAX),
-        client_requests: sockets::Seats::new(MAX_PENDING_REQUESTS),
-        namespace_requests: sockets::Seats::new(MAX_PENDING_REQUESTS),
+        pods: IngressBackendClient::new(gateway),
+        websockets: sockets::FairLimiter::new(MAX_CONNECTIONS),
+        client_requests: sockets::FairLimiter::new(MAX_PENDING_REQUESTS),
+        namespace_requests: sockets::FairLimiter::new(MAX_PENDING_REQUESTS),
     });
     let mut views = proxy.shared.view.subscribe();
     let mut view = views.borrow().clone();
-    proxy.route(view.clone()).await;
+    proxy.rebuild_routes(view.clone()).await;
     let follow = async {
         while views.changed().await.is_ok() {
             let old = std::mem::replace(&mut view, views.borrow_and_update().clone());
-            let changes = view.since(&old);
+            let changes = view.changes_since(&old);
             if changes.any("ingress/") || changes.any("secret/") {
-                proxy.route(view.clone()).await;
+                proxy.rebuild_routes(view.clone()).await;
             }
         }
     };
     let serve = |listener, secure| {
         let proxy = proxy.clone();
-        sockets::serve(listener, CONNECTIONS_MAX, move |stream| {
+        sockets::serve(listener, MAX_CONNECTIONS, move |stream| {
             proxy.shared.draining.track_future(proxy.clone().accept(stream, secure))
         })
     };
     tokio::join!(follow, serve(http, false), serve(https, true));
 }
 
-impl Proxy {
-    async fn route(&self, view: View) {
+impl IngressProxy {
+    async fn rebuild_routes(&self, view: NetworkState) {
         let (previous, problems) = (self.routes.borrow().key_pairs.clone(), self.shared.problems.clone());
         let routes = blocking(move || {
-            let routes = Routes::of(&view, &previous);
-            for (ingress, why) in &routes.complaints {
-                problems.say(ingress, "NotServed", why);
+            let routes = IngressRoutingTable::build(&view, &previous);
+            for (ingress, why) in &routes.problems {
+                problems.report(ingress, "NotServed", why);
             }
             routes
         })
@@ -110,35 +115,35 @@ impl Proxy {
     }
 
     async fn accept(self: Arc<Self>, stream: TcpStream, secure: bool) -> Option<()> {
-        let client = Arc::new(Client {
+        let client = Arc::new(IngressClientConnection {
             address: stream.peer_addr().ok()?.ip(),
             secure,
             counted: false.into(),
-            asked: false.into(),
+            has_new_request: false.into(),
         });
         if !secure {
-            return self.converse(stream, client).await;
+            return self.serve_connection(stream, client).await;
         }
         let handshake = async {
-            let begun = LazyConfigAcceptor::new(Default::default(), stream).await.ok()?;
-            let config = self.routes.borrow().certificate(begun.client_hello().server_name().unwrap_or_default())?;
-            begun.into_stream(config).await.ok()
+            let started = LazyConfigAcceptor::new(Default::default(), stream).await.ok()?;
+            let config = self.routes.borrow().certificate(started.client_hello().server_name().unwrap_or_default())?;
+            started.into_stream(config).await.ok()
         };
-        let stream = tokio::time::timeout(HANDSHAKE_MAX, handshake).await.ok()??;
-        self.converse(stream, client).await
+        let stream = tokio::time::timeout(TLS_HANDSHAKE_TIMEOUT, handshake).await.ok()??;
+        self.serve_connection(stream, client).await
     }
 
-    async fn converse(
+    async fn serve_connection(
         self: Arc<Self>,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        client: Arc<Client>,
+        client: Arc<IngressClientConnection>,
     ) -> Option<()> {
         let service = hyper::service::service_fn(|request| {
             let (proxy, client) = (self.clone(), client.clone());
-            client.asked.store(true, Ordering::Relaxed);
+            client.has_new_request.store(true, Ordering::Relaxed);
             async move {
-                match proxy.pass(request, &client).await {
-                    Ok(answer) => Ok(answer.map(Either::Left)),
+                match proxy.proxy_request(request, &client).await {
+                    Ok(response) => Ok(response.map(Either::Left)),
                     Err((status, why)) => {
                         Response::builder().status(status).body(Either::Right(format!("{status}: {why}\n")))
                     }
@@ -146,17 +151,17 @@ impl Proxy {
             }
         });
         let mut builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
-        builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_MAX).max_buf_size(MAX_HEAD_BYTES);
-        builder.http2().timer(TokioTimer::new()).keep_alive_interval(IDLE_MAX);
+        builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(MAX_HEAD_BYTES);
+        builder.http2().timer(TokioTimer::new()).keep_alive_interval(IDLE_TIMEOUT);
         let mut connection = std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
         let stops = async {
             self.shared.shutdown.cancelled().await;
             tokio::time::sleep(DRAIN_IDLE_TIMEOUT).await;
         };
         let idles = async {
-            tokio::time::sleep(IDLE_MAX).await;
-            while client.asked.swap(false, Ordering::Relaxed) {
-                tokio::time::sleep(IDLE_MAX).await;
+            tokio::time::sleep(IDLE_TIMEOUT).await;
+            while client.has_new_request.swap(false, Ordering::Relaxed) {
+                tokio::time::sleep(IDLE_TIMEOUT).await;
             }
         };
         tokio::select! {
@@ -168,24 +173,28 @@ impl Proxy {
         connection.await.ok()
     }
 
-    async fn pass(&self, request: Request<Incoming>, client: &Client) -> Result<Response<Counted>, Refusal> {
+    async fn proxy_request(
+        &self,
+        request: Request<Incoming>,
+        client: &IngressClientConnection,
+    ) -> Result<Response<CountingBody>, IngressRejection> {
         let (mut head, body) = request.into_parts();
         let from_http1 = head.version < Version::HTTP_2;
         let authority = head.uri.authority().cloned().or_else(|| head.headers.get(HOST)?.as_bytes().try_into().ok());
         let host = authority.as_ref().map_or("", Authority::host).trim_end_matches('.').to_ascii_lowercase();
-        if head.method == Method::CONNECT || !head.uri.path().starts_with('/') || climbs(head.uri.path()) {
-            return Err((StatusCode::BAD_REQUEST, "the path is not a plain one"));
+        if head.method == Method::CONNECT || !head.uri.path().starts_with('/') || has_path_traversal(head.uri.path()) {
+            return Err((StatusCode::BAD_REQUEST, "the request method or path is not allowed"));
         }
         let backend = self.routes.borrow().backend(&host, head.uri.path()).cloned();
         let backend = backend.ok_or((StatusCode::NOT_FOUND, "no Ingress has this host and path"))?;
         let overloaded = (StatusCode::SERVICE_UNAVAILABLE, "too many requests are waiting");
         let namespace = crate::tables::namespace_of(&backend.service).to_owned();
-        let _client_permit = self.client_requests.take(client.address).ok_or(overloaded)?;
-        let _namespace_permit = self.namespace_requests.take(namespace).ok_or(overloaded)?;
+        let _client_permit = self.client_requests.try_acquire(client.address).ok_or(overloaded)?;
+        let _namespace_permit = self.namespace_requests.try_acquire(namespace).ok_or(overloaded)?;
         let view = self.shared.view.borrow().clone();
         let Some(port) = backend.port(&view) else {
             let why = format!("the backend {} is no Service with endpoints and that TCP port", backend.service);
-            self.shared.problems.say(&backend.ingress, "NotServed", why);
+            self.shared.problems.report(&backend.ingress, "NotServed", why);
             return Err((StatusCode::SERVICE_UNAVAILABLE, "the Service or its port is missing"));
         };
         // Behind any other protocol, such as h2c, a client could ask for paths that are not routed.
@@ -194,42 +203,52 @@ impl Proxy {
         let http2 = upgrade.is_none()
             && (matches!(&*port.app_protocol, "kubernetes.io/h2c" | "grpc") || is_grpc(&head.headers));
         head.version = if http2 { Version::HTTP_2 } else { Version::HTTP_11 };
-        end_hop(&mut head.headers, upgrade.is_some());
-        introduce(&mut head.headers, client, authority.as_ref().map_or("", Authority::as_str), http2);
+        strip_hop_by_hop_headers(&mut head.headers, upgrade.is_some());
+        set_forwarding_headers(&mut head.headers, client, authority.as_ref().map_or("", Authority::as_str), http2);
 
-        let pods = usable(view.targets(&backend.service, port));
-        let mut answer = self.pods.send((head, body), (&backend.service, pods), &self.shared.requests).await?;
-        answer.body().tally.add(Count::Connections, (!client.counted.swap(true, Ordering::Relaxed)).into());
-        let upgrade = upgrade.filter(|_| answer.status() == StatusCode::SWITCHING_PROTOCOLS);
-        end_hop(answer.headers_mut(), upgrade.is_some());
-        *answer.version_mut() = Version::HTTP_11;
+        let pods = usable_targets(view.targets(&backend.service, port));
+        let mut response = self.pods.send((head, body), (&backend.service, pods), &self.shared.requests).await?;
+        response
+            .body()
+            .counters
+            .add(TrafficMetric::Connections, (!client.counted.swap(true, Ordering::Relaxed)).into());
+        let upgrade = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS);
+        strip_hop_by_hop_headers(response.headers_mut(), upgrade.is_some());
+        *response.version_mut() = Version::HTTP_11;
         if let Some(upgrade) = upgrade {
-            self.tunnel(client.address, upgrade, hyper::upgrade::on(&mut answer), answer.body().tally.clone())?;
+            self.tunnel(client.address, upgrade, hyper::upgrade::on(&mut response), response.body().counters.clone())?;
         } else if from_http1 && self.shared.shutdown.is_cancelled() {
             // Closing a busy connection without notice would race with the client's next request.
-            answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    fn tunnel(&self, from: IpAddr, client: OnUpgrade, pod: OnUpgrade, tally: Arc<Tally>) -> Result<(), Refusal> {
-        let seat = self.websockets.take(from).ok_or((StatusCode::SERVICE_UNAVAILABLE, "too many WebSockets"))?;
+    fn tunnel(
+        &self,
+        from: IpAddr,
+        client: OnUpgrade,
+        pod: OnUpgrade,
+        counters: Arc<TrafficCounters>,
+    ) -> Result<(), IngressRejection> {
+        let permit =
+            self.websockets.try_acquire(from).ok_or((StatusCode::SERVICE_UNAVAILABLE, "too many WebSockets"))?;
         self.shared.draining.spawn(async move {
             if let Ok((client, pod)) = tokio::try_join!(client, pod)
                 && let Ok((received, sent)) =
                     tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(pod)).await
             {
-                tally.add(Count::ReceivedBytes, received);
-                tally.add(Count::SentBytes, sent);
+                counters.add(TrafficMetric::ReceivedBytes, received);
+                counters.add(TrafficMetric::SentBytes, sent);
             }
-            drop(seat);
+            drop(permit);
         });
         Ok(())
     }
 }
 
-/// `/public/../admin` would be routed as one path and served as another.
-fn climbs(path: &str) -> bool {
+/// Returns true if the path has a `..` segment. `/public/../admin` would be routed as one path and served as another.
+fn has_path_traversal(path: &str) -> bool {
     let plain = path.to_ascii_lowercase().replace("%2e", ".").replace("%2f", "/").replace("%5c", "/");
     plain.split(['/', '\\', ';']).any(|segment| segment == "..")
 }
@@ -239,8 +258,8 @@ fn is_grpc(headers: &HeaderMap) -> bool {
     rest.is_some_and(|rest| !rest.starts_with(b"-web"))
 }
 
-/// Takes out what concerns one connection alone (RFC 9110, 7.6.1).
-fn end_hop(headers: &mut HeaderMap, websocket: bool) {
+/// Removes the hop-by-hop headers (RFC 9110, section 7.6.1), and restores the upgrade headers for a WebSocket.
+fn strip_hop_by_hop_headers(headers: &mut HeaderMap, websocket: bool) {
     let named =
         headers.get_all(CONNECTION).iter().filter_map(|names| names.to_str().ok()).flat_map(|names| names.split(','));
     let named = Vec::from_iter(named.map(|name| name.trim().to_owned()));
@@ -256,15 +275,15 @@ fn end_hop(headers: &mut HeaderMap, websocket: bool) {
     }
 }
 
-/// Tells the pod who asked, and for what.
-fn introduce(headers: &mut HeaderMap, client: &Client, host: &str, http2: bool) {
-    // HTTP/2 sends them apart, and servers of HTTP/1.1 read only one.
+/// Sets the `X-Forwarded-*` and related headers, which give the pod the client's address and the requested host.
+fn set_forwarding_headers(headers: &mut HeaderMap, client: &IngressClientConnection, host: &str, http2: bool) {
+    // HTTP/2 sends cookies as separate headers, but HTTP/1.1 servers read only one.
     let cookies = Vec::from_iter(headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes)).join(&b"; "[..]);
     let (address, (scheme, port)) =
         (client.address.to_string(), if client.secure { ("https", "443") } else { ("http", "80") });
     for (name, value) in [
         ("cookie", &cookies[..]),
-        // There it would contradict the authority, which is the pod's.
+        // In HTTP/2 a `Host` header would contradict the authority, which is the pod's address.
         ("host", if http2 { b"" } else { host.as_bytes() }),
         ("x-forwarded-for", address.as_bytes()),
         ("x-real-ip", address.as_bytes()),

@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 use crate::bench::{service, slice};
-use crate::problems::Problems;
+use crate::problems::ProblemReporter;
 
 fn ingress(created_ms: i64, paths: &[(&str, &str, bool, &str)]) -> Option<Item> {
     let paths = paths.iter().map(|&(host, path, exact, service)| {
@@ -18,7 +18,7 @@ fn ingress(created_ms: i64, paths: &[(&str, &str, bool, &str)]) -> Option<Item> 
 
 #[test]
 fn hosts_and_paths_match_as_kubernetes_documents() {
-    let mut view = View::default();
+    let mut view = NetworkState::default();
     let paths = [
         ("a.b", "/", false, "root"),
         ("a.b", "/foo/", false, "prefix"),
@@ -28,7 +28,7 @@ fn hosts_and_paths_match_as_kubernetes_documents() {
     ];
     view.set("ingress/n/older", ingress(1, &paths));
     view.set("ingress/a/thief", ingress(2, &[("a.b", "/", false, "thief")]));
-    let routes = Routes::of(&view, &Default::default());
+    let routes = IngressRoutingTable::build(&view, &Default::default());
     for (host, path, expected) in [
         ("a.b", "/foo", "n/exact"),
         ("a.b", "/foo/", "n/prefix"),
@@ -41,16 +41,16 @@ fn hosts_and_paths_match_as_kubernetes_documents() {
     ] {
         assert_eq!(routes.backend(host, path).map_or("", |backend| &backend.service), expected, "{host}{path}");
     }
-    assert_eq!(routes.complaints, [("ingress/a/thief".into(), "a.b/ is an older Ingress's".into())]);
+    assert_eq!(routes.problems, [("ingress/a/thief".into(), "a.b/ is already used by an older Ingress".into())]);
 }
 
 #[test]
 fn an_unrouted_path_of_a_host_never_reaches_another_tenant() {
-    let mut view = View::default();
+    let mut view = NetworkState::default();
     view.set("ingress/shop/web", ingress(2, &[("shop.b", "/cart", false, "web"), ("*.c", "/cart", false, "web")]));
     view.set("ingress/thief/all", ingress(1, &[("*.b", "/", false, "wildcard"), ("", "/", false, "any")]));
     view.set("ingress/kube-system/acme", ingress(3, &[("", "/.well-known", false, "solver")]));
-    let routes = Routes::of(&view, &Default::default());
+    let routes = IngressRoutingTable::build(&view, &Default::default());
     for (host, path, expected) in [
         ("shop.b", "/login", ""),
         ("shop.c", "/login", ""),
@@ -62,9 +62,9 @@ fn an_unrouted_path_of_a_host_never_reaches_another_tenant() {
     }
 }
 
-/// Says what it was asked, with a trailer; echoes what follows an upgrade.
+/// A fake pod that responds with a description of the request and a trailer, and echoes all bytes after an upgrade.
 async fn pod(stream: TcpStream) {
-    let answer = hyper::service::service_fn(async |mut request: Request<Incoming>| {
+    let response = hyper::service::service_fn(async |mut request: Request<Incoming>| {
         let status = if request.headers().contains_key(UPGRADE) { 101 } else { 200 };
         let upgraded = hyper::upgrade::on(&mut request);
         tokio::spawn(async move {
@@ -72,7 +72,7 @@ async fn pod(stream: TcpStream) {
             tokio::io::copy(&mut from, &mut to).await.ok()
         });
         let (head, body) = request.into_parts();
-        let said = format!(
+        let echoed = format!(
             "{:?} {:?} {:?}",
             head.version,
             head.headers["x-forwarded-for"],
@@ -81,22 +81,25 @@ async fn pod(stream: TcpStream) {
         let trailers = HeaderMap::from_iter([("grpc-status".parse().expect("a name"), 0.into())]);
         Response::builder()
             .status(status)
-            .body(Full::new(Bytes::from(said)).with_trailers(std::future::ready(Some(Ok(trailers)))))
+            .body(Full::new(Bytes::from(echoed)).with_trailers(std::future::ready(Some(Ok(trailers)))))
     });
     let builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
-    let _ = builder.serve_connection_with_upgrades(TokioIo::new(stream), answer).await;
+    let _ = builder.serve_connection_with_upgrades(TokioIo::new(stream), response).await;
 }
 
 #[tokio::test]
-async fn requests_of_every_protocol_pass_dead_pods_by_and_one_under_way_outlasts_the_stop() {
+async fn all_protocols_skip_dead_pods_and_an_in_flight_request_survives_shutdown() {
     let [http, https, backend] = [(); 3].map(|()| sockets::tcp(([127, 0, 0, 1], 0).into()).expect("a socket"));
-    let (mut view, mut pods, address) =
-        (View::default(), slice((1..4).map(|last| format!("127.0.0.{last}"))), http.local_addr().expect("bound"));
+    let (mut view, mut pods, address) = (
+        NetworkState::default(),
+        slice((1..4).map(|last| format!("127.0.0.{last}"))),
+        http.local_addr().expect("bound"),
+    );
     pods.ports[0].port = backend.local_addr().expect("bound").port().into();
     view.set("service/a/web", Some(Item::Service(service("10.96.0.5"))));
     view.set("slice/a/web/1", Some(Item::Slice(pods)));
     view.set("ingress/a/web", ingress(1, &[("", "/web", false, "web"), ("", "/gone", false, "gone")]));
-    let shared = Shared::new(Arc::default(), view, Problems::new().0, Default::default());
+    let shared = ProxyContext::new(Arc::default(), view, ProblemReporter::new().0, Default::default());
     tokio::spawn(sockets::serve(backend, 100, pod));
     tokio::spawn(run(shared.clone(), address.ip(), http, https));
     let send = async |http2, path: &str, (name, value): (&str, &str), body: &str| {
@@ -106,10 +109,10 @@ async fn requests_of_every_protocol_pass_dead_pods_by_and_one_under_way_outlasts
     };
     let forged = ("x-forwarded-for", "192.0.2.1");
     for http2 in [false, true].repeat(5) {
-        let said = send(http2, "/web", forged, "order").await.collect().await.expect("whole").to_bytes();
-        assert_eq!(said, r#"HTTP/1.1 "127.0.0.1" b"order""#);
+        let echoed = send(http2, "/web", forged, "order").await.collect().await.expect("whole").to_bytes();
+        assert_eq!(echoed, r#"HTTP/1.1 "127.0.0.1" b"order""#);
     }
-    assert_eq!(shared.requests.take().values().map(|counts| counts[Count::Requests as usize]).sum::<u64>(), 10);
+    assert_eq!(shared.requests.take().values().map(|counts| counts[TrafficMetric::Requests as usize]).sum::<u64>(), 10);
     for (path, status) in [("/other", 404), ("/gone", 503), ("/web/%2e%2E/other", 400)] {
         assert_eq!(send(false, path, forged, "").await.status(), status, "{path}");
     }
@@ -138,8 +141,8 @@ async fn requests_of_every_protocol_pass_dead_pods_by_and_one_under_way_outlasts
     shared.shutdown.cancel();
     let mut idle = TcpStream::connect(address).await.expect("connected");
     assert!(idle.read_u8().await.is_err(), "closed");
-    let mut answer = String::new();
+    let mut response = String::new();
     slow.write_all(b"late").await.expect("sent");
-    slow.read_to_string(&mut answer).await.expect("answered, then closed");
-    assert!(answer.contains(r#"b"late""#), "{answer}");
+    slow.read_to_string(&mut response).await.expect("answered, then closed");
+    assert!(response.contains(r#"b"late""#), "{response}");
 }

@@ -11,7 +11,7 @@ use rtnetlink::packet_core::{DefaultNla, NLA_F_NESTED};
 use rtnetlink::sys::{Socket, protocols::NETLINK_NETFILTER};
 
 use super::netfilter::{dump, nested, send};
-use crate::stale_flows::Flow;
+use crate::sync::stale_flows::ConntrackFlow;
 
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
@@ -19,7 +19,7 @@ const STATUS: u16 = 3;
 const MARK: u16 = 8;
 const ID: u16 = 12;
 const ZONE: u16 = 18;
-/// Paths within a tuple.
+/// The attribute paths of address and port within a conntrack tuple.
 const SOURCE: [[u16; 2]; 2] = [[1, 1], [2, 2]];
 const DESTINATION: [[u16; 2]; 2] = [[1, 2], [2, 3]];
 const PROTOCOL: [u16; 2] = [2, 1];
@@ -60,7 +60,7 @@ fn endpoint(tuple: &[u8], [address, port]: [[u16; 2]; 2]) -> Option<SocketAddr> 
 }
 
 /// Returns `None` for a protocol without ports.
-fn parse(entry: &[u8]) -> Option<Flow> {
+fn parse(entry: &[u8]) -> Option<ConntrackFlow> {
     let (original, reply) = (nested(entry, &[TUPLE_ORIGINAL])?, nested(entry, &[TUPLE_REPLY])?);
     let number = |kind| Some(u32::from_be_bytes(nested(entry, &[kind])?.try_into().ok()?));
     let protocol = match i32::from(*nested(original, &PROTOCOL)?.first()?) {
@@ -69,7 +69,7 @@ fn parse(entry: &[u8]) -> Option<Flow> {
         libc::IPPROTO_SCTP => Protocol::Sctp,
         _ => return None,
     };
-    Some(Flow {
+    Some(ConntrackFlow {
         protocol,
         client: endpoint(original, SOURCE)?.ip(),
         frontend: endpoint(original, DESTINATION)?,
@@ -81,7 +81,7 @@ fn parse(entry: &[u8]) -> Option<Flow> {
 }
 
 /// Deletes the IPv4 entries that `is_stale` selects, so that their next packet is translated anew. Returns their number. Blocks.
-pub fn delete_flows(is_stale: impl Fn(&Flow) -> bool) -> io::Result<usize> {
+pub fn delete_flows(is_stale: impl Fn(&ConntrackFlow) -> bool) -> io::Result<usize> {
     // The responses on this socket are not read: they only say that an entry has expired meanwhile.
     let (socket, mut count, mut sent) = (Socket::new(NETLINK_NETFILTER)?, 0, Ok(()));
     dump(ConntrackMessage::Get(Vec::new()), |message| {

@@ -1,4 +1,4 @@
-//! Everything that changes or asks the kernel's network. Nothing is decided here.
+//! Reads and changes the kernel's network configuration. The decisions are made in other modules.
 
 pub mod conntrack;
 pub mod links;
@@ -8,17 +8,21 @@ mod wireguard;
 
 use crate::Error;
 
-/// Has the machine forward packets, and show those between the ports of a bridge to the firewall.
+/// Enables IP forwarding and makes bridged packets pass through netfilter (`br_netfilter`).
+///
+/// # Errors
+/// Fails if a sysctl cannot be set.
 pub async fn prepare() -> Result<(), Error> {
     const BRIDGED: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
     if tokio::fs::metadata(BRIDGED).await.is_err() {
-        // Whether it helped shows below.
+        // A failure shows up when the sysctl is written below.
         let _ = tokio::process::Command::new("modprobe").arg("br_netfilter").output().await;
     }
-    for (path, cure) in [("/proc/sys/net/ipv4/ip_forward", "run as root"), (BRIDGED, "as root: modprobe br_netfilter")]
+    for (path, advice) in
+        [("/proc/sys/net/ipv4/ip_forward", "run as root"), (BRIDGED, "as root: modprobe br_netfilter")]
     {
         if !tokio::fs::read(path).await.is_ok_and(|value| value.starts_with(b"1")) {
-            tokio::fs::write(path, "1").await.map_err(Error::of(format!("{path} must be 1 ({cure})")))?;
+            tokio::fs::write(path, "1").await.map_err(Error::context(format!("{path} must be 1 ({advice})")))?;
         }
     }
     Ok(())
@@ -29,7 +33,7 @@ pub async fn prepare() -> Result<(), Error> {
 pub async fn enable_forwarding(interface: &str) -> Result<(), Error> {
     let path = format!("/proc/sys/net/ipv4/conf/{interface}/forwarding");
     if tokio::fs::read(&path).await.is_ok_and(|value| value.starts_with(b"0")) {
-        tokio::fs::write(&path, "1").await.map_err(Error::of(format!("{path} must be 1")))?;
+        tokio::fs::write(&path, "1").await.map_err(Error::context(format!("{path} must be 1")))?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Netlink to the firewall, for what needs no process: hearing of changes, and reading counters.
+//! Netlink access to nftables without running `nft`: change notifications, counters and set elements.
 //!
 //! The numbers are those of linux/netfilter/nf_tables.h.
 
@@ -12,16 +12,17 @@ use rtnetlink::packet_core::{DefaultNla, NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffe
 use rtnetlink::sys::{Socket, protocols::NETLINK_NETFILTER};
 use tokio::io::{Interest, unix::AsyncFd};
 
-/// The kernel sends no more at once.
-const DATAGRAM_MAX: usize = 64 << 10;
-/// Holds what the kernel says of a table of half a million endpoints; it takes memory only while it does.
-const BACKLOG_MAX: usize = 128 << 20;
+/// Maximum size of a netlink datagram from the kernel, in bytes.
+const MAX_DATAGRAM_BYTES: usize = 64 << 10;
+/// Size of the notification socket's receive buffer, in bytes. It fits the notifications for half a million endpoints,
+/// and uses memory only while they are queued.
+const RECEIVE_BUFFER_BYTES: usize = 128 << 20;
 const GET_ELEMENTS: u8 = 13;
-/// In every message about a table or a part of one.
+/// The netlink attribute that names the table, in every message about a table or a part of one.
 const TABLE: u16 = 1;
 const SET: u16 = 2;
 const ELEMENTS: u16 = 3;
-/// Within an element.
+/// The attribute path of the key within a set element.
 const KEY: [u16; 2] = [1, 1];
 const BYTES: [u16; 3] = [7, 2, 1];
 const PACKETS: [u16; 3] = [7, 2, 2];
@@ -46,7 +47,7 @@ pub(super) fn nested<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
         .try_fold(bytes, |bytes, wanted| attributes(bytes).find(|(kind, _)| kind == wanted).map(|(_, value)| value))
 }
 
-/// Behind netfilter's own header.
+/// Returns a top-level attribute of a message, skipping the netfilter header.
 fn attribute<'a>(message: &NetlinkBuffer<&'a [u8]>, kind: u16) -> Option<&'a [u8]> {
     nested(message.payload().get(4..)?, &[kind])
 }
@@ -65,7 +66,7 @@ pub(super) fn dump(
     request: impl Into<NetfilterMessageInner>,
     mut each: impl FnMut(NetlinkBuffer<&[u8]>),
 ) -> io::Result<()> {
-    let (socket, mut bytes) = (Socket::new(NETLINK_NETFILTER)?, Vec::with_capacity(DATAGRAM_MAX));
+    let (socket, mut bytes) = (Socket::new(NETLINK_NETFILTER)?, Vec::with_capacity(MAX_DATAGRAM_BYTES));
     send(&socket, NLM_F_DUMP, request)?;
     loop {
         bytes.clear();
@@ -82,21 +83,25 @@ pub(super) fn dump(
     }
 }
 
-/// One element of `tables::COUNTERS`.
-pub struct Counter {
+/// The packet and byte counts for one Service address and backend, from an element of the sets in `tables::COUNTERS`.
+pub struct NftablesCounter {
+    /// The Service address and port that clients connected to.
     pub frontend: SocketAddr,
+    /// The address of the endpoint that received the traffic.
     pub backend: IpAddr,
+    /// Number of packets since the element was created.
     pub packets: u64,
+    /// Number of bytes since the element was created.
     pub bytes: u64,
 }
 
-/// Blocks.
-pub fn counters(table: &str, set: &str) -> io::Result<Vec<Counter>> {
+/// Reads all counters of one nftables set. Blocks.
+pub fn counters(table: &str, set: &str) -> io::Result<Vec<NftablesCounter>> {
     let counter = |(_, element): (u16, &[u8])| {
         let number = |path| Some(u64::from_be_bytes(nested(element, path)?.try_into().ok()?));
         let &[frontend, backend, [high, low, ..]] = nested(element, &KEY)?.as_chunks::<4>().0 else { return None };
         let frontend = (frontend, u16::from_be_bytes([high, low])).into();
-        Some(Counter { frontend, backend: backend.into(), packets: number(&PACKETS)?, bytes: number(&BYTES)? })
+        Some(NftablesCounter { frontend, backend: backend.into(), packets: number(&PACKETS)?, bytes: number(&BYTES)? })
     };
     elements(table, set, counter)
 }
@@ -121,25 +126,26 @@ fn elements<T>(table: &str, set: &str, parse: impl Fn((u16, &[u8])) -> Option<T>
     Ok(all)
 }
 
-/// Hears of every change of the machine's nftables.
-pub struct Monitor(AsyncFd<Socket>, Vec<u8>);
+/// Receives a notification for every change of the machine's nftables.
+pub struct NftablesMonitor(AsyncFd<Socket>, Vec<u8>);
 
-impl Monitor {
+impl NftablesMonitor {
+    /// Subscribes to the kernel's nftables notifications.
     pub fn open() -> io::Result<Self> {
         let mut socket = Socket::new(NETLINK_NETFILTER)?;
         socket.bind_auto()?;
         socket.add_membership(libc::NFNLGRP_NFTABLES.unsigned_abs())?;
         socket.set_non_blocking(true)?;
-        // Not allowed in a user namespace: changes may be missed there, which is told.
-        let _ = nix::sys::socket::setsockopt(&socket, nix::sys::socket::sockopt::RcvBufForce, &BACKLOG_MAX);
+        // This is not allowed in a user namespace. The buffer may then overflow, which `next` reports.
+        let _ = nix::sys::socket::setsockopt(&socket, nix::sys::socket::sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES);
         // SAFETY: the socket owns its descriptor, and keeps it until it is dropped.
-        Ok(Self(unsafe { AsyncFd::register(socket) }?, Vec::with_capacity(DATAGRAM_MAX)))
+        Ok(Self(unsafe { AsyncFd::register(socket) }?, Vec::with_capacity(MAX_DATAGRAM_BYTES)))
     }
 
-    /// The names of the tables that changed, each with the process that did it.
+    /// Waits for changes, and returns the name of each changed table with the ID of the process that changed it.
     ///
     /// # Errors
-    /// When changes were missed.
+    /// Fails if notifications were lost.
     pub async fn next(&mut self) -> io::Result<impl Iterator<Item = (&[u8], u32)>> {
         let Self(socket, bytes) = self;
         bytes.clear();

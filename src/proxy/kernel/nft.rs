@@ -1,4 +1,4 @@
-//! Runs `nft`. A script is one transaction: the kernel takes all of it or nothing.
+//! Runs `nft`. Each script is one transaction, which the kernel applies completely or not at all.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -12,14 +12,15 @@ use tokio::process::{Child, Command};
 
 use crate::Error;
 
-const RUN_MAX: Duration = Duration::from_secs(120);
-/// The kernel tells of a run long before so many others.
-const REMEMBERED_MAX: usize = 64;
-const COMPLAINT_CHARS_MAX: usize = 600;
+const RUN_TIMEOUT: Duration = Duration::from_secs(120);
+/// Number of recent `nft` process IDs to remember. A run's notifications arrive long before this many later runs.
+const MAX_RECENT_PIDS: usize = 64;
+const MAX_ERROR_CHARS: usize = 600;
 
-/// Remembers its processes, by which the kernel names who changed a table.
+/// Runs `nft` scripts. It remembers the IDs of its recent processes, to tell its own changes from those of other
+/// programs.
 #[derive(Clone, Default)]
-pub struct Nft(Arc<Mutex<VecDeque<u32>>>);
+pub struct NftRunner(Arc<Mutex<VecDeque<u32>>>);
 
 /// Returns a file in memory that holds the script. From a pipe, `nft` would commit whatever part of a script it had read when this
 /// process was killed. Blocks.
@@ -34,15 +35,19 @@ fn spawn(script: File, options: &[&str]) -> Result<Child, Error> {
     let mut command = Command::new("nft");
     command.args(options);
     command.args(["-f", "-"]).stdin(script).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-    command.spawn().map_err(Error::of("nft cannot be started; install the package nftables"))
+    command.spawn().map_err(Error::context("nft cannot be started; install the package nftables"))
 }
 
-impl Nft {
-    pub fn ran_as(&self, process: u32) -> bool {
+impl NftRunner {
+    /// Returns true if `process` is the ID of an `nft` process that this runner started recently.
+    pub fn is_own_process(&self, process: u32) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).contains(&process)
     }
 
-    /// What it printed.
+    /// Applies `script` as one transaction and returns the output of `nft`.
+    ///
+    /// # Errors
+    /// Fails if `nft` cannot be started, times out or rejects the script.
     pub async fn run(&self, script: &str) -> Result<String, Error> {
         self.execute(script, &[]).await
     }
@@ -60,23 +65,26 @@ impl Nft {
             return Ok(String::new());
         }
         let script = script.to_owned();
-        let script = crate::run::blocking(move || script_file(&script)).await.map_err(Error::of("nft"))?;
+        let script = crate::run::blocking(move || script_file(&script)).await.map_err(Error::context("nft"))?;
         let child = spawn(script, options)?;
         {
             let mut processes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             processes.push_front(child.id().unwrap_or(0));
-            processes.truncate(REMEMBERED_MAX);
+            processes.truncate(MAX_RECENT_PIDS);
         }
-        let ran = tokio::time::timeout(RUN_MAX, child.wait_with_output()).await;
-        let output = ran.map_err(Error::of("nft"))?.map_err(Error::of("nft"))?;
+        let ran = tokio::time::timeout(RUN_TIMEOUT, child.wait_with_output()).await;
+        let output = ran.map_err(Error::context("nft"))?.map_err(Error::context("nft"))?;
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
-        let said = String::from_utf8_lossy(&output.stderr);
-        let said: String =
-            said.lines().take(2).flat_map(|line| line.chars().chain([' '])).take(COMPLAINT_CHARS_MAX).collect();
-        let cure =
-            if said.contains("not permitted") { "hactl must run as root" } else { "nftables 1.0.6 or newer is needed" };
-        Err(Error(format!("nft failed ({}; {cure}): {}", output.status, said.trim())))
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let stderr: String =
+            stderr.lines().take(2).flat_map(|line| line.chars().chain([' '])).take(MAX_ERROR_CHARS).collect();
+        let advice = if stderr.contains("not permitted") {
+            "hactl must run as root"
+        } else {
+            "nftables 1.0.6 or newer is needed"
+        };
+        Err(Error(format!("nft failed ({}; {advice}): {}", output.status, stderr.trim())))
     }
 }

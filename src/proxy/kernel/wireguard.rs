@@ -8,16 +8,21 @@ use ipnet::IpNet;
 use nl_wireguard::{WireguardIpAddress, WireguardParsed, WireguardParsedPeerFlags, WireguardPeerParsed};
 
 use crate::Error;
-use crate::mesh::{Peer, WIREGUARD_PORT};
+use crate::mesh::{PodNetworkPeer, WIREGUARD_PORT};
 
-/// Returns the public key. Peers that stay keep their sessions.
-pub async fn configure(interface: &str, key_file: &Path, peers: &BTreeMap<IpNet, Peer>) -> Result<String, Error> {
+/// Sets the key, port and peers of the WireGuard interface, and returns its public key. Unchanged peers keep their
+/// sessions.
+pub async fn configure(
+    interface: &str,
+    key_file: &Path,
+    peers: &BTreeMap<IpNet, PodNetworkPeer>,
+) -> Result<String, Error> {
     let base64 = base64::prelude::BASE64_STANDARD;
-    let (connection, mut handle, _) = nl_wireguard::new_connection().map_err(Error::of("WireGuard"))?;
+    let (connection, mut handle, _) = nl_wireguard::new_connection().map_err(Error::context("WireGuard"))?;
     let _connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
-    let present = handle.get_by_name(interface).await.map_err(Error::of("WireGuard"))?;
+    let current = handle.get_by_name(interface).await.map_err(Error::context("WireGuard"))?;
     let mut wanted = BTreeMap::<&str, WireguardPeerParsed>::new();
-    // One malformed key would have all refused.
+    // Skip malformed keys, because one would make the kernel reject all peers.
     for (subnet, peer) in
         peers.iter().filter(|(_, peer)| base64.decode(&peer.wireguard_key).is_ok_and(|key| key.len() == 32))
     {
@@ -28,18 +33,19 @@ pub async fn configure(interface: &str, key_file: &Path, peers: &BTreeMap<IpNet,
         let allowed = WireguardIpAddress { ip_addr: subnet.network(), prefix_length: subnet.prefix_len(), flags: None };
         entry.allowed_ips.get_or_insert_default().push(allowed);
     }
-    for key in present.peers.iter().flatten().filter_map(|peer| peer.public_key.as_deref()) {
+    for key in current.peers.iter().flatten().filter_map(|peer| peer.public_key.as_deref()) {
         wanted.entry(key).or_insert_with(|| WireguardPeerParsed::remove(key));
     }
     let mut device = WireguardParsed::default();
     device.iface_name = Some(interface.to_owned());
     device.listen_port = Some(WIREGUARD_PORT);
     device.peers = Some(wanted.into_values().collect());
-    // Nodes of one machine share the interface, and the key of the first.
-    if present.public_key.is_none() {
-        let key = rpc::pki::seal::SealKey::kept_in(key_file).map_err(Error::of("WireGuard"))?;
+    // Nodes on the same machine share the interface, and use the key of the first one.
+    if current.public_key.is_none() {
+        let key =
+            rpc::pki::encryption::FileEncryptionKey::load_or_create(key_file).map_err(Error::context("WireGuard"))?;
         device.private_key = hex::decode(key.to_hex()).ok().map(|key| base64.encode(key));
     }
-    handle.set(device).await.map_err(Error::of("WireGuard"))?;
-    Ok(handle.get_by_name(interface).await.map_err(Error::of("WireGuard"))?.public_key.unwrap_or_default())
+    handle.set(device).await.map_err(Error::context("WireGuard"))?;
+    Ok(handle.get_by_name(interface).await.map_err(Error::context("WireGuard"))?.public_key.unwrap_or_default())
 }

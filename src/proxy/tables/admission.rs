@@ -5,20 +5,22 @@
 use std::collections::BTreeSet;
 
 use super::base::{ADMITTED, SERVICE};
-use super::table::Fragment;
-use super::{OwnPorts, Place, gateway};
+use super::table::NftablesFragment;
+use super::{DataplanePorts, NodeNetworkConfig, gateway};
 
 /// Returns the chains that set [`ADMITTED`] on the input and output hooks.
 ///
 /// From outside only the dataplane's own ports are admitted, and only through a Service. So a Service whose endpoint is a port of
 /// the host does not expose that port.
-pub fn fragment(place: &Place, own: OwnPorts) -> Fragment {
-    let (mut out, Place { bridge, pods, .. }, (ip, _)) = (Fragment::default(), place, place.words());
+pub fn fragment(network: &NodeNetworkConfig, dataplane_ports: DataplanePorts) -> NftablesFragment {
+    let (mut out, NodeNetworkConfig { bridge, pods, .. }, (ip, _)) =
+        (NftablesFragment::default(), network, network.family_keywords());
     let admit = format!("ct mark set ct mark | {ADMITTED}");
     // Nodes ping a silent node's pods, or the node itself if it has only pods on the host network.
     let ping = if ip == "ip" { "icmp type echo-request" } else { "icmpv6 type echo-request" };
-    let dataplane = format!("ct status dnat {ip} daddr {}", gateway(place.subnet));
-    let tcp_ports = BTreeSet::from([own.api, own.dns_tcp, own.http, own.https]);
+    let dataplane = format!("ct status dnat {ip} daddr {}", gateway(network.subnet));
+    let tcp_ports =
+        BTreeSet::from([dataplane_ports.api, dataplane_ports.dns_tcp, dataplane_ports.http, dataplane_ports.https]);
     let tcp_ports = Vec::from_iter(tcp_ports.iter().map(ToString::to_string)).join(", ");
     let input = format!(
         r#"type filter hook input priority -160
@@ -27,7 +29,7 @@ pub fn fragment(place: &Place, own: OwnPorts) -> Fragment {
            {dataplane} udp dport {} {admit}
            {ping} {ip} saddr @node-addresses {admit}
            iifname "{bridge}" ct mark & {SERVICE} != 0 {admit}"#,
-        own.dns_udp
+        dataplane_ports.dns_udp
     );
     out.chain("admit-input", &input);
     // This follows the translation of Services. It covers probes and the Ingress proxy.

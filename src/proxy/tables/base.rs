@@ -1,52 +1,55 @@
-//! The chains on the kernel's hooks, which are the same whatever Services and policies there are.
+//! The base chains on the netfilter hooks, which do not depend on any Service or NetworkPolicy.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use rpc::link::Pods;
+use rpc::link::LocalPods;
 use rpc::pb;
 
-use super::table::Fragment;
-use super::{Place, gateway};
+use super::table::NftablesFragment;
+use super::{NodeNetworkConfig, gateway};
 use crate::health::{PROBE_PORT, probe_address};
-use crate::mesh::{self, Mode, VXLAN_PORT};
+use crate::mesh::{self, PodNetworkMode, VXLAN_PORT};
 
-/// Marks of a connection: it is the cluster's, and Docker's rules and the host's firewall must let it pass.
+/// Connection mark for traffic of the cluster, which Docker's rules and the host firewall must let pass.
 pub const ADMITTED: &str = "0x1000";
-/// It is made to a Service.
+/// Connection mark for a connection to a Service.
 pub const SERVICE: &str = "0x2000";
-/// Its answers must come back through this node.
+/// Connection mark for a connection that is masqueraded, so that its responses return through this node.
 pub const MASQUERADE: &str = "0x4000";
-/// That Service has no endpoint.
-const REFUSED: &str = "0x8000";
-/// The mark of the Ingress proxy's packets: unlike the node's others, they are held to policies.
+/// Connection mark for a connection to a Service without endpoints, which is rejected.
+const NO_ENDPOINTS: &str = "0x8000";
+/// Packet mark of the Ingress proxy. Unlike other packets from the node itself, these are subject to NetworkPolicies.
 pub const INGRESS_MARK: u32 = 0x1000;
-/// Sets of (frontend, backend, frontend's port), which count first packets, and all packets of each direction.
+/// Names of the nftables sets that count new connections, received traffic and sent traffic, by Service address,
+/// backend and Service port.
 pub const COUNTERS: [&str; 3] = ["connections", "received", "sent"];
-/// A node has no more addresses for pods.
-const PODS_MAX: usize = 256;
+/// Maximum number of pod addresses on one node.
+const MAX_POD_ADDRESSES: usize = 256;
 
-pub fn fragment(place: &Place, dead_beside: usize) -> Fragment {
-    let (mut out, (_, address)) = (Fragment::default(), place.words());
+/// Returns the node's base chains and sets. `dead_siblings` is the number of dead nodes on this machine, whose tables
+/// must be evaluated later.
+pub fn fragment(network: &NodeNetworkConfig, dead_siblings: usize) -> NftablesFragment {
+    let (mut out, (_, address)) = (NftablesFragment::default(), network.family_keywords());
     for name in ["machines", "gateways", "node-addresses", "floating"] {
         out.set(name, &format!("type {address}"));
     }
     out.set("hairpin", &format!("type {address} . {address}"));
-    for host in place.subnet.hosts().take(PODS_MAX) {
+    for host in network.subnet.hosts().take(MAX_POD_ADDRESSES) {
         out.element("hairpin", format!("{host} . {host}"));
     }
-    // Before Docker's, which stand at -100.
-    translate(place, 101 + dead_beside.min(40), &mut out);
-    probe_service(place, &mut out);
-    filter(place, &mut out);
-    count(place, &mut out);
-    guard(place, &mut out);
+    // The NAT chains must run before Docker's, which have priority -100.
+    add_nat_chains(network, 101 + dead_siblings.min(40), &mut out);
+    probe_service(network, &mut out);
+    add_filter_chains(network, &mut out);
+    add_counter_chain(network, &mut out);
+    add_tunnel_guard(network, &mut out);
     out
 }
 
-fn translate(place: &Place, earliness: usize, out: &mut Fragment) {
-    let (Place { bridge, prefix, subnet, pods, .. }, (ip, address)) = (place, place.words());
+fn add_nat_chains(network: &NodeNetworkConfig, negated_priority: usize, out: &mut NftablesFragment) {
+    let (NodeNetworkConfig { bridge, prefix, subnet, pods, .. }, (ip, address)) = (network, network.family_keywords());
     let loopback = if ip == "ip" { "127.0.0.0/8" } else { "::1" };
     for side in ["inside", "outside"] {
         out.set(side, &format!("type {address} . inet_proto . inet_service : verdict"));
@@ -57,11 +60,11 @@ fn translate(place: &Place, earliness: usize, out: &mut Fragment) {
         );
         out.chain(side, &rules);
     }
-    out.chain("no-endpoints", &format!("ct mark set ct mark | {SERVICE} ct mark set ct mark | {REFUSED} accept"));
+    out.chain("no-endpoints", &format!("ct mark set ct mark | {SERVICE} ct mark set ct mark | {NO_ENDPOINTS} accept"));
     out.set("host-ports", "type inet_proto . inet_service : verdict");
-    // Pods of another node of this machine have that one's table.
+    // Pods of another node on this machine are handled by that node's table.
     let prerouting = format!(
-        r#"type nat hook prerouting priority -{earliness}
+        r#"type nat hook prerouting priority -{negated_priority}
            iifname "{bridge}" fib daddr type local meta l4proto . th dport vmap @host-ports
            iifname "{bridge}" goto inside
            iifname != "{prefix}n*" goto outside"#
@@ -74,8 +77,9 @@ fn translate(place: &Place, earliness: usize, out: &mut Fragment) {
            iifname != "{prefix}n*" {ip} daddr != {loopback} fib daddr type local meta l4proto . th dport vmap @bound-host-ports"#
     );
     out.chain("nat-host-ports", &host_ports);
-    out.chain("nat-output", &format!("type nat hook output priority -{earliness}\ngoto inside"));
-    // A connection is translated once: to itself here, so that Docker does not masquerade it.
+    out.chain("nat-output", &format!("type nat hook output priority -{negated_priority}\ngoto inside"));
+    // A connection is translated only once. Translating pod traffic to its own source address keeps Docker from
+    // masquerading it.
     let postrouting = format!(
         r#"type nat hook postrouting priority 99
            oifname "lo" return
@@ -89,19 +93,21 @@ fn translate(place: &Place, earliness: usize, out: &mut Fragment) {
 }
 
 /// Adds the ClusterIP of the health check, which leads to this node's probe. No Service can have the first address of the range.
-fn probe_service(place: &Place, out: &mut Fragment) {
-    let probe = SocketAddr::new(probe_address(place.subnet), PROBE_PORT);
+fn probe_service(network: &NodeNetworkConfig, out: &mut NftablesFragment) {
+    let probe = SocketAddr::new(probe_address(network.subnet), PROBE_PORT);
     out.chain("probe-service", &format!("ct mark set ct mark | {SERVICE} meta l4proto udp dnat to {probe}"));
-    out.entry("inside", format!("{} . udp . {PROBE_PORT}", place.services.network()), "goto probe-service".into());
+    out.entry("inside", format!("{} . udp . {PROBE_PORT}", network.services.network()), "goto probe-service".into());
 }
 
-fn filter(place: &Place, out: &mut Fragment) {
-    let (Place { bridge, prefix, subnet, pods, services, .. }, (ip, address)) = (place, place.words());
+fn add_filter_chains(network: &NodeNetworkConfig, out: &mut NftablesFragment) {
+    let (NodeNetworkConfig { bridge, prefix, subnet, pods, services, .. }, (ip, address)) =
+        (network, network.family_keywords());
     for name in ["egress-policies", "ingress-policies"] {
         out.set(name, &format!("type {address} : verdict"));
     }
-    // Every packet of both directions is judged as its connection's first was: so a new policy cuts what it forbids. Nodes may
-    // ping every pod, because that is how they tell a silent kubelet from a dead machine.
+    // Every packet in both directions is checked like the first one of its connection, so a new NetworkPolicy cuts the
+    // connections that it forbids. Nodes may ping every pod, because that is how they tell a silent kubelet from a dead
+    // machine.
     let icmp = if ip == "ip" { "icmp" } else { "icmpv6" };
     let police = format!(
         "ct state invalid drop
@@ -113,7 +119,7 @@ fn filter(place: &Place, out: &mut Fragment) {
     );
     out.chain("police", &police);
     out.chain("refuse", "meta l4proto tcp reject with tcp reset\nreject");
-    // Docker's other networks stay apart from ours.
+    // Docker's other networks stay isolated from the pod network.
     let admit = format!(
         r#"ct mark & {SERVICE} != 0 ct mark set ct mark | {ADMITTED}
            oifname "{prefix}*" {ip} saddr {pods} ct mark set ct mark | {ADMITTED}
@@ -122,7 +128,8 @@ fn filter(place: &Place, out: &mut Fragment) {
            oifname "{bridge}" iifname != "docker*" iifname != "br-*" ct mark set ct mark | {ADMITTED}"#
     );
     out.chain("admit", &admit);
-    // What is sent to many has no server that a policy could know.
+    // Broadcast and multicast packets are dropped, because they have no single destination that a NetworkPolicy could
+    // check.
     let many = if ip == "ip" {
         format!("{{ {}, 224.0.0.0/3 }}", subnet.broadcast())
     } else {
@@ -162,8 +169,8 @@ fn filter(place: &Place, out: &mut Fragment) {
     out.chain("filter-output", &output);
 }
 
-fn count(place: &Place, out: &mut Fragment) {
-    let (ip, address) = place.words();
+fn add_counter_chain(network: &NodeNetworkConfig, out: &mut NftablesFragment) {
+    let (ip, address) = network.family_keywords();
     let conditions = ["ct state new ct status & confirmed == 0", "ct direction original", "ct direction reply"];
     let mut rules = String::new();
     for (set, condition) in COUNTERS.into_iter().zip(conditions) {
@@ -173,14 +180,15 @@ fn count(place: &Place, out: &mut Fragment) {
             rules += &format!("meta l4proto {protocol} {condition} update @{set} {{ {key} counter }}\n");
         }
     }
-    out.chain("tally", &format!("{rules}ct state new ct mark & {REFUSED} != 0 ct status & dnat == 0 goto refuse"));
+    out.chain("tally", &format!("{rules}ct state new ct mark & {NO_ENDPOINTS} != 0 ct status & dnat == 0 goto refuse"));
 }
 
-/// Nobody but the nodes speaks through the tunnel, and with WireGuard nothing passes beside it.
-fn guard(place: &Place, out: &mut Fragment) {
-    let (Place { bridge, prefix, pods, .. }, (ip, _)) = (place, place.words());
+/// Adds the rules that let only nodes send through the VXLAN tunnel or, with WireGuard, drop pod traffic that bypasses
+/// the tunnel.
+fn add_tunnel_guard(network: &NodeNetworkConfig, out: &mut NftablesFragment) {
+    let (NodeNetworkConfig { bridge, prefix, pods, .. }, (ip, _)) = (network, network.family_keywords());
     let hook = |hook: &str| format!("type filter hook {hook} priority 0");
-    if place.mode == Mode::WireGuard {
+    if network.mode == PodNetworkMode::WireGuard {
         let arriving = format!(r#"{ip} saddr {pods} iifname != "{prefix}*" iifname != "lo" drop"#);
         let leaving = format!(r#"{ip} daddr {pods} oifname != "{prefix}*" oifname != "lo" drop"#);
         out.chain("guard-in", &format!("{}\n{arriving}", hook("prerouting")));
@@ -195,12 +203,15 @@ fn guard(place: &Place, out: &mut Fragment) {
     out.chain("guard-in", &format!("{}\n{rules}", hook("prerouting")));
 }
 
-/// For the node's own pods, whom Docker would relay as the node itself, past every policy; and for other clients
-/// where Docker's rules are missing.
-pub fn host_ports(place: &Place, pods: &Pods) -> Fragment {
-    let (mut out, mut chains, (ip, _)) = (Fragment::default(), BTreeMap::<_, String>::new(), place.words());
-    for pod in pods.values().filter(|pod| place.speaks(pod.address)) {
-        for port in pod.host_ports.iter().filter(|port| port.address.is_none_or(|address| place.speaks(address))) {
+/// Returns the rules that translate host ports. They serve the node's own pods, whose traffic Docker would relay from
+/// the node's address and so past every NetworkPolicy, and other clients when Docker's rules are missing.
+pub fn host_ports(network: &NodeNetworkConfig, pods: &LocalPods) -> NftablesFragment {
+    let (mut out, mut chains, (ip, _)) =
+        (NftablesFragment::default(), BTreeMap::<_, String>::new(), network.family_keywords());
+    for pod in pods.values().filter(|pod| network.is_same_family(pod.address)) {
+        for port in
+            pod.host_ports.iter().filter(|port| port.address.is_none_or(|address| network.is_same_family(address)))
+        {
             let only = port.address.map(|address| format!("{ip} daddr {address} ")).unwrap_or_default();
             let rule = format!(
                 "{only}meta l4proto {} dnat to {}\n",
@@ -219,18 +230,19 @@ pub fn host_ports(place: &Place, pods: &Pods) -> Fragment {
     out
 }
 
-pub fn node(place: &Place, node: Option<&pb::NodeNetwork>) -> Fragment {
-    let mut out = Fragment::default();
+/// Returns the set elements for one node's machine, gateway and tunnel addresses; none for a deleted node.
+pub fn node(network: &NodeNetworkConfig, node: Option<&pb::NodeNetwork>) -> NftablesFragment {
+    let mut out = NftablesFragment::default();
     let Some(node) = node else { return out };
     let addresses = [node.address.parse::<IpAddr>().ok(), node.subnet.parse::<IpNet>().ok().map(gateway)];
     for (set, address) in ["machines", "gateways"].into_iter().zip(addresses) {
-        if let Some(address) = address.filter(|address| place.speaks(*address)) {
+        if let Some(address) = address.filter(|address| network.is_same_family(*address)) {
             out.element(set, address);
         }
     }
     // Packets that a machine sends through the tunnel come from the first address of its range.
     let tunnel = node.subnet.parse::<IpNet>().ok().map(|subnet| subnet.network());
-    for address in addresses.into_iter().chain([tunnel]).flatten().filter(|address| place.speaks(*address)) {
+    for address in addresses.into_iter().chain([tunnel]).flatten().filter(|address| network.is_same_family(*address)) {
         out.element("node-addresses", address);
     }
     out

@@ -13,11 +13,11 @@ use ipnet::IpNet;
 use rpc::pb::Builtin;
 
 use super::base::{MASQUERADE, SERVICE};
-use super::table::Fragment;
-use super::{OwnPorts, Place, gateway};
-use crate::view::{View, parsed};
+use super::table::NftablesFragment;
+use super::{DataplanePorts, NodeNetworkConfig, gateway};
+use crate::feed::network_state::{NetworkState, parse_valid};
 
-/// The Service that the dataplane's name server answers for.
+/// The Service that the dataplane's DNS server serves.
 pub const DNS_SERVICE: &str = "kube-system/kube-dns";
 /// The connection mark of a query whose own node's server is dead.
 pub const FALLBACK_MARK: &str = "0x10000";
@@ -37,24 +37,32 @@ pub fn zone_probe(table: &str) -> String {
 }
 
 /// Returns the gateway addresses of the next Ready nodes by name on other machines, so that nodes choose different peers.
-fn peers(place: &Place, view: &View) -> Vec<IpAddr> {
-    let own = place.node.as_str();
-    let others = view.nodes_after(own).chain(view.nodes("").take_while(|(name, _)| *name < own));
+fn peers(network: &NodeNetworkConfig, view: &NetworkState) -> Vec<IpAddr> {
+    let dataplane_ports = network.node.as_str();
+    let others =
+        view.nodes_after(dataplane_ports).chain(view.nodes("").take_while(|(name, _)| *name < dataplane_ports));
     others
-        .filter(|(name, node)| node.ready && !view.share_machine(name, own))
+        .filter(|(name, node)| node.ready && !view.share_machine(name, dataplane_ports))
         .filter_map(|(_, node)| node.subnet.parse::<IpNet>().ok().map(gateway))
-        .filter(|address| place.speaks(*address))
+        .filter(|address| network.is_same_family(*address))
         .take(MAX_PEERS)
         .collect()
 }
 
-/// Returns the rules for both roles: falling back, and serving other nodes. There are none when pods answer for the Service.
-pub fn fragment(place: &Place, own: OwnPorts, view: &View, conntrack_zones: bool) -> Fragment {
-    let mut out = Fragment::default();
+/// Returns the rules for both roles: falling back to other nodes, and serving them. There are none when the DNS Service
+/// is backed by pods.
+pub fn fragment(
+    network: &NodeNetworkConfig,
+    dataplane_ports: DataplanePorts,
+    view: &NetworkState,
+    conntrack_zones: bool,
+) -> NftablesFragment {
+    let mut out = NftablesFragment::default();
     let service = view.service(DNS_SERVICE).filter(|service| service.builtin() == Builtin::Dns && !service.foreign);
-    let cluster_ip = service.and_then(|service| parsed::<IpAddr>(&service.cluster_ips).find(|ip| place.speaks(*ip)));
+    let cluster_ip =
+        service.and_then(|service| parse_valid::<IpAddr>(&service.cluster_ips).find(|ip| network.is_same_family(*ip)));
     let Some(cluster_ip) = cluster_ip else { return out };
-    let (Place { bridge, prefix, subnet, pods, .. }, (ip, address)) = (place, place.words());
+    let (NodeNetworkConfig { bridge, prefix, subnet, pods, .. }, (ip, address)) = (network, network.family_keywords());
     let (server, icmp) = (gateway(*subnet), if ip == "ip" { "icmp" } else { "icmpv6" });
 
     out.set("dns-down", &format!("type {address}; flags dynamic, timeout; timeout {DOWN_TIMEOUT}"));
@@ -69,13 +77,13 @@ pub fn fragment(place: &Place, own: OwnPorts, view: &View, conntrack_zones: bool
         "type filter hook output priority -2
          {icmp} type destination-unreachable {icmp} code port-unreachable {}
          tcp flags & rst == rst tcp sequence 0 {}",
-        refused("udp", own.dns_udp),
-        refused("tcp", own.dns_tcp)
+        refused("udp", dataplane_ports.dns_udp),
+        refused("tcp", dataplane_ports.dns_tcp)
     );
     out.chain("dns-detect", &detect);
 
     let mut fallback = format!("ct mark set ct mark | {FALLBACK_MARK}\n");
-    let peers = peers(place, view);
+    let peers = peers(network, view);
     if !peers.is_empty() {
         let entries = Vec::from_iter(peers.iter().enumerate().map(|(index, peer)| format!("{index} : {peer}")));
         // In turn, so that the retry after a dead peer reaches another.
@@ -89,8 +97,8 @@ pub fn fragment(place: &Place, own: OwnPorts, view: &View, conntrack_zones: bool
     out.chain("dns-fallback", &fallback);
     let serve = format!(
         "udp dport 53 dnat to {}\ntcp dport 53 dnat to {}",
-        SocketAddr::new(server, own.dns_udp),
-        SocketAddr::new(server, own.dns_tcp)
+        SocketAddr::new(server, dataplane_ports.dns_udp),
+        SocketAddr::new(server, dataplane_ports.dns_tcp)
     );
     out.chain("dns-serve", &serve);
 

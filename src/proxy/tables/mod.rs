@@ -1,15 +1,14 @@
-//! Services × endpoints × policies → the node's one nftables table. Pure; docs/network.md draws the way of a packet through it.
+//! Computes the node's single nftables table from Services, endpoints and NetworkPolicies. Pure; `docs/network.md`
+//! shows a packet's path through the table.
 //!
-//! Endpoints are elements of maps, not chains: a connection costs two look-ups however many Services there are, and `nft`, which
-//! reads all chains before it changes anything, stays fast.
+//! Endpoints are map elements, not chains. A connection therefore costs two lookups for any number of Services, and
+//! `nft`, which reads all chains before each change, stays fast.
 //!
-//! **Invariant:** the transactions one after the other leave what one for the last view alone would.
+//! **Invariant:** a sequence of incremental transactions yields the same table as one transaction for the final state.
 
 mod admission;
 mod base;
 pub mod dns_fallback;
-#[cfg(test)]
-mod limit_tests;
 mod policies;
 pub mod services;
 mod table;
@@ -21,24 +20,24 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use rpc::link::Pods;
+use rpc::link::LocalPods;
 use rpc::pb::{Builtin, Protocol};
 use rpc::service_cost::ServiceCost;
 
-use crate::mesh::Mode;
-use crate::view::{Changes, View};
+use crate::feed::network_state::{ChangedFeedKeys, NetworkState};
+use crate::mesh::PodNetworkMode;
 pub use base::{ADMITTED, COUNTERS, INGRESS_MARK};
 #[cfg(test)]
 pub use base::{MASQUERADE, SERVICE};
-use services::{Frontend, Taken};
-use table::Table;
+use services::{OccupiedFrontends, ServiceFrontend};
+use table::DesiredNftablesTable;
 
 /// Once the changed Services of a namespace reach this many entries, its others wait for the next transaction. Pods
 /// start only after a transaction, and so do not wait for all that another namespace has changed.
 const MAX_NAMESPACE_BATCH_ENTRIES: usize = 20_000;
 
-/// The reason and message of an Event, by the key of a feed item.
-pub type Complaints = BTreeMap<String, (&'static str, String)>;
+/// The problems found while computing rules: the reason and message of an Event, by feed key.
+pub type RuleProblems = BTreeMap<String, (&'static str, String)>;
 
 /// Returns the namespace of `NAMESPACE/NAME`.
 pub fn namespace_of(name: &str) -> &str {
@@ -46,49 +45,62 @@ pub fn namespace_of(name: &str) -> &str {
 }
 
 /// Computes the rules for the feed item `key`. Returns `None` if that panics.
-fn contain<T>(key: &str, complaints: &mut Complaints, work: impl FnOnce(&mut Complaints) -> T) -> Option<T> {
-    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| work(complaints)));
+fn catch_panic<T>(key: &str, problems: &mut RuleProblems, work: impl FnOnce(&mut RuleProblems) -> T) -> Option<T> {
+    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| work(problems)));
     if result.is_err() {
         tracing::error!(key, "computing network rules panicked");
         metrics::counter!("hactl_panics_total", "component" => "network").increment(1);
-        complaints.insert(key.to_owned(), ("InternalError", "an internal error keeps it out of the rules".to_owned()));
+        problems.insert(key.to_owned(), ("InternalError", "an internal error keeps it out of the rules".to_owned()));
     }
     result.ok()
 }
 
-/// Where a node stands in the network. The family of `subnet` is that of its table.
+/// The network configuration of one node. The address family of `subnet` is that of its nftables table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct NodeNetworkConfig {
+    /// Name of the Node object.
     pub node: String,
+    /// Name of the node's pod bridge.
     pub bridge: String,
-    /// Of all interfaces of the cluster.
+    /// The name prefix of all network interfaces of the cluster.
     pub prefix: String,
+    /// The node's pod CIDR.
     pub subnet: IpNet,
+    /// The pod CIDR of the whole cluster.
     pub pods: IpNet,
+    /// The cluster's Service CIDR.
     pub services: IpNet,
-    pub mode: Mode,
+    /// The way pod traffic travels between machines.
+    pub mode: PodNetworkMode,
 }
 
-/// The ports of the gateway's address at which the dataplane listens.
+/// The ports on the node's gateway address at which the dataplane process listens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct OwnPorts {
+pub struct DataplanePorts {
+    /// TCP port of the forwarder to the Kubernetes API.
     pub api: u16,
+    /// UDP port of the DNS server.
     pub dns_udp: u16,
+    /// TCP port of the DNS server.
     pub dns_tcp: u16,
+    /// HTTP port of the Ingress proxy.
     pub http: u16,
+    /// HTTPS port of the Ingress proxy.
     pub https: u16,
 }
 
+/// Returns the name of the nftables table of the node that has this pod bridge.
 pub fn table_name(bridge: &str) -> String {
     format!("hactl-{bridge}")
 }
 
-/// A node's own address among its pods.
+/// Returns a node's own address in its pod CIDR, which is the pods' default gateway.
 pub fn gateway(subnet: IpNet) -> IpAddr {
     subnet.hosts().find(|host| *host != subnet.network()).unwrap_or(subnet.network())
 }
 
-pub fn protocol_word(protocol: Protocol) -> &'static str {
+/// Returns the lower-case name of a protocol, as nftables and DNS SRV records use it.
+pub fn protocol_name(protocol: Protocol) -> &'static str {
     match protocol {
         Protocol::Tcp => "tcp",
         Protocol::Udp => "udp",
@@ -96,105 +108,120 @@ pub fn protocol_word(protocol: Protocol) -> &'static str {
     }
 }
 
-impl Place {
-    /// What nftables calls the family, and its addresses.
-    fn words(&self) -> (&'static str, &'static str) {
+impl NodeNetworkConfig {
+    /// Returns the nftables keywords for the node's address family and its address type.
+    fn family_keywords(&self) -> (&'static str, &'static str) {
         if self.subnet.addr().is_ipv4() { ("ip", "ipv4_addr") } else { ("ip6", "ipv6_addr") }
     }
 
-    pub fn speaks(&self, address: IpAddr) -> bool {
+    /// Returns true if `address` has the same IP family as the node's pod CIDR.
+    pub fn is_same_family(&self, address: IpAddr) -> bool {
         address.is_ipv4() == self.subnet.addr().is_ipv4()
     }
 
-    /// Those of this family as a literal set, in which none may overlap.
-    fn ranges(&self, ranges: &[String]) -> Option<String> {
-        let ranges = crate::view::parsed::<IpNet>(ranges).filter(|range| self.speaks(range.addr()));
+    /// Formats the CIDRs of the node's address family as an nftables set literal, merging those that overlap. Returns
+    /// `None` if there are none.
+    fn cidr_set(&self, ranges: &[String]) -> Option<String> {
+        let ranges =
+            crate::feed::network_state::parse_valid::<IpNet>(ranges).filter(|range| self.is_same_family(range.addr()));
         let ranges = Vec::from_iter(IpNet::aggregate(&ranges.collect()).iter().map(ToString::to_string));
         (!ranges.is_empty()).then(|| format!("{{ {} }}", ranges.join(", ")))
     }
 }
 
-/// All that the table follows from, beside the place.
+/// The changing inputs from which the node's nftables rules are computed.
 #[derive(Clone, Default)]
-pub struct Given {
-    pub view: View,
-    pub pods: Pods,
-    pub taken: Taken,
+pub struct RuleInputs {
+    /// The cluster's network state.
+    pub view: NetworkState,
+    /// The pods that run on this node.
+    pub pods: LocalPods,
+    /// The host ports and addresses that Services must not use.
+    pub taken: OccupiedFrontends,
 }
 
-pub struct Rules {
-    place: Place,
-    own: OwnPorts,
-    table: Table,
-    given: Arc<Given>,
-    /// Those that the policies of this node's pods name.
+/// The desired nftables table of one node, which is updated incrementally and rendered as transactions.
+pub struct NftablesRuleSet {
+    network: NodeNetworkConfig,
+    dataplane_ports: DataplanePorts,
+    table: DesiredNftablesTable,
+    inputs: Arc<RuleInputs>,
+    /// The peer groups to which the NetworkPolicies of this node's pods refer.
     groups: BTreeSet<u64>,
-    /// The same by namespace. No set is empty.
+    /// The referenced peer groups by namespace. No set is empty.
     namespace_groups: BTreeMap<String, BTreeSet<u64>>,
     /// The Services that wait for a later transaction, oldest first, each with the input of its current rules.
-    deferred: Vec<(String, Arc<Given>)>,
-    /// The namespaces whose Services get no rules and whose policies allow nothing. Set it before the first `follow`.
+    deferred: Vec<(String, Arc<RuleInputs>)>,
+    /// The namespaces whose Services get no rules and whose NetworkPolicies allow nothing. Set it before the first
+    /// `update`.
     pub quarantined: BTreeSet<String>,
-    /// Dead nodes of this machine: their tables stay, and the living one's must come before them.
-    dead_beside: Option<usize>,
-    /// Of what was left out, until they are taken.
-    pub complaints: Complaints,
-    /// Whether the kernel has conntrack zones; see [`dns_fallback::zone_probe`]. Set it before the first `follow`.
+    /// Number of dead nodes on this machine. Their tables remain, so this node's chains must get an earlier priority.
+    dead_siblings: Option<usize>,
+    /// The problems with objects that were left out of the rules, until the caller takes them.
+    pub problems: RuleProblems,
+    /// Whether the kernel has conntrack zones; see [`dns_fallback::zone_probe`]. Set it before the first `update`.
     pub conntrack_zones: bool,
 }
 
-impl Rules {
-    pub fn new(place: Place, own: OwnPorts) -> Self {
-        let (table, given, groups) = Default::default();
+impl NftablesRuleSet {
+    /// Creates an empty rule set, whose first transaction replaces the kernel's table.
+    pub fn new(network: NodeNetworkConfig, dataplane_ports: DataplanePorts) -> Self {
+        let (table, inputs, groups) = Default::default();
         Self {
-            place,
-            own,
+            network,
+            dataplane_ports,
             table,
-            given,
+            inputs,
             groups,
-            dead_beside: None,
+            dead_siblings: None,
             namespace_groups: BTreeMap::new(),
             deferred: Vec::new(),
             quarantined: BTreeSet::new(),
-            complaints: Complaints::new(),
+            problems: RuleProblems::new(),
             conntrack_zones: false,
         }
     }
 
-    /// Computes anew what the change concerns. Returns the frontends that changed; one that is gone has no backends.
-    pub fn follow(&mut self, given: &Given) -> Vec<Frontend> {
-        let old = std::mem::replace(&mut self.given, Arc::new(given.clone()));
-        let (view, changes) = (&given.view, given.view.since(&old.view));
+    /// Recomputes the rules that the changed inputs affect. Returns the frontends that changed; a removed one has no
+    /// backends.
+    pub fn update(&mut self, inputs: &RuleInputs) -> Vec<ServiceFrontend> {
+        let old = std::mem::replace(&mut self.inputs, Arc::new(inputs.clone()));
+        let (view, changes) = (&inputs.view, inputs.view.changes_since(&old.view));
         let mut changed = changes.services();
-        if changes.any("node/") || self.dead_beside.is_none() {
-            self.follow_nodes(view, changes.of("node/"));
+        if changes.any("node/") || self.dead_siblings.is_none() {
+            self.update_nodes(view, changes.with_prefix("node/"));
         }
-        if changes.any("node/") || given.taken != old.taken {
-            changed.extend(view.services("").filter(|(_, service)| services::is_placed(service)).map(|(name, _)| name));
+        if changes.any("node/") || inputs.taken != old.taken {
+            changed.extend(
+                view.services("").filter(|(_, service)| services::depends_on_nodes(service)).map(|(name, _)| name),
+            );
         } else if view.ingresses("").next().is_some() != old.view.ingresses("").next().is_some() {
             changed
                 .extend(view.services("").filter(|(_, one)| one.builtin() == Builtin::Ingress).map(|(name, _)| name));
         }
         if changes.any("node/") || changed.contains(dns_fallback::DNS_SERVICE) {
-            self.table.want("dns-fallback", dns_fallback::fragment(&self.place, self.own, view, self.conntrack_zones));
+            self.table.set_fragment(
+                "dns-fallback",
+                dns_fallback::fragment(&self.network, self.dataplane_ports, view, self.conntrack_zones),
+            );
         }
-        if given.pods != old.pods {
-            self.table.want("host-ports", base::host_ports(&self.place, &given.pods));
+        if inputs.pods != old.pods {
+            self.table.set_fragment("host-ports", base::host_ports(&self.network, &inputs.pods));
         }
-        self.follow_policies(given, &old, &changes, changed.contains("default/kubernetes"));
+        self.update_policies(inputs, &old, &changes, changed.contains("default/kubernetes"));
         for (name, _) in &self.deferred {
             changed.remove(name.as_str());
         }
         self.deferred.extend(changed.into_iter().map(|name| (name.to_owned(), old.clone())));
-        self.follow_services(given)
+        self.update_services(inputs)
     }
 
-    /// Returns whether changed Services wait for the next call of [`Self::follow`].
+    /// Returns whether changed Services wait for the next call of `update`.
     pub fn has_deferred(&self) -> bool {
         !self.deferred.is_empty()
     }
 
-    fn follow_services(&mut self, given: &Given) -> Vec<Frontend> {
+    fn update_services(&mut self, inputs: &RuleInputs) -> Vec<ServiceFrontend> {
         let (mut changed_frontends, mut batched) = (Vec::new(), BTreeMap::<String, usize>::new());
         for (name, old) in std::mem::take(&mut self.deferred) {
             let entries = batched.entry(namespace_of(&name).to_owned()).or_default();
@@ -202,24 +229,25 @@ impl Rules {
                 self.deferred.push((name, old));
                 continue;
             }
-            for view in [&old.view, &given.view] {
-                let cost = view.service(&name).map(ServiceCost::of);
+            for view in [&old.view, &inputs.view] {
+                let cost = view.service(&name).map(ServiceCost::estimate);
                 *entries += cost.map_or(0, |cost| cost.entries(view.endpoints(&name).count()));
             }
-            let is_builtin = given.view.service(&name).is_some_and(|service| service.builtin() != Builtin::None);
+            let is_builtin = inputs.view.service(&name).is_some_and(|service| service.builtin() != Builtin::None);
             if self.quarantined.contains(namespace_of(&name)) && !is_builtin {
                 continue;
             }
-            let (key, place, own) = (format!("service/{name}"), &self.place, self.own);
-            let computed = contain(&key, &mut self.complaints, |_| {
-                let now = services::frontends(place, own, given, &name);
-                (services::fragment(place, &name, &given.view, &now), now)
+            let (key, network, dataplane_ports) = (format!("service/{name}"), &self.network, self.dataplane_ports);
+            let computed = catch_panic(&key, &mut self.problems, |_| {
+                let now = services::frontends(network, dataplane_ports, inputs, &name);
+                (services::fragment(network, &name, &inputs.view, &now), now)
             });
             let (fragment, now) = computed.unwrap_or_default();
-            self.table.want(&key, fragment);
-            let before = contain(&key, &mut self.complaints, |_| services::frontends(place, own, &old, &name));
+            self.table.set_fragment(&key, fragment);
+            let before =
+                catch_panic(&key, &mut self.problems, |_| services::frontends(network, dataplane_ports, &old, &name));
             if let Some(before) = before.filter(|before| *before != now) {
-                let emptied = before.into_iter().map(|one| Frontend { backends: BTreeSet::new(), ..one });
+                let emptied = before.into_iter().map(|one| ServiceFrontend { backends: BTreeSet::new(), ..one });
                 changed_frontends.extend(emptied.chain(now));
             }
         }
@@ -227,52 +255,63 @@ impl Rules {
     }
 
     /// Computes the policies of the namespaces in which a policy or a pod of this node has changed.
-    fn follow_policies(&mut self, given: &Given, old: &Given, changes: &Changes, has_api_changed: bool) {
-        let mut namespaces = BTreeSet::from_iter(changes.of("policy/").map(namespace_of));
-        for (these, those) in [(&given.pods, &old.pods), (&old.pods, &given.pods)] {
+    fn update_policies(
+        &mut self,
+        inputs: &RuleInputs,
+        old: &RuleInputs,
+        changes: &ChangedFeedKeys,
+        has_api_changed: bool,
+    ) {
+        let mut namespaces = BTreeSet::from_iter(changes.with_prefix("policy/").map(namespace_of));
+        for (these, those) in [(&inputs.pods, &old.pods), (&old.pods, &inputs.pods)] {
             let changed = these.iter().filter(|(uid, pod)| has_api_changed || those.get(*uid) != Some(*pod));
             namespaces.extend(changed.map(|(_, pod)| pod.namespace.as_str()));
         }
         let mut has_groups_changed = false;
         for namespace in namespaces {
-            let (key, place, own) = (format!("policy/{namespace}/"), &self.place, self.own);
+            let (key, network, dataplane_ports) = (format!("policy/{namespace}/"), &self.network, self.dataplane_ports);
             let computed = match self.quarantined.contains(namespace) {
                 true => None,
-                false => contain(&key, &mut self.complaints, |complaints| {
-                    policies::fragment(place, own, given, namespace, complaints)
+                false => catch_panic(&key, &mut self.problems, |problems| {
+                    policies::fragment(network, dataplane_ports, inputs, namespace, problems)
                 }),
             };
             let (fragment, groups) =
-                computed.unwrap_or_else(|| (policies::deny_all(place, given, namespace), BTreeSet::new()));
-            self.table.want(&key, fragment);
+                computed.unwrap_or_else(|| (policies::deny_all(network, inputs, namespace), BTreeSet::new()));
+            self.table.set_fragment(&key, fragment);
             has_groups_changed |= self.namespace_groups.remove(namespace).unwrap_or_default() != groups;
             self.namespace_groups.extend((!groups.is_empty()).then(|| (namespace.to_owned(), groups)));
         }
-        let mut peers = BTreeSet::from_iter(changes.of("pod/"));
+        let mut peers = BTreeSet::from_iter(changes.with_prefix("pod/"));
         if has_groups_changed {
             let groups = BTreeSet::from_iter(self.namespace_groups.values().flatten().copied());
             let toggled = &groups ^ &self.groups;
             let members =
-                given.view.peers("").filter(|(_, pod)| pod.groups.iter().any(|one| toggled.contains(&one.group)));
+                inputs.view.peers("").filter(|(_, pod)| pod.groups.iter().any(|one| toggled.contains(&one.group)));
             peers.extend(members.map(|(name, _)| name));
             self.groups = groups;
         }
         for name in peers {
-            self.table.want(&format!("pod/{name}"), policies::peer(&self.place, given.view.peer(name), &self.groups));
+            self.table.set_fragment(
+                &format!("pod/{name}"),
+                policies::peer(&self.network, inputs.view.peer(name), &self.groups),
+            );
         }
     }
 
-    fn follow_nodes<'a>(&mut self, view: &View, changed: impl Iterator<Item = &'a str>) {
+    fn update_nodes<'a>(&mut self, view: &NetworkState, changed: impl Iterator<Item = &'a str>) {
         for name in changed {
-            self.table.want(&format!("node/{name}"), base::node(&self.place, view.node(name)));
+            self.table.set_fragment(&format!("node/{name}"), base::node(&self.network, view.node(name)));
         }
-        let own = &self.place.node;
-        let dead =
-            view.nodes("").filter(|(name, node)| !node.ready && name != own && view.share_machine(name, own)).count();
-        if self.dead_beside.replace(dead) != Some(dead) {
-            self.table.want("base", base::fragment(&self.place, dead));
-            self.table.want("admission", admission::fragment(&self.place, self.own));
-            self.table.distrust();
+        let dataplane_ports = &self.network.node;
+        let dead = view
+            .nodes("")
+            .filter(|(name, node)| !node.ready && name != dataplane_ports && view.share_machine(name, dataplane_ports))
+            .count();
+        if self.dead_siblings.replace(dead) != Some(dead) {
+            self.table.set_fragment("base", base::fragment(&self.network, dead));
+            self.table.set_fragment("admission", admission::fragment(&self.network, self.dataplane_ports));
+            self.table.force_replace();
         }
     }
 
@@ -285,8 +324,9 @@ impl Rules {
             .collect()
     }
 
-    /// For `nft -f`; empty when there is nothing to do. The first replaces the kernel's table whole: where one fails, begin anew.
+    /// Returns the pending changes as a script for `nft -f`; empty if there are none. The first script replaces the
+    /// whole table. If one fails, start again with a new rule set.
     pub fn transaction(&mut self) -> String {
-        self.table.transaction(&format!("{} {}", self.place.words().0, table_name(&self.place.bridge)))
+        self.table.transaction(&format!("{} {}", self.network.family_keywords().0, table_name(&self.network.bridge)))
     }
 }

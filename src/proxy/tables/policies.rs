@@ -1,8 +1,8 @@
-//! NetworkPolicies for the pods of this node: for each isolated pod and way a chain that returns for what is allowed, and drops
-//! the rest.
+//! Computes the NetworkPolicy rules for the pods of this node. Each isolated pod has one chain per direction, which
+//! returns for allowed traffic and drops the rest.
 //!
-//! Rules speak of the connection, not the packet: its client is `ct original saddr`, its server, whichever Service led there,
-//! `ct reply saddr`.
+//! Rules match the connection, not the packet: the client is `ct original saddr`, and the server, after any Service
+//! translation, is `ct reply saddr`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -12,54 +12,55 @@ use objects::selector::LabelSelector;
 use rpc::pb::{self, Protocol};
 
 use super::dns_fallback::FALLBACK_MARK;
-use super::table::Fragment;
-use super::{Complaints, Given, OwnPorts, Place, gateway, protocol_word};
-use crate::view::parsed;
+use super::table::NftablesFragment;
+use super::{DataplanePorts, NodeNetworkConfig, RuleInputs, RuleProblems, gateway, protocol_name};
+use crate::feed::network_state::parse_valid;
 
 fn group_set(id: u64) -> String {
     format!("group-{id:016x}")
 }
 
-/// For one pod and way. Each is a step for every packet, and time of `nft` that all Services wait for.
-const RULES_MAX: usize = 1000;
-/// The size of all distinct chains of one namespace's pods on this node.
+/// Maximum number of rules for one pod and direction. Each rule costs time for every packet, and time in `nft` that
+/// delays all Services.
+const MAX_RULES_PER_POD: usize = 1000;
+/// Maximum size of all distinct policy chains of one namespace on this node, in bytes.
 const MAX_NAMESPACE_BYTES: usize = 2 << 20;
 /// Each rule costs this many bytes beside its text.
 const RULE_OVERHEAD_BYTES: usize = 128;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Direction {
+enum PolicyDirection {
     Ingress,
     Egress,
 }
 
 /// The part of a rule that matches a peer or a port.
-struct Match {
+struct PolicyRuleMatch {
     text: String,
     /// The group whose set it looks up.
     group: Option<u64>,
 }
 
 /// One direction of a policy. Each pair of a port and a peer of one rule becomes a rule of the kernel.
-struct Allowed {
-    /// The rules for what the dataplane serves.
-    own: BTreeSet<String>,
+struct CompiledPolicyRules {
+    /// The rules for the ports that the dataplane serves: DNS, the API and Ingress.
+    dataplane: BTreeSet<String>,
     /// The ports and the peers of each rule that has both.
-    rules: Vec<(Vec<Match>, Vec<Match>)>,
+    rules: Vec<(Vec<PolicyRuleMatch>, Vec<PolicyRuleMatch>)>,
 }
 
-/// The chains of one namespace.
-struct Writer<'a> {
-    place: &'a Place,
-    out: Fragment,
+/// Collects the NetworkPolicy chains of one namespace, within its size limit.
+struct PolicyChainWriter<'a> {
+    network: &'a NodeNetworkConfig,
+    out: NftablesFragment,
     groups: BTreeSet<u64>,
     remaining_bytes: usize,
 }
 
 /// The pods of this node that the same policies isolate in one direction, by the indexes of these policies.
-type Isolated = BTreeMap<(Direction, Vec<usize>), Vec<IpAddr>>;
+type IsolatedPods = BTreeMap<(PolicyDirection, Vec<usize>), Vec<IpAddr>>;
 
-impl Direction {
+impl PolicyDirection {
     fn name(self) -> &'static str {
         if self == Self::Ingress { "ingress" } else { "egress" }
     }
@@ -70,8 +71,9 @@ impl Direction {
     }
 }
 
-/// Ranges of numbers, both ends included, as a literal set: in one none may overlap.
-fn literal(mut ranges: Vec<(u128, u128)>, word: impl Fn(u128) -> String) -> Option<String> {
+/// Formats inclusive number ranges as an nftables set literal, merging those that overlap. Returns `None` if there are
+/// none.
+fn range_set_literal(mut ranges: Vec<(u128, u128)>, word: impl Fn(u128) -> String) -> Option<String> {
     ranges.sort_unstable();
     ranges.dedup_by(|next, kept| {
         let meets = next.0 <= kept.1;
@@ -84,16 +86,18 @@ fn literal(mut ranges: Vec<(u128, u128)>, word: impl Fn(u128) -> String) -> Opti
     (!ranges.is_empty()).then(|| format!("{{ {} }}", Vec::from_iter(words).join(", ")))
 }
 
-/// What the exceptions leave of a block, numbered as IPv6 numbers both families.
-fn remainder(place: &Place, block: &pb::Block) -> Vec<(u128, u128)> {
+/// Returns the address ranges of an `ipBlock` without its exceptions. IPv4 addresses are numbered as IPv4-mapped IPv6.
+fn subtract_exceptions(network: &NodeNetworkConfig, block: &pb::Block) -> Vec<(u128, u128)> {
     let number = |address| match address {
         IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
         IpAddr::V6(address) => address.to_bits(),
     };
-    let ends = |range: IpNet| place.speaks(range.addr()).then(|| (number(range.network()), number(range.broadcast())));
+    let ends = |range: IpNet| {
+        network.is_same_family(range.addr()).then(|| (number(range.network()), number(range.broadcast())))
+    };
     let Some((mut first, last)) = block.range.parse().ok().and_then(ends) else { return Vec::new() };
     let mut left = Vec::new();
-    for (from, to) in BTreeSet::from_iter(parsed(&block.except).filter_map(ends)) {
+    for (from, to) in BTreeSet::from_iter(parse_valid(&block.except).filter_map(ends)) {
         left.extend((first < from).then(|| (first, last.min(from - 1))));
         if to >= last {
             return left;
@@ -105,16 +109,21 @@ fn remainder(place: &Place, block: &pb::Block) -> Vec<(u128, u128)> {
 }
 
 /// Returns the policies of a namespace by name, and the pods of this node that they isolate.
-fn isolated<'a>(place: &Place, given: &'a Given, namespace: &str) -> (Vec<(&'a str, &'a pb::Policy)>, Isolated) {
-    let pods =
-        Vec::from_iter(given.pods.values().filter(|pod| pod.namespace == namespace && place.speaks(pod.address)));
-    let policies = Vec::from_iter(given.view.policies(&format!("{namespace}/")).take_while(|_| !pods.is_empty()));
+fn isolated_pods<'a>(
+    network: &NodeNetworkConfig,
+    inputs: &'a RuleInputs,
+    namespace: &str,
+) -> (Vec<(&'a str, &'a pb::Policy)>, IsolatedPods) {
+    let pods = Vec::from_iter(
+        inputs.pods.values().filter(|pod| pod.namespace == namespace && network.is_same_family(pod.address)),
+    );
+    let policies = Vec::from_iter(inputs.view.policies(&format!("{namespace}/")).take_while(|_| !pods.is_empty()));
     // A policy whose selector cannot be read isolates every pod.
     let selectors = policies.iter().map(|(_, policy)| LabelSelector::parse(&policy.selector).unwrap_or_default());
-    let (selectors, mut isolated) = (Vec::from_iter(selectors), Isolated::new());
+    let (selectors, mut isolated) = (Vec::from_iter(selectors), IsolatedPods::new());
     for pod in pods {
         let selecting = Vec::from_iter((0..policies.len()).filter(|index| selectors[*index].matches(&pod.labels)));
-        for direction in [Direction::Ingress, Direction::Egress] {
+        for direction in [PolicyDirection::Ingress, PolicyDirection::Egress] {
             let indexes = selecting.iter().copied().filter(|index| direction.rules(policies[*index].1).is_some());
             let indexes = Vec::from_iter(indexes);
             if !indexes.is_empty() {
@@ -125,7 +134,7 @@ fn isolated<'a>(place: &Place, given: &'a Given, namespace: &str) -> (Vec<(&'a s
     (policies, isolated)
 }
 
-fn add_chain(out: &mut Fragment, direction: Direction, pods: &[IpAddr], allowed: &str) {
+fn add_chain(out: &mut NftablesFragment, direction: PolicyDirection, pods: &[IpAddr], allowed: &str) {
     let chain = out.shared_chain("allowed", &format!("{allowed}drop"));
     for pod in pods {
         out.entry(&format!("{}-policies", direction.name()), pod, format!("jump {chain}"));
@@ -133,40 +142,42 @@ fn add_chain(out: &mut Fragment, direction: Direction, pods: &[IpAddr], allowed:
 }
 
 /// Returns chains that isolate the same pods as [`fragment`] does, and allow nothing.
-pub fn deny_all(place: &Place, given: &Given, namespace: &str) -> Fragment {
-    let mut out = Fragment::default();
-    for ((direction, _), pods) in isolated(place, given, namespace).1 {
+pub fn deny_all(network: &NodeNetworkConfig, inputs: &RuleInputs, namespace: &str) -> NftablesFragment {
+    let mut out = NftablesFragment::default();
+    for ((direction, _), pods) in isolated_pods(network, inputs, namespace).1 {
         add_chain(&mut out, direction, &pods, "");
     }
     out
 }
 
-/// Returns the chains of one namespace's pods, and the groups that they name. Rules beyond a limit allow nothing, and
-/// `complaints` gets the policy at which it was reached.
+/// Returns the NetworkPolicy chains of one namespace's pods, and the peer groups that they refer to. Rules beyond a
+/// size limit allow nothing, and `problems` gets the policy that reached the limit.
 pub fn fragment(
-    place: &Place,
-    own: OwnPorts,
-    given: &Given,
+    network: &NodeNetworkConfig,
+    dataplane_ports: DataplanePorts,
+    inputs: &RuleInputs,
     namespace: &str,
-    complaints: &mut Complaints,
-) -> (Fragment, BTreeSet<u64>) {
-    let (policies, isolated) = isolated(place, given, namespace);
-    let mut api = given.view.masters();
-    api.push(SocketAddr::new(gateway(place.services), 443));
-    let (out, groups, mut compiled) = (Fragment::default(), BTreeSet::new(), BTreeMap::new());
-    let mut writer = Writer { place, out, groups, remaining_bytes: MAX_NAMESPACE_BYTES };
+    problems: &mut RuleProblems,
+) -> (NftablesFragment, BTreeSet<u64>) {
+    let (policies, isolated) = isolated_pods(network, inputs, namespace);
+    let mut api = inputs.view.masters();
+    api.push(SocketAddr::new(gateway(network.services), 443));
+    let (out, groups, mut compiled) = (NftablesFragment::default(), BTreeSet::new(), BTreeMap::new());
+    let mut writer = PolicyChainWriter { network, out, groups, remaining_bytes: MAX_NAMESPACE_BYTES };
     for ((direction, indexes), pods) in isolated {
         for index in &indexes {
             let rules = direction.rules(policies[*index].1).unwrap_or_default();
-            compiled.entry((direction, *index)).or_insert_with(|| Allowed::new(place, own, &api, rules, direction));
+            compiled
+                .entry((direction, *index))
+                .or_insert_with(|| CompiledPolicyRules::new(network, dataplane_ports, &api, rules, direction));
         }
         let all = Vec::from_iter(indexes.iter().map(|index| &compiled[&(direction, *index)]));
-        let own_rules = BTreeSet::from_iter(all.iter().flat_map(|allowed| &allowed.own));
+        let own_rules = BTreeSet::from_iter(all.iter().flat_map(|allowed| &allowed.dataplane));
         let (mut lines, mut count) = (String::from_iter(own_rules.iter().map(|rule| rule.as_str())), own_rules.len());
         for (index, allowed) in indexes.iter().zip(all) {
             if let Err(limit) = writer.allow(allowed, &mut lines, &mut count) {
                 let message = format!("spec.{} allows only a part of its traffic, because {limit}", direction.name());
-                complaints.insert(format!("policy/{}", policies[*index].0), ("PolicyTooLarge", message));
+                problems.insert(format!("policy/{}", policies[*index].0), ("PolicyTooLarge", message));
                 break;
             }
         }
@@ -175,65 +186,78 @@ pub fn fragment(
     (writer.out, writer.groups)
 }
 
-impl Allowed {
-    fn new(place: &Place, own: OwnPorts, api: &[SocketAddr], rules: &[pb::PolicyRule], direction: Direction) -> Self {
-        let egress = rules.iter().filter(|_| direction == Direction::Egress);
-        let matches = rules.iter().map(|rule| (port_matches(place, rule), peer_matches(place, rule, direction)));
+impl CompiledPolicyRules {
+    fn new(
+        network: &NodeNetworkConfig,
+        dataplane_ports: DataplanePorts,
+        api: &[SocketAddr],
+        rules: &[pb::PolicyRule],
+        direction: PolicyDirection,
+    ) -> Self {
+        let egress = rules.iter().filter(|_| direction == PolicyDirection::Egress);
+        let matches = rules.iter().map(|rule| (port_matches(network, rule), peer_matches(network, rule, direction)));
         Self {
-            own: egress.flat_map(|rule| allow_own(place, own, api, rule)).collect(),
+            dataplane: egress.flat_map(|rule| allow_dataplane(network, dataplane_ports, api, rule)).collect(),
             rules: matches
                 .filter(|(ports, peers)| !ports.is_empty() && !peers.is_empty())
-                .take(RULES_MAX + 1)
+                .take(MAX_RULES_PER_POD + 1)
                 .collect(),
         }
     }
 }
 
-impl From<String> for Match {
+impl From<String> for PolicyRuleMatch {
     fn from(text: String) -> Self {
         Self { text, group: None }
     }
 }
 
-fn peer_matches(place: &Place, rule: &pb::PolicyRule, direction: Direction) -> Vec<Match> {
-    let side = if direction == Direction::Ingress { "original" } else { "reply" };
-    let peer = format!("ct {side} {} saddr", place.words().0);
-    let in_group = |id: u64| Match { text: format!("{peer} @{}", group_set(id)), group: Some(id) };
-    let mut peers = Vec::from_iter(rule.groups.iter().copied().take(RULES_MAX + 1).map(in_group));
-    peers.extend(rule.anyone.then(|| Match::from(String::new())));
-    peers.extend((rule.ingress && direction == Direction::Ingress).then(|| Match::from(format!("{peer} @gateways"))));
-    let blocks = rule.blocks.iter().flat_map(|block| remainder(place, block)).collect();
-    let blocks = literal(blocks, |number| std::net::Ipv6Addr::from_bits(number).to_canonical().to_string());
-    peers.extend(blocks.map(|blocks| Match::from(format!("{peer} {blocks}"))));
+fn peer_matches(
+    network: &NodeNetworkConfig,
+    rule: &pb::PolicyRule,
+    direction: PolicyDirection,
+) -> Vec<PolicyRuleMatch> {
+    let side = if direction == PolicyDirection::Ingress { "original" } else { "reply" };
+    let peer = format!("ct {side} {} saddr", network.family_keywords().0);
+    let in_group = |id: u64| PolicyRuleMatch { text: format!("{peer} @{}", group_set(id)), group: Some(id) };
+    let mut peers = Vec::from_iter(rule.groups.iter().copied().take(MAX_RULES_PER_POD + 1).map(in_group));
+    peers.extend(rule.anyone.then(|| PolicyRuleMatch::from(String::new())));
+    peers.extend(
+        (rule.ingress && direction == PolicyDirection::Ingress)
+            .then(|| PolicyRuleMatch::from(format!("{peer} @gateways"))),
+    );
+    let blocks = rule.blocks.iter().flat_map(|block| subtract_exceptions(network, block)).collect();
+    let blocks = range_set_literal(blocks, |number| std::net::Ipv6Addr::from_bits(number).to_canonical().to_string());
+    peers.extend(blocks.map(|blocks| PolicyRuleMatch::from(format!("{peer} {blocks}"))));
     peers
 }
 
-fn port_matches(place: &Place, rule: &pb::PolicyRule) -> Vec<Match> {
-    let mut ports = Vec::from_iter(rule.ports.is_empty().then(|| Match::from(String::new())));
+fn port_matches(network: &NodeNetworkConfig, rule: &pb::PolicyRule) -> Vec<PolicyRuleMatch> {
+    let mut ports = Vec::from_iter(rule.ports.is_empty().then(|| PolicyRuleMatch::from(String::new())));
     for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
-        let (ip, word) = (place.words().0, protocol_word(protocol));
+        let (ip, word) = (network.family_keywords().0, protocol_name(protocol));
         let all = || rule.ports.iter().filter(move |port| port.protocol() == protocol);
-        ports.extend(all().filter_map(|port| port.group).take(RULES_MAX + 1).map(|id| Match {
+        ports.extend(all().filter_map(|port| port.group).take(MAX_RULES_PER_POD + 1).map(|id| PolicyRuleMatch {
             text: format!("meta l4proto {word} ct reply {ip} saddr . ct reply proto-src @{}", group_set(id)),
             group: Some(id),
         }));
         let numbers = all().filter(|port| port.group.is_none()).map(|port| (port.first.into(), port.last.into()));
-        let numbers = literal(numbers.collect(), |number| number.to_string());
-        ports.extend(numbers.map(|all| Match::from(format!("meta l4proto {word} ct reply proto-src {all}"))));
+        let numbers = range_set_literal(numbers.collect(), |number| number.to_string());
+        ports.extend(numbers.map(|all| PolicyRuleMatch::from(format!("meta l4proto {word} ct reply proto-src {all}"))));
     }
     ports
 }
 
-impl Writer<'_> {
+impl PolicyChainWriter<'_> {
     /// Appends the rules of one policy to a chain that has `count` of them.
     ///
     /// # Errors
-    /// The limit at which it stopped, as the end of a sentence.
-    fn allow(&mut self, allowed: &Allowed, lines: &mut String, count: &mut usize) -> Result<(), String> {
+    /// Returns a description of the limit that was reached, as the end of a sentence.
+    fn allow(&mut self, allowed: &CompiledPolicyRules, lines: &mut String, count: &mut usize) -> Result<(), String> {
         for (ports, peers) in &allowed.rules {
             for (port, peer) in ports.iter().flat_map(|port| peers.iter().map(move |peer| (port, peer))) {
-                if *count >= RULES_MAX {
-                    return Err(format!("the policies of a pod make more than {RULES_MAX} rules"));
+                if *count >= MAX_RULES_PER_POD {
+                    return Err(format!("the policies of a pod make more than {MAX_RULES_PER_POD} rules"));
                 }
                 let bytes = port.text.len() + peer.text.len() + RULE_OVERHEAD_BYTES;
                 self.remaining_bytes = self.remaining_bytes.checked_sub(bytes).ok_or_else(|| {
@@ -241,7 +265,7 @@ impl Writer<'_> {
                 })?;
                 for (group, more) in [(port.group, " . inet_service"), (peer.group, "")] {
                     if let Some(id) = group.filter(|id| self.groups.insert(*id)) {
-                        self.out.set(&group_set(id), &format!("type {}{more}", self.place.words().1));
+                        self.out.set(&group_set(id), &format!("type {}{more}", self.network.family_keywords().1));
                     }
                 }
                 *lines += &format!("{} {} return\n", port.text, peer.text);
@@ -252,42 +276,53 @@ impl Writer<'_> {
     }
 }
 
-/// What this process answers is no pod, so rules that were written for Kubernetes are read for what they mean: DNS is allowed by one
-/// that allows port 53 to anybody at all, the API by one that allows a master or the Service's address.
-fn allow_own(place: &Place, own: OwnPorts, api: &[SocketAddr], rule: &pb::PolicyRule) -> Vec<String> {
+/// Returns the egress rules for the dataplane's own ports. The dataplane is not a pod, so policies written for
+/// Kubernetes are interpreted by intent: a rule that allows port 53 to any peer allows DNS, and one that allows a
+/// master or the `kubernetes` Service allows the API.
+fn allow_dataplane(
+    network: &NodeNetworkConfig,
+    dataplane_ports: DataplanePorts,
+    api: &[SocketAddr],
+    rule: &pb::PolicyRule,
+) -> Vec<String> {
     let has_port = |protocol, number: u16| {
         let covers = |port: &pb::PolicyPort| port.group.is_none() && (port.first..=port.last).contains(&number.into());
         rule.ports.is_empty() || rule.ports.iter().any(|port| port.protocol() == protocol && covers(port))
     };
-    let within = |ranges: &[String], address: IpAddr| parsed(ranges).any(|range: IpNet| range.contains(&address));
+    let within = |ranges: &[String], address: IpAddr| parse_valid(ranges).any(|range: IpNet| range.contains(&address));
     let has_address = |address| {
         let holds =
             |block: &pb::Block| within(std::slice::from_ref(&block.range), address) && !within(&block.except, address);
         rule.anyone || rule.blocks.iter().any(holds)
     };
-    let web = rule.ingress || has_address(gateway(place.subnet));
+    let web = rule.ingress || has_address(gateway(network.subnet));
     let allowed = [
-        ("udp", own.dns_udp, has_port(Protocol::Udp, 53)),
-        ("tcp", own.dns_tcp, has_port(Protocol::Tcp, 53)),
-        ("tcp", own.api, api.iter().any(|api| has_address(api.ip()) && has_port(Protocol::Tcp, api.port()))),
-        ("tcp", own.http, web && has_port(Protocol::Tcp, 80)),
-        ("tcp", own.https, web && has_port(Protocol::Tcp, 443)),
+        ("udp", dataplane_ports.dns_udp, has_port(Protocol::Udp, 53)),
+        ("tcp", dataplane_ports.dns_tcp, has_port(Protocol::Tcp, 53)),
+        (
+            "tcp",
+            dataplane_ports.api,
+            api.iter().any(|api| has_address(api.ip()) && has_port(Protocol::Tcp, api.port())),
+        ),
+        ("tcp", dataplane_ports.http, web && has_port(Protocol::Tcp, 80)),
+        ("tcp", dataplane_ports.https, web && has_port(Protocol::Tcp, 443)),
     ];
-    let server = format!("ct reply {} saddr {}", place.words().0, gateway(place.subnet));
+    let server = format!("ct reply {} saddr {}", network.family_keywords().0, gateway(network.subnet));
     let rules = allowed.into_iter().filter(|(.., allowed)| *allowed);
-    let dns = [Protocol::Udp, Protocol::Tcp].into_iter().filter(|protocol| has_port(*protocol, 53)).map(protocol_word);
+    let dns = [Protocol::Udp, Protocol::Tcp].into_iter().filter(|protocol| has_port(*protocol, 53)).map(protocol_name);
     rules
         .map(|(protocol, port, _)| format!("meta l4proto {protocol} {server} ct reply proto-src {port} return\n"))
         .chain(dns.map(|protocol| format!("meta l4proto {protocol} ct mark & {FALLBACK_MARK} != 0 return\n")))
         .collect()
 }
 
-/// One pod of the cluster in those of its groups that matter here.
-pub fn peer(place: &Place, peer: Option<&pb::PolicyPeer>, groups: &BTreeSet<u64>) -> Fragment {
-    let mut out = Fragment::default();
+/// Returns the set elements that put one pod of the cluster into its peer groups. Only the groups in `groups` are
+/// included.
+pub fn peer(network: &NodeNetworkConfig, peer: Option<&pb::PolicyPeer>, groups: &BTreeSet<u64>) -> NftablesFragment {
+    let mut out = NftablesFragment::default();
     let Some(peer) = peer else { return out };
     for member in peer.groups.iter().filter(|member| groups.contains(&member.group)) {
-        for address in parsed(&peer.addresses).filter(|address| place.speaks(*address)) {
+        for address in parse_valid(&peer.addresses).filter(|address| network.is_same_family(*address)) {
             let port = if member.port == 0 { String::new() } else { format!(" . {}", member.port) };
             out.element(&group_set(member.group), format!("{address}{port}"));
         }

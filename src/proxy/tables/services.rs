@@ -1,4 +1,5 @@
-//! One Service on this node: where it is reached, where that leads, and the rules for it. As kube-proxy decides.
+//! Computes the frontends, backends and nftables rules of one Service on this node, with the same semantics as
+//! kube-proxy.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -7,37 +8,44 @@ use rpc::pb::{self, Builtin, Protocol};
 use rpc::service_cost::ServiceCost;
 
 use super::base::{MASQUERADE, SERVICE};
-use super::table::Fragment;
-use super::{Given, OwnPorts, Place, gateway, protocol_word};
-use crate::view::{View, parsed, usable};
+use super::table::NftablesFragment;
+use super::{DataplanePorts, NodeNetworkConfig, RuleInputs, gateway, protocol_name};
+use crate::feed::network_state::{NetworkState, parse_valid, usable_targets};
 
-/// Begins the name of each set that holds the clients which stick to one endpoint.
+/// Name prefix of the sets that hold the clients with session affinity to one endpoint.
 pub const AFFINITY_SET_PREFIX: &str = "clients-";
 
-/// What is somebody else's, and gets no rule.
+/// The host ports and addresses that something else already uses, and for which Services get no rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Taken {
+pub struct OccupiedFrontends {
+    /// Host ports that a pod or another program uses.
     pub ports: BTreeSet<(Protocol, u16)>,
+    /// Floating addresses that this node cannot use, usually because another machine has them.
     pub addresses: BTreeSet<IpAddr>,
 }
 
+/// One address and port at which a Service is reached, with the backends that it forwards to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Frontend {
-    /// For other machines; else for this one and its pods.
+pub struct ServiceFrontend {
+    /// True if the frontend serves other machines; false if it serves this machine and its pods.
     pub outside: bool,
-    /// `None`: every address of the machine.
+    /// The frontend's IP address; `None` for a node port, which is open on every address of the machine.
     pub address: Option<IpAddr>,
+    /// Transport protocol of the frontend.
     pub protocol: Protocol,
+    /// The port that clients connect to.
     pub port: u16,
+    /// The addresses and target ports of the endpoints that get new connections.
     pub backends: BTreeSet<SocketAddr>,
-    /// Backends are those of this node alone, though there may be others.
+    /// Whether the traffic policy is `Local`, so that only this node's endpoints are backends.
     pub local: bool,
-    /// By the Service's source ranges.
+    /// Whether clients are limited to the Service's `loadBalancerSourceRanges`.
     pub restricted: bool,
 }
 
-/// Whether its rules follow from more than itself and its slices.
-pub fn is_placed(service: &pb::Service) -> bool {
+/// Returns true if the Service's rules also depend on nodes or host ports, and not only on the Service and its
+/// EndpointSlices.
+pub fn depends_on_nodes(service: &pb::Service) -> bool {
     service.external_local
         || service.builtin() == Builtin::Ingress
         || !service.distribution.is_empty()
@@ -45,8 +53,9 @@ pub fn is_placed(service: &pb::Service) -> bool {
         || service.ports.iter().any(|port| port.node_port != 0)
 }
 
-/// The machine's ports that lead to this one. The Ingress proxy has its own numbers, while there is an Ingress.
-pub fn node_ports(view: &View, service: &pb::Service, port: &pb::Port) -> impl Iterator<Item = u16> + use<> {
+/// Returns the host ports that forward to a Service port. While any Ingress exists, the Ingress proxy also uses its own
+/// port numbers.
+pub fn node_ports(view: &NetworkState, service: &pb::Service, port: &pb::Port) -> impl Iterator<Item = u16> + use<> {
     let open = service.builtin() == Builtin::Ingress
         && service.source_ranges.is_empty()
         && view.ingresses("").next().is_some();
@@ -56,7 +65,7 @@ pub fn node_ports(view: &View, service: &pb::Service, port: &pb::Port) -> impl I
         .filter_map(|port| port.try_into().ok())
 }
 
-fn own_port(own: OwnPorts, service: &pb::Service, port: &pb::Port) -> Option<u16> {
+fn dataplane_port(own: DataplanePorts, service: &pb::Service, port: &pb::Port) -> Option<u16> {
     Some(match service.builtin() {
         Builtin::None => return None,
         Builtin::Api => own.api,
@@ -67,9 +76,9 @@ fn own_port(own: OwnPorts, service: &pb::Service, port: &pb::Port) -> Option<u16
     })
 }
 
-/// `spec.trafficDistribution`: the nearest, if there is one.
+/// Applies `spec.trafficDistribution`: keeps the targets on the same node or in the same zone, if there are any.
 fn preferred<'a>(
-    view: &View,
+    view: &NetworkState,
     node: &str,
     distribution: &str,
     mut targets: Vec<(SocketAddr, &'a pb::Endpoint)>,
@@ -88,15 +97,24 @@ fn preferred<'a>(
     targets
 }
 
-pub fn frontends(place: &Place, own: OwnPorts, Given { view, taken, .. }: &Given, name: &str) -> Vec<Frontend> {
+/// Computes all frontends of the Service `name` on this node. A headless or missing Service has none.
+pub fn frontends(
+    network: &NodeNetworkConfig,
+    own: DataplanePorts,
+    RuleInputs { view, taken, .. }: &RuleInputs,
+    name: &str,
+) -> Vec<ServiceFrontend> {
     let mut all = Vec::new();
     let Some(service) = view.service(name).filter(|one| !one.foreign && !one.cluster_ips.is_empty()) else {
         return all;
     };
     let is_free = |ip: &IpAddr| {
-        !(place.pods.contains(ip) || place.services.contains(ip) || ip.is_loopback() || taken.addresses.contains(ip))
+        !(network.pods.contains(ip)
+            || network.services.contains(ip)
+            || ip.is_loopback()
+            || taken.addresses.contains(ip))
     };
-    let (index, max_endpoints) = (view.port_index(name), ServiceCost::of(service).max_endpoints());
+    let (index, max_endpoints) = (view.port_index(name), ServiceCost::estimate(service).max_endpoints());
     // Only a master of an older version sends such a Service.
     if max_endpoints == 0 {
         return all;
@@ -104,18 +122,19 @@ pub fn frontends(place: &Place, own: OwnPorts, Given { view, taken, .. }: &Given
     for port in &service.ports {
         let (Ok(number), protocol) = (u16::try_from(port.port), port.protocol()) else { continue };
         let mut targets = index.targets(port, max_endpoints);
-        targets.retain(|(target, _)| place.speaks(target.ip()));
-        let backends = |among: &dyn Fn(&str) -> bool| match own_port(own, service, port) {
-            Some(own) => BTreeSet::from([SocketAddr::new(gateway(place.subnet), own)]),
+        targets.retain(|(target, _)| network.is_same_family(target.ip()));
+        let backends = |among: &dyn Fn(&str) -> bool| match dataplane_port(own, service, port) {
+            Some(own) => BTreeSet::from([SocketAddr::new(gateway(network.subnet), own)]),
             None => {
-                let targets = usable(targets.iter().filter(|(_, endpoint)| among(&endpoint.node)).copied().collect());
-                preferred(view, &place.node, &service.distribution, targets)
+                let targets =
+                    usable_targets(targets.iter().filter(|(_, endpoint)| among(&endpoint.node)).copied().collect());
+                preferred(view, &network.node, &service.distribution, targets)
                     .into_iter()
                     .map(|(target, _)| target)
                     .collect()
             }
         };
-        let anywhere = Frontend {
+        let anywhere = ServiceFrontend {
             outside: false,
             address: None,
             protocol,
@@ -125,17 +144,19 @@ pub fn frontends(place: &Place, own: OwnPorts, Given { view, taken, .. }: &Given
             restricted: false,
         };
         let by_policy = |local: bool, among: &dyn Fn(&str) -> bool| match local && !anywhere.backends.is_empty() {
-            true => Frontend { backends: backends(among), local, ..anywhere.clone() },
+            true => ServiceFrontend { backends: backends(among), local, ..anywhere.clone() },
             false => anywhere.clone(),
         };
-        let internal = by_policy(service.internal_local, &|node| node == place.node);
-        all.extend(parsed(&service.cluster_ips).map(|ip| Frontend { address: Some(ip), ..internal.clone() }));
-        let external = by_policy(service.external_local, &|node| view.share_machine(node, &place.node));
-        for side in [Frontend { outside: true, ..external }, anywhere] {
+        let internal = by_policy(service.internal_local, &|node| node == network.node);
+        all.extend(
+            parse_valid(&service.cluster_ips).map(|ip| ServiceFrontend { address: Some(ip), ..internal.clone() }),
+        );
+        let external = by_policy(service.external_local, &|node| view.share_machine(node, &network.node));
+        for side in [ServiceFrontend { outside: true, ..external }, anywhere] {
             for (addresses, restricted) in
                 [(&service.external_ips, false), (&service.balanced_ips, !service.source_ranges.is_empty())]
             {
-                all.extend(parsed(addresses).filter(is_free).map(|ip| Frontend {
+                all.extend(parse_valid(addresses).filter(is_free).map(|ip| ServiceFrontend {
                     address: Some(ip),
                     restricted,
                     ..side.clone()
@@ -143,32 +164,39 @@ pub fn frontends(place: &Place, own: OwnPorts, Given { view, taken, .. }: &Given
             }
             let ports = node_ports(view, service, port).filter(|port| !taken.ports.contains(&(protocol, *port)));
             for port in ports {
-                all.push(Frontend { port, ..side.clone() });
+                all.push(ServiceFrontend { port, ..side.clone() });
                 // No socket holds the Ingress proxy's ports. Loopback can be translated here, because the backend is local.
                 if service.builtin() == Builtin::Ingress && port == number && !side.outside {
-                    all.push(Frontend { address: Some(Ipv4Addr::LOCALHOST.into()), ..side.clone() });
+                    all.push(ServiceFrontend { address: Some(Ipv4Addr::LOCALHOST.into()), ..side.clone() });
                 }
             }
         }
     }
-    all.retain(|frontend| frontend.address.is_none_or(|address| place.speaks(address)));
+    all.retain(|frontend| frontend.address.is_none_or(|address| network.is_same_family(address)));
     all
 }
 
-pub fn fragment(place: &Place, name: &str, view: &View, frontends: &[Frontend]) -> Fragment {
-    let (mut out, (ip, _)) = (Fragment::default(), place.words());
+/// Returns the nftables chains and map entries for the frontends of the Service `name`.
+pub fn fragment(
+    network: &NodeNetworkConfig,
+    name: &str,
+    view: &NetworkState,
+    frontends: &[ServiceFrontend],
+) -> NftablesFragment {
+    let (mut out, (ip, _)) = (NftablesFragment::default(), network.family_keywords());
     let Some(service) = view.service(name) else { return out };
-    let ranges = place.ranges(&service.source_ranges);
-    let floating = BTreeSet::<IpAddr>::from_iter(parsed(&service.floating_ips));
+    let ranges = network.cidr_set(&service.source_ranges);
+    let floating = BTreeSet::<IpAddr>::from_iter(parse_valid(&service.floating_ips));
     for frontend in frontends {
         let mut verdict = match frontend.backends.is_empty() {
-            // A balancer in front finds out by the health check; until then its client's next try may reach another node.
+            // An external load balancer notices through the health check. Until then, the client's retry may reach
+            // another node.
             true if frontend.local => "drop".to_owned(),
             true => "goto no-endpoints".to_owned(),
-            false => format!("goto {}", frontend.spread(place, &mut out)),
+            false => format!("goto {}", frontend.add_balancing_chain(network, &mut out)),
         };
         if service.affinity_s != 0 && !frontend.backends.is_empty() {
-            let rules = frontend.stick(place, name, service.affinity_s, &mut out);
+            let rules = frontend.affinity_rules(network, name, service.affinity_s, &mut out);
             verdict = format!("goto {}", out.shared_chain("affinity", &format!("{rules}{verdict}")));
         }
         if frontend.restricted {
@@ -184,7 +212,7 @@ pub fn fragment(place: &Place, name: &str, view: &View, frontends: &[Frontend]) 
     out
 }
 
-impl Frontend {
+impl ServiceFrontend {
     fn map(&self) -> &'static str {
         match (self.outside, self.address) {
             (false, Some(_)) => "inside",
@@ -196,24 +224,26 @@ impl Frontend {
 
     fn key(&self) -> String {
         let address = self.address.map(|address| format!("{address} . ")).unwrap_or_default();
-        format!("{address}{} . {}", protocol_word(self.protocol), self.port)
+        format!("{address}{} . {}", protocol_name(self.protocol), self.port)
     }
 
-    fn marks(&self, place: &Place) -> String {
-        let masquerade = format!("{} saddr != {} ct mark set ct mark | {MASQUERADE}\n", place.words().0, place.subnet);
+    fn marks(&self, network: &NodeNetworkConfig) -> String {
+        let masquerade =
+            format!("{} saddr != {} ct mark set ct mark | {MASQUERADE}\n", network.family_keywords().0, network.subnet);
         format!("ct mark set ct mark | {SERVICE}\n{}", if self.local { "" } else { &masquerade })
     }
 
-    /// The chain that draws a backend. All frontends with as many share it, and the map of its name.
-    fn spread(&self, place: &Place, out: &mut Fragment) -> String {
-        let ((ip, _), count, key) = (place.words(), self.backends.len(), self.key());
+    /// Adds the chain that picks a random backend, and returns its name. All frontends with the same number of backends
+    /// share the chain and its map.
+    fn add_balancing_chain(&self, network: &NodeNetworkConfig, out: &mut NftablesFragment) -> String {
+        let ((ip, _), count, key) = (network.family_keywords(), self.backends.len(), self.key());
         let name = format!("{}{}-{count}", self.map(), if self.local { "-local" } else { "" });
         let address = if self.address.is_some() { format!("{ip} daddr . ") } else { String::new() };
         let drawn = format!("{address}meta l4proto . th dport . numgen random mod {count}");
         out.set(&name, &format!("typeof {drawn} : {ip} daddr . th dport"));
         out.chain(
             &name,
-            &format!("{}meta l4proto {{ tcp, udp, sctp }} dnat {ip} to {drawn} map @{name}", self.marks(place)),
+            &format!("{}meta l4proto {{ tcp, udp, sctp }} dnat {ip} to {drawn} map @{name}", self.marks(network)),
         );
         for (index, backend) in self.backends.iter().enumerate() {
             out.entry(&name, format!("{key} . {index}"), format!("{} . {}", backend.ip(), backend.port()));
@@ -221,10 +251,17 @@ impl Frontend {
         name
     }
 
-    /// Each backend remembers its clients. A new one is placed by its address, so alike by every node and after a restart.
-    fn stick(&self, place: &Place, service: &str, seconds: u32, out: &mut Fragment) -> String {
-        let ((ip, address), protocol) = (place.words(), protocol_word(self.protocol));
-        let (mut known, mut new) = (self.marks(place), String::new());
+    /// Returns the rules for `sessionAffinity: ClientIP`. Each backend has a set of its clients. A new client is
+    /// assigned by a hash of its address, so every node makes the same choice, also after a restart.
+    fn affinity_rules(
+        &self,
+        network: &NodeNetworkConfig,
+        service: &str,
+        seconds: u32,
+        out: &mut NftablesFragment,
+    ) -> String {
+        let ((ip, address), protocol) = (network.family_keywords(), protocol_name(self.protocol));
+        let (mut known, mut new) = (self.marks(network), String::new());
         for (index, backend) in self.backends.iter().enumerate() {
             let set = format!(
                 "{AFFINITY_SET_PREFIX}{}",

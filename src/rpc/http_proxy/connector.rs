@@ -1,4 +1,4 @@
-//! Opens connections according to [`ProxyRules`], for hyper's client and for the gRPC clients of the command line.
+//! Opens connections according to [`HttpProxyRules`], for hyper's client and for the gRPC clients of the command line.
 
 use std::error::Error as StdError;
 use std::io;
@@ -15,20 +15,21 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tower::ServiceExt;
 
-use super::rules::{Proxy, ProxyRules, Scheme, is_plain, port_of};
-use crate::transport::{Io, Listener, Tcp, Transport, secure};
+use super::rules::{HttpProxyRules, HttpProxyScheme, HttpProxyServer, is_plain, port_of};
+use crate::transport::{BoxedConnection, TcpTransport, Transport, TransportListener, tls_handshake};
 
-/// The limit for connecting, including the handshake with the proxy.
+/// Timeout for connecting, including the handshake with the proxy.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-/// [`ProxyFirst`] starts the direct connection this long after the one through the proxy.
+/// [`ProxyFirstTransport`] starts the direct connection this long after the one through the proxy.
 const PROXY_HEAD_START: Duration = Duration::from_millis(300);
 
 /// Connects to each destination through the proxy that the rules select, or directly. TLS to the destination is left to the caller.
 #[derive(Clone, Debug, Default)]
-pub struct Connector(Arc<ProxyRules>);
+pub struct HttpProxyConnector(Arc<HttpProxyRules>);
 
-impl Connector {
-    pub fn new(rules: ProxyRules) -> Self {
+impl HttpProxyConnector {
+    /// Creates a connector that selects proxies by `rules`.
+    pub fn new(rules: HttpProxyRules) -> Self {
         Self(Arc::new(rules))
     }
 
@@ -39,27 +40,30 @@ impl Connector {
         self.0.proxy_for(destination).ok()?.filter(|proxy| forwards(proxy, destination))?.authorization()
     }
 
-    async fn open(&self, destination: &Uri) -> io::Result<Stream> {
+    async fn open(&self, destination: &Uri) -> io::Result<HttpProxyStream> {
         let address = format!("{}:{}", destination.host().unwrap_or_default(), port_of(destination));
         let Some(proxy) = self.0.proxy_for(destination).map_err(io::Error::other)? else {
-            return Ok(Stream { io: with_timeout(Tcp.connect(&address)).await?, is_forwarded: false });
+            return Ok(HttpProxyStream {
+                io: with_timeout(TcpTransport.connect(&address)).await?,
+                is_forwarded: false,
+            });
         };
         let is_forwarded = forwards(proxy, destination);
         let opened =
             if is_forwarded { with_timeout(dial(proxy)).await } else { with_timeout(tunnel(proxy, &address)).await };
         let io = opened.map_err(|error| {
-            let cure = if self.0.has_exemptions() { "; if it needs no proxy, add it to NO_PROXY" } else { "" };
-            io::Error::new(error.kind(), format!("cannot reach {address} through the proxy {proxy}: {error}{cure}"))
+            let advice = if self.0.has_exemptions() { "; if it needs no proxy, add it to NO_PROXY" } else { "" };
+            io::Error::new(error.kind(), format!("cannot reach {address} through the proxy {proxy}: {error}{advice}"))
         })?;
-        Ok(Stream { io, is_forwarded })
+        Ok(HttpProxyStream { io, is_forwarded })
     }
 }
 
-fn forwards(proxy: &Proxy, destination: &Uri) -> bool {
-    is_plain(destination) && proxy.scheme != Scheme::Socks5
+fn forwards(proxy: &HttpProxyServer, destination: &Uri) -> bool {
+    is_plain(destination) && proxy.scheme != HttpProxyScheme::Socks5
 }
 
-async fn with_timeout(connecting: impl Future<Output = io::Result<Io>>) -> io::Result<Io> {
+async fn with_timeout(connecting: impl Future<Output = io::Result<BoxedConnection>>) -> io::Result<BoxedConnection> {
     let timed_out = format!("no response within {} s", CONNECT_TIMEOUT.as_secs());
     tokio::time::timeout(CONNECT_TIMEOUT, connecting)
         .await
@@ -67,21 +71,21 @@ async fn with_timeout(connecting: impl Future<Output = io::Result<Io>>) -> io::R
 }
 
 /// Connects to the proxy itself.
-async fn dial(proxy: &Proxy) -> io::Result<Io> {
-    let stream = Tcp.connect(&format!("{}:{}", proxy.host, proxy.port)).await?;
-    if proxy.scheme != Scheme::Https {
+async fn dial(proxy: &HttpProxyServer) -> io::Result<BoxedConnection> {
+    let stream = TcpTransport.connect(&format!("{}:{}", proxy.host, proxy.port)).await?;
+    if proxy.scheme != HttpProxyScheme::Https {
         return Ok(stream);
     }
     let tls = tokio::task::spawn_blocking(crate::tls::web_client).await?.map_err(io::Error::other)?;
-    Ok(Box::pin(secure(stream, proxy.host.trim_matches(['[', ']']), Arc::new(tls)).await?))
+    Ok(Box::pin(tls_handshake(stream, proxy.host.trim_matches(['[', ']']), Arc::new(tls)).await?))
 }
 
 /// Has the proxy open a connection to `address` (`host:port`).
-async fn tunnel(proxy: &Proxy, address: &str) -> io::Result<Io> {
+async fn tunnel(proxy: &HttpProxyServer, address: &str) -> io::Result<BoxedConnection> {
     let destination = https_uri(address)?;
-    let established = Established(Some(dial(proxy).await?));
+    let established = EstablishedConnector(Some(dial(proxy).await?));
     // The handshakes pass their first argument to `established`, which ignores it.
-    let stream = if proxy.scheme == Scheme::Socks5 {
+    let stream = if proxy.scheme == HttpProxyScheme::Socks5 {
         let mut socks = SocksV5::new(Uri::default(), established);
         if let Some((user, password)) = proxy.credentials.clone() {
             socks = socks.with_auth(user, password);
@@ -108,12 +112,12 @@ fn with_causes(error: &(dyn StdError + 'static)) -> io::Error {
 }
 
 /// Hands an open connection to one of hyper's proxy handshakes, which expect a connector.
-struct Established(Option<Io>);
+struct EstablishedConnector(Option<BoxedConnection>);
 
-impl tower::Service<Uri> for Established {
-    type Response = TokioIo<Io>;
+impl tower::Service<Uri> for EstablishedConnector {
+    type Response = TokioIo<BoxedConnection>;
     type Error = io::Error;
-    type Future = std::future::Ready<io::Result<TokioIo<Io>>>;
+    type Future = std::future::Ready<io::Result<TokioIo<BoxedConnection>>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
@@ -124,10 +128,10 @@ impl tower::Service<Uri> for Established {
     }
 }
 
-impl tower::Service<Uri> for Connector {
-    type Response = TokioIo<Stream>;
+impl tower::Service<Uri> for HttpProxyConnector {
+    type Response = TokioIo<HttpProxyStream>;
     type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<TokioIo<Stream>>>;
+    type Future = BoxFuture<'static, io::Result<TokioIo<HttpProxyStream>>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
@@ -140,12 +144,12 @@ impl tower::Service<Uri> for Connector {
 }
 
 #[async_trait::async_trait]
-impl Transport for Connector {
-    async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
-        Tcp.listen(address).await
+impl Transport for HttpProxyConnector {
+    async fn listen(&self, address: &str) -> io::Result<Box<dyn TransportListener>> {
+        TcpTransport.listen(address).await
     }
 
-    async fn connect(&self, address: &str) -> io::Result<Io> {
+    async fn connect(&self, address: &str) -> io::Result<BoxedConnection> {
         Ok(self.open(&https_uri(address)?).await?.io)
     }
 }
@@ -155,22 +159,22 @@ impl Transport for Connector {
 /// The `hactl cluster` commands use it. They are needed when things are broken, and run both on workstations that only have the
 /// proxy and on masters whose proxy cannot reach the cluster's own network.
 #[derive(Clone, Debug)]
-pub struct ProxyFirst(pub Connector);
+pub struct ProxyFirstTransport(pub HttpProxyConnector);
 
 #[async_trait::async_trait]
-impl Transport for ProxyFirst {
-    async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
-        Tcp.listen(address).await
+impl Transport for ProxyFirstTransport {
+    async fn listen(&self, address: &str) -> io::Result<Box<dyn TransportListener>> {
+        TcpTransport.listen(address).await
     }
 
-    async fn connect(&self, address: &str) -> io::Result<Io> {
+    async fn connect(&self, address: &str) -> io::Result<BoxedConnection> {
         if matches!(self.0.0.proxy_for(&https_uri(address)?), Ok(None)) {
-            return Tcp.connect(address).await;
+            return TcpTransport.connect(address).await;
         }
         let proxied = Transport::connect(&self.0, address);
         let direct = Box::pin(async {
             tokio::time::sleep(PROXY_HEAD_START).await;
-            Tcp.connect(address).await
+            TcpTransport.connect(address).await
         });
         let (first_error, other) = match futures::future::select(proxied, direct).await {
             futures::future::Either::Left((Ok(io), _)) | futures::future::Either::Right((Ok(io), _)) => return Ok(io),
@@ -182,25 +186,25 @@ impl Transport for ProxyFirst {
 }
 
 /// A connection that [`Connector`] has opened.
-pub struct Stream {
-    io: Io,
+pub struct HttpProxyStream {
+    io: BoxedConnection,
     /// The other end is a proxy that expects absolute URLs in requests.
     is_forwarded: bool,
 }
 
-impl Connection for Stream {
+impl Connection for HttpProxyStream {
     fn connected(&self) -> Connected {
         Connected::new().proxy(self.is_forwarded)
     }
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for HttpProxyStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.io.as_mut().poll_read(cx, buffer)
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for HttpProxyStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.io.as_mut().poll_write(cx, bytes)
     }
@@ -237,11 +241,11 @@ mod tests {
         address
     }
 
-    fn through(url: &str) -> Connector {
-        Connector::new(ProxyRules::always(Proxy::parse(url, "test").expect("valid")))
+    fn through(url: &str) -> HttpProxyConnector {
+        HttpProxyConnector::new(HttpProxyRules::always(HttpProxyServer::parse(url, "test").expect("valid")))
     }
 
-    async fn assert_echo(mut stream: Io) {
+    async fn assert_echo(mut stream: BoxedConnection) {
         stream.write_all(b"ping").await.expect("write");
         let mut response = String::new();
         stream.read_to_string(&mut response).await.expect("read");
@@ -276,6 +280,6 @@ mod tests {
         let proxy = scripted(vec![(CONNECT, b"HTTP/1.1 200 OK\r\n\r\n"), (b"ping", b"pong")]).await;
         assert_echo(through(&format!("me:secret@{proxy}")).connect("api:6443").await.expect("tunnel")).await;
         let server = scripted(vec![(b"ping", b"pong")]).await;
-        assert_echo(ProxyFirst(through("127.0.0.1:1")).connect(&server).await.expect("direct")).await;
+        assert_echo(ProxyFirstTransport(through("127.0.0.1:1")).connect(&server).await.expect("direct")).await;
     }
 }

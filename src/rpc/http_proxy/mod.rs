@@ -8,5 +8,5 @@
 mod connector;
 mod rules;
 
-pub use connector::{Connector, ProxyFirst};
-pub use rules::{Error, Proxy, ProxyRules, Scheme};
+pub use connector::{HttpProxyConnector, ProxyFirstTransport};
+pub use rules::{HttpProxyRules, HttpProxyScheme, HttpProxyServer, InvalidProxyUrl};

@@ -15,39 +15,44 @@ const AWS_METADATA: [Ipv6Addr; 2] =
 /// A proxy setting that cannot be parsed. It names the setting but not its value, which may hold a password.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0} is not a valid proxy URL; write [http|https|socks5://][USER:PASSWORD@]HOST[:PORT]")]
-pub struct Error(&'static str);
+pub struct InvalidProxyUrl(&'static str);
 
 /// The protocol that is spoken to a proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scheme {
+pub enum HttpProxyScheme {
+    /// An HTTP proxy that is reached without TLS.
     Http,
+    /// An HTTP proxy that is reached over TLS.
     Https,
+    /// A SOCKS5 proxy, which also resolves the destination's name.
     Socks5,
 }
 
-/// One proxy server. `Display` and `Debug` omit the credentials.
+/// An HTTP or SOCKS5 proxy server for outgoing connections. `Display` and `Debug` omit the credentials.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Proxy {
-    pub scheme: Scheme,
-    /// A name or an address; an IPv6 address has brackets.
+pub struct HttpProxyServer {
+    /// The protocol that is used to talk to the proxy.
+    pub scheme: HttpProxyScheme,
+    /// The proxy's host name or IP address. An IPv6 address has brackets.
     pub host: String,
+    /// The proxy's TCP port.
     pub port: u16,
     /// The user name and the password, decoded.
     pub credentials: Option<(String, String)>,
 }
 
-impl Proxy {
+impl HttpProxyServer {
     /// Parses a proxy URL. A missing scheme means `http`.
     ///
     /// # Errors
     /// The error names `setting` when the URL is malformed or has an unknown scheme.
-    pub fn parse(url: &str, setting: &'static str) -> Result<Self, Error> {
+    pub fn parse(url: &str, setting: &'static str) -> Result<Self, InvalidProxyUrl> {
         let (scheme, rest) = url.trim().split_once("://").unwrap_or(("http", url.trim()));
         let (scheme, default_port) = match scheme.to_ascii_lowercase().as_str() {
-            "http" => (Scheme::Http, 80),
-            "https" => (Scheme::Https, 443),
-            "socks5" | "socks5h" => (Scheme::Socks5, 1080),
-            _ => return Err(Error(setting)),
+            "http" => (HttpProxyScheme::Http, 80),
+            "https" => (HttpProxyScheme::Https, 443),
+            "socks5" | "socks5h" => (HttpProxyScheme::Socks5, 1080),
+            _ => return Err(InvalidProxyUrl(setting)),
         };
         let (userinfo, rest) = rest.rsplit_once('@').map_or((None, rest), |(userinfo, rest)| (Some(userinfo), rest));
         let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
@@ -56,13 +61,13 @@ impl Proxy {
             (decode(user), decode(password))
         });
         let authority = rest.split('/').next().unwrap_or_default();
-        let authority: http::uri::Authority = authority.parse().map_err(|_| Error(setting))?;
+        let authority: http::uri::Authority = authority.parse().map_err(|_| InvalidProxyUrl(setting))?;
         let port = match authority.as_str().strip_prefix(authority.host()) {
             Some("" | ":") => default_port,
-            _ => authority.port_u16().ok_or(Error(setting))?,
+            _ => authority.port_u16().ok_or(InvalidProxyUrl(setting))?,
         };
         if authority.host().is_empty() {
-            return Err(Error(setting));
+            return Err(InvalidProxyUrl(setting));
         }
         Ok(Self { scheme, host: authority.host().to_owned(), port, credentials })
     }
@@ -85,18 +90,18 @@ impl Proxy {
     }
 }
 
-impl fmt::Display for Proxy {
+impl fmt::Display for HttpProxyServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let scheme = match self.scheme {
-            Scheme::Http => "http",
-            Scheme::Https => "https",
-            Scheme::Socks5 => "socks5",
+            HttpProxyScheme::Http => "http",
+            HttpProxyScheme::Https => "https",
+            HttpProxyScheme::Socks5 => "socks5",
         };
         write!(f, "{scheme}://{}:{}", self.host, self.port)
     }
 }
 
-impl fmt::Debug for Proxy {
+impl fmt::Debug for HttpProxyServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
@@ -104,15 +109,15 @@ impl fmt::Debug for Proxy {
 
 /// The proxies for each scheme and the destinations that are exempt. The default uses no proxy.
 #[derive(Clone, Debug, Default)]
-pub struct ProxyRules {
+pub struct HttpProxyRules {
     /// A malformed URL is an error only for a destination that needs it.
-    https: Option<Result<Proxy, Error>>,
-    http: Option<Result<Proxy, Error>>,
+    https: Option<Result<HttpProxyServer, InvalidProxyUrl>>,
+    http: Option<Result<HttpProxyServer, InvalidProxyUrl>>,
     /// `None` means that there are no exemptions, not even for loopback.
     no_proxy: Option<String>,
 }
 
-impl ProxyRules {
+impl HttpProxyRules {
     /// Reads the process's environment. The upper-case name of a variable wins over the lower-case one.
     pub fn from_env() -> Self {
         Self::from_variables(|name| std::env::var(name).ok())
@@ -124,7 +129,7 @@ impl ProxyRules {
             let set = |name: &str| lookup(name).filter(|value| !value.trim().is_empty());
             set(name).or_else(|| set(&name.to_ascii_lowercase()))
         };
-        let proxy = |name: &'static str| variable(name).map(|url| Proxy::parse(&url, name));
+        let proxy = |name: &'static str| variable(name).map(|url| HttpProxyServer::parse(&url, name));
         Self {
             https: proxy("HTTPS_PROXY"),
             http: proxy("HTTP_PROXY"),
@@ -133,7 +138,7 @@ impl ProxyRules {
     }
 
     /// Sends everything through `proxy`, as a kubeconfig's `proxy-url` does.
-    pub fn always(proxy: Proxy) -> Self {
+    pub fn always(proxy: HttpProxyServer) -> Self {
         Self { https: Some(Ok(proxy.clone())), http: Some(Ok(proxy)), no_proxy: None }
     }
 
@@ -141,7 +146,7 @@ impl ProxyRules {
     ///
     /// # Errors
     /// When the variable that applies is malformed.
-    pub fn proxy_for(&self, destination: &Uri) -> Result<Option<&Proxy>, Error> {
+    pub fn proxy_for(&self, destination: &Uri) -> Result<Option<&HttpProxyServer>, InvalidProxyUrl> {
         let configured = if is_plain(destination) { &self.http } else { &self.https };
         let Some(proxy) = configured.as_ref().filter(|_| !self.exempts(destination)) else { return Ok(None) };
         proxy.as_ref().map(Some).map_err(Clone::clone)
@@ -151,7 +156,7 @@ impl ProxyRules {
     ///
     /// # Errors
     /// When the variable is malformed.
-    pub fn https_proxy(&self) -> Result<Option<Proxy>, Error> {
+    pub fn https_proxy(&self) -> Result<Option<HttpProxyServer>, InvalidProxyUrl> {
         self.https.clone().transpose()
     }
 
@@ -228,9 +233,9 @@ fn is_subdomain(host: &str, domain: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn chosen(variables: &[(&str, &str)], destination: &str) -> Result<Option<String>, Error> {
+    fn chosen(variables: &[(&str, &str)], destination: &str) -> Result<Option<String>, InvalidProxyUrl> {
         let lookup = |name: &str| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned());
-        let rules = ProxyRules::from_variables(lookup);
+        let rules = HttpProxyRules::from_variables(lookup);
         Ok(rules.proxy_for(&destination.parse().expect(destination))?.map(ToString::to_string))
     }
 
@@ -293,9 +298,9 @@ mod tests {
 
     #[test]
     fn credentials_are_decoded_and_never_displayed() {
-        let proxy = Proxy::parse("http://me:p%40ss@w:rd@[::1]:3128", "test").expect("valid");
+        let proxy = HttpProxyServer::parse("http://me:p%40ss@w:rd@[::1]:3128", "test").expect("valid");
         assert_eq!(proxy.credentials, Some(("me".into(), "p@ss@w:rd".into())));
         assert_eq!(format!("{proxy} {proxy:?}"), "http://[::1]:3128 http://[::1]:3128");
-        assert_eq!(Proxy::parse(&proxy.url_with_credentials(), "test"), Ok(proxy));
+        assert_eq!(HttpProxyServer::parse(&proxy.url_with_credentials(), "test"), Ok(proxy));
     }
 }

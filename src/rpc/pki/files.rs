@@ -1,174 +1,193 @@
-//! The layout of `<data-dir>/pki`: trust, own certificates with their keys, and on masters the sealed issuer keys.
+//! The layout of `<data-dir>/pki`: the trusted CA certificates, the machine's own certificates and keys, and on masters
+//! the encrypted CA keys.
 //!
 //! ```text
-//! peer-issuer.pem node-issuer.pem client-issuer.pem    what this machine trusts
-//! peer.{pem,key}  api.{pem,key}  node.{pem,key}         its own certificates, by role
-//! seal.key  issuers.sealed  data-keys.sealed            a master's signing keys and keys for Secrets, and what opens them
-//! next-issuers.sealed  previous-issuers.sealed           while issuers rotate: keys of those that sign later, or signed before
+//! peer-issuer.pem node-issuer.pem client-issuer.pem   the trusted CA certificates
+//! peer.{pem,key}  api.{pem,key}  node.{pem,key}       this machine's certificates, by role
+//! issuers.sealed  data-keys.sealed                    a master's CA keys and Secret keys, encrypted
+//! seal.key                                            the key that decrypts them
+//! next-issuers.sealed  previous-issuers.sealed        the new and the old CA keys, during a rotation
 //! ```
-//! The key decides which certificate of a bundle signs, so that no crash between two files leaves something that does not fit.
-//! Every file is written whole (new file, sync, rename) with mode 0600.
+//! The CA key determines which certificate of a bundle signs, so a crash between two writes leaves a consistent state.
+//! Every file is written atomically (new file, sync, rename) with mode 0600.
 
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use super::seal::SealKey;
-use super::{Bundles, DataKeys, Error, Issuers};
+use super::encryption::FileEncryptionKey;
+use super::{CaBundles, CertificateAuthorities, DataEncryptionKeys, PkiError};
 
-/// A certificate chain and its key, PEM.
+/// A certificate chain and its private key, both in PEM.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Credential {
+pub struct CertifiedKeyPem {
+    /// The certificate chain in PEM, leaf first.
     pub certificate_pem: String,
+    /// The private key in PEM.
     pub key_pem: String,
 }
 
-impl std::fmt::Debug for Credential {
+impl std::fmt::Debug for CertifiedKeyPem {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Credential(key withheld)")
     }
 }
 
-/// Names of a machine's own certificates.
+/// File name, without extension, of a master's certificate for the peer port.
 pub const PEER: &str = "peer";
+/// File name, without extension, of a master's API server certificate.
 pub const API: &str = "api";
+/// File name, without extension, of a kubelet's client certificate.
 pub const NODE: &str = "node";
 
 const DATA_KEYS: &str = "data-keys.sealed";
 const ISSUERS: &str = "issuers.sealed";
 
-/// A generation of issuers beside the one that signs.
+/// A generation of CAs that exists beside the signing one during a rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Other {
-    /// Trusted already, and signs later.
+pub enum CaGeneration {
+    /// The new CAs, which are already trusted and will sign later.
     Next,
-    /// Still trusted; API servers' certificates are of it, since users may know no other.
+    /// The old CAs, which are still trusted. They still sign API server certificates, because users may not know the
+    /// new ones yet.
     Previous,
 }
 
-impl Other {
+impl CaGeneration {
     fn file(self) -> &'static str {
         match self {
-            Other::Next => "next-issuers.sealed",
-            Other::Previous => "previous-issuers.sealed",
+            CaGeneration::Next => "next-issuers.sealed",
+            CaGeneration::Previous => "previous-issuers.sealed",
         }
     }
 }
 
-/// `<data-dir>/pki`.
+/// The directory `<data-dir>/pki`, which holds a machine's certificates and keys.
 #[derive(Clone, Debug)]
-pub struct Dir(PathBuf);
+pub struct PkiDir(PathBuf);
 
-impl Dir {
-    pub fn of(data_dir: &Path) -> Self {
+impl PkiDir {
+    /// Returns the PKI directory inside `data_dir`, which need not exist yet.
+    pub fn new(data_dir: &Path) -> Self {
         Self(data_dir.join("pki"))
     }
 
+    /// Returns the path of the PKI directory.
     pub fn path(&self) -> &Path {
         &self.0
     }
 
+    /// Reads the trusted CA certificates.
+    ///
     /// # Errors
-    /// When a file is missing or not readable.
-    pub fn bundles(&self) -> Result<Bundles, Error> {
-        Ok(Bundles {
+    /// Fails if a file is missing or unreadable.
+    pub fn bundles(&self) -> Result<CaBundles, PkiError> {
+        Ok(CaBundles {
             peer: self.read("peer-issuer.pem")?,
             node: self.read("node-issuer.pem")?,
             client: self.read("client-issuer.pem")?,
         })
     }
 
+    /// Writes the trusted CA certificates.
+    ///
     /// # Errors
-    /// When the disk refuses.
-    pub fn write_bundles(&self, bundles: &Bundles) -> Result<(), Error> {
+    /// Fails if a file cannot be written.
+    pub fn write_bundles(&self, bundles: &CaBundles) -> Result<(), PkiError> {
         self.write("peer-issuer.pem", bundles.peer.as_bytes())?;
         self.write("node-issuer.pem", bundles.node.as_bytes())?;
         self.write("client-issuer.pem", bundles.client.as_bytes())
     }
 
+    /// Reads the certificate and key with this file name.
+    ///
     /// # Errors
-    /// When a file is missing or not readable.
-    pub fn credential(&self, name: &str) -> Result<Credential, Error> {
-        Ok(Credential {
+    /// Fails if a file is missing or unreadable.
+    pub fn credential(&self, name: &str) -> Result<CertifiedKeyPem, PkiError> {
+        Ok(CertifiedKeyPem {
             certificate_pem: self.read(&format!("{name}.pem"))?,
             key_pem: self.read(&format!("{name}.key"))?,
         })
     }
 
-    /// The key first: a crash in between leaves an old certificate with a new key, which [`crate::tls`] refuses with the
-    /// name of the pair, so renewals keep the key and write the certificate only.
+    /// Writes a key and then its certificate. A crash in between leaves a mismatched pair, which [`crate::tls`]
+    /// rejects, so renewals keep the key and write only the certificate.
     ///
     /// # Errors
-    /// When the disk refuses.
-    pub fn write_credential(&self, name: &str, credential: &Credential) -> Result<(), Error> {
+    /// Fails if a file cannot be written.
+    pub fn write_credential(&self, name: &str, credential: &CertifiedKeyPem) -> Result<(), PkiError> {
         self.write(&format!("{name}.key"), credential.key_pem.as_bytes())?;
         self.write_certificate(name, &credential.certificate_pem)
     }
 
+    /// Replaces a certificate and keeps its key.
+    ///
     /// # Errors
-    /// When the disk refuses.
-    pub fn write_certificate(&self, name: &str, pem: &str) -> Result<(), Error> {
+    /// Fails if the file cannot be written.
+    pub fn write_certificate(&self, name: &str, pem: &str) -> Result<(), PkiError> {
         self.write(&format!("{name}.pem"), pem.as_bytes())
     }
 
-    /// Seals the issuer keys under a key of this machine's own.
+    /// Writes the CA certificates, and the CA keys encrypted with this machine's own key.
     ///
     /// # Errors
-    /// When the disk refuses.
-    pub fn write_issuers(&self, issuers: &Issuers) -> Result<(), Error> {
+    /// Fails if a file cannot be written.
+    pub fn write_authorities(&self, issuers: &CertificateAuthorities) -> Result<(), PkiError> {
         let bundles = issuers.bundles();
-        // Whichever of the keys a crash leaves, its certificate is there.
+        // Write both generations first, so that after a crash either set of keys has its certificates.
         if let Ok(before) = self.bundles() {
-            self.write_bundles(&bundles.and(&before)?)?;
+            self.write_bundles(&bundles.union(&before)?)?;
         }
         self.write_keys(ISSUERS, &issuers.keys_pem())?;
         self.write_bundles(&bundles)
     }
 
-    /// While issuers rotate, the keys of another generation; none: removes them.
+    /// Writes the CA keys of another generation during a rotation. `None` removes them.
     ///
     /// # Errors
-    /// When the disk refuses.
-    pub fn write_other_keys(&self, which: Other, keys_pem: Option<&[String; 3]>) -> Result<(), Error> {
+    /// Fails if the file cannot be written or removed.
+    pub fn write_rotation_keys(&self, which: CaGeneration, keys_pem: Option<&[String; 3]>) -> Result<(), PkiError> {
         if let Some(keys) = keys_pem {
             return self.write_keys(which.file(), keys);
         }
         let path = self.0.join(which.file());
         match fs::remove_file(&path) {
-            Err(source) if source.kind() != std::io::ErrorKind::NotFound => Err(Error::File { path, source }),
+            Err(source) if source.kind() != std::io::ErrorKind::NotFound => Err(PkiError::File { path, source }),
             _ => Ok(()),
         }
     }
 
+    /// Reads the CA keys of another generation; `None` if there are none.
+    ///
     /// # Errors
-    /// When the seal does not open or the file is damaged.
-    pub fn other_keys(&self, which: Other) -> Result<Option<[String; 3]>, Error> {
+    /// Fails if the file cannot be read or decrypted.
+    pub fn rotation_keys(&self, which: CaGeneration) -> Result<Option<[String; 3]>, PkiError> {
         match self.read_keys(which.file()) {
-            Err(Error::File { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => Ok(None),
+            Err(PkiError::File { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => Ok(None),
             read => read.map(Some),
         }
     }
 
-    fn write_keys(&self, name: &str, keys_pem: &[String; 3]) -> Result<(), Error> {
-        let plain = serde_json::to_vec(keys_pem).map_err(|cause| Error::Issue(cause.to_string()))?;
-        self.write(name, &self.seal_key()?.seal(&plain)?)
+    fn write_keys(&self, name: &str, keys_pem: &[String; 3]) -> Result<(), PkiError> {
+        let plain = serde_json::to_vec(keys_pem).map_err(|cause| PkiError::Issue(cause.to_string()))?;
+        self.write(name, &self.encryption_key()?.encrypt(&plain)?)
     }
 
-    fn read_keys(&self, name: &str) -> Result<[String; 3], Error> {
+    fn read_keys(&self, name: &str) -> Result<[String; 3], PkiError> {
         let path = self.0.join(name);
-        let sealed = fs::read(&path).map_err(|source| Error::File { path: path.clone(), source })?;
-        let key = SealKey::parse(&self.read("seal.key")?)?;
-        let plain = key.open(&sealed, &path.display().to_string())?;
-        serde_json::from_slice(&plain).map_err(|cause| Error::malformed(path.display().to_string(), cause))
+        let encrypted = fs::read(&path).map_err(|source| PkiError::File { path: path.clone(), source })?;
+        let key = FileEncryptionKey::parse(&self.read("seal.key")?)?;
+        let plain = key.decrypt(&encrypted, &path.display().to_string())?;
+        serde_json::from_slice(&plain).map_err(|cause| PkiError::malformed(path.display().to_string(), cause))
     }
 
-    /// The key of this machine's own that what else is secret lies sealed under; made at first use.
-    fn seal_key(&self) -> Result<SealKey, Error> {
+    /// Returns this machine's key for encrypting the other key files, and creates it on first use.
+    fn encryption_key(&self) -> Result<FileEncryptionKey, PkiError> {
         match self.read("seal.key") {
-            Ok(text) => SealKey::parse(&text),
-            Err(Error::File { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
-                let key = SealKey::generate()?;
+            Ok(text) => FileEncryptionKey::parse(&text),
+            Err(PkiError::File { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
+                let key = FileEncryptionKey::generate()?;
                 self.write("seal.key", key.to_hex().as_bytes())?;
                 Ok(key)
             }
@@ -176,58 +195,63 @@ impl Dir {
         }
     }
 
-    /// # Errors
-    /// When the disk refuses.
-    pub fn write_data_keys(&self, keys: &DataKeys) -> Result<(), Error> {
-        self.write(DATA_KEYS, &self.seal_key()?.seal(&keys.to_json()?)?)
-    }
-
-    /// The keys that Secrets are sealed with; none on a master that was made before there were any.
+    /// Writes the data encryption keys for Secrets, encrypted with this machine's own key.
     ///
     /// # Errors
-    /// When the seal does not open or the file is damaged.
-    pub fn data_keys(&self) -> Result<DataKeys, Error> {
-        let path = self.0.join(DATA_KEYS);
-        let sealed = match fs::read(&path) {
-            Ok(sealed) => sealed,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(DataKeys::default()),
-            Err(source) => return Err(Error::File { path, source }),
-        };
-        let key = SealKey::parse(&self.read("seal.key")?)?;
-        DataKeys::from_json(&key.open(&sealed, &path.display().to_string())?)
+    /// Fails if the file cannot be written.
+    pub fn write_data_keys(&self, keys: &DataEncryptionKeys) -> Result<(), PkiError> {
+        self.write(DATA_KEYS, &self.encryption_key()?.encrypt(&keys.to_json()?)?)
     }
 
+    /// Reads the data encryption keys for Secrets. The set is empty if the file does not exist.
+    ///
     /// # Errors
-    /// When a file is missing, the seal does not open, or keys and certificates do not belong together.
-    pub fn issuers(&self) -> Result<Issuers, Error> {
-        Issuers::from_parts(&self.bundles()?, &self.read_keys(ISSUERS)?)
+    /// Fails if the file cannot be read or decrypted.
+    pub fn data_keys(&self) -> Result<DataEncryptionKeys, PkiError> {
+        let path = self.0.join(DATA_KEYS);
+        let encrypted = match fs::read(&path) {
+            Ok(encrypted) => encrypted,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(DataEncryptionKeys::default()),
+            Err(source) => return Err(PkiError::File { path, source }),
+        };
+        let key = FileEncryptionKey::parse(&self.read("seal.key")?)?;
+        DataEncryptionKeys::from_json(&key.decrypt(&encrypted, &path.display().to_string())?)
     }
 
-    fn read(&self, name: &str) -> Result<String, Error> {
+    /// Reads the certificate authorities with their signing keys.
+    ///
+    /// # Errors
+    /// Fails if a file is missing or cannot be decrypted, or if the keys and certificates do not match.
+    pub fn authorities(&self) -> Result<CertificateAuthorities, PkiError> {
+        CertificateAuthorities::from_parts(&self.bundles()?, &self.read_keys(ISSUERS)?)
+    }
+
+    fn read(&self, name: &str) -> Result<String, PkiError> {
         let path = self.0.join(name);
-        fs::read_to_string(&path).map_err(|source| Error::File { path, source })
+        fs::read_to_string(&path).map_err(|source| PkiError::File { path, source })
     }
 
-    fn write(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
+    fn write(&self, name: &str, bytes: &[u8]) -> Result<(), PkiError> {
         write_private(&self.0.join(name), bytes)
     }
 }
 
-/// Writes a file whole, mode 0600, making its directory (0700) where it is missing.
+/// Writes a file atomically with mode 0600, and creates its directory with mode 0700 if necessary.
 ///
 /// # Errors
-/// When the disk refuses.
-pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), Error> {
-    let refused = |source| Error::File { path: path.to_owned(), source };
+/// Fails if the directory or the file cannot be written.
+pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), PkiError> {
+    let file_error = |source| PkiError::File { path: path.to_owned(), source };
     let dir = path.parent().unwrap_or(Path::new("."));
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(refused)?;
-    let mut fresh = path.as_os_str().to_owned();
-    fresh.push(".new");
-    let fresh = PathBuf::from(fresh);
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(file_error)?;
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(".new");
+    let temporary = PathBuf::from(temporary);
     // A leftover of a crash may have another mode.
-    let _ = fs::remove_file(&fresh);
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&fresh).map_err(refused)?;
-    file.write_all(bytes).and_then(|()| file.sync_all()).map_err(refused)?;
-    fs::rename(&fresh, path).map_err(refused)?;
-    fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(refused)
+    let _ = fs::remove_file(&temporary);
+    let mut file =
+        fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary).map_err(file_error)?;
+    file.write_all(bytes).and_then(|()| file.sync_all()).map_err(file_error)?;
+    fs::rename(&temporary, path).map_err(file_error)?;
+    fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(file_error)
 }

@@ -1,100 +1,106 @@
-//! Reading certificates: what is in a PEM bundle, when it ends, whose it is.
+//! Parses certificates: the contents of a PEM bundle, validity periods and identities.
 
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-use super::request::Subject;
-use super::{Bundles, Error, Role};
-use crate::identity::Identity;
+use super::request::CertificateSubject;
+use super::{CaBundles, CaRole, PkiError};
+use crate::identity::TlsIdentity;
 
-/// Certificates start this much before they are made, so that a machine whose clock is behind accepts them; one of a shorter
-/// life starts its life earlier.
+/// Certificates are back-dated by this many seconds, so that a machine whose clock is behind accepts them. A
+/// certificate with a shorter lifetime is back-dated by that lifetime.
 pub(super) const BACK_DATED_S: i64 = 3600;
 
-/// When a certificate starts, ends and is renewed; seconds since 1970.
+/// The validity period of a certificate, from which its renewal time follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Expiry {
+pub struct CertificateValidity {
+    /// Start of the validity period, in seconds since the Unix epoch.
     pub not_before: i64,
+    /// End of the validity period, in seconds since the Unix epoch.
     pub not_after: i64,
 }
 
-impl Expiry {
-    /// When it was made.
+impl CertificateValidity {
+    /// Returns the Unix time at which the certificate was issued, which is later than its back-dated start.
     pub fn issued(&self) -> i64 {
         self.not_before + ((self.not_after - self.not_before) / 2).min(BACK_DATED_S)
     }
 
-    /// The moment at two thirds of its life.
+    /// Returns the Unix time at which the certificate should be renewed: at two thirds of its lifetime.
     pub fn renew_at(&self) -> i64 {
         self.issued() + (self.not_after - self.issued()) * 2 / 3
     }
 
-    /// It is to be renewed; also when it is not valid yet, because it was made while the clock was ahead.
-    pub fn is_due(&self, now: i64) -> bool {
+    /// Returns true if the certificate should be renewed now. That includes one that is not valid yet, because it was
+    /// issued while the clock was ahead.
+    pub fn needs_renewal(&self, now: i64) -> bool {
         now < self.not_before || now >= self.renew_at()
     }
 
-    /// It should have been renewed long ago: less than a quarter of its life is left.
-    pub fn is_late(&self, now: i64) -> bool {
+    /// Returns true if the renewal is overdue: less than a quarter of the certificate's lifetime is left.
+    pub fn is_renewal_overdue(&self, now: i64) -> bool {
         (self.not_after - now) * 4 < self.not_after - self.issued()
     }
 
-    pub fn is_over(&self, now: i64) -> bool {
+    /// Returns true if the certificate has expired at the Unix time `now`.
+    pub fn is_expired(&self, now: i64) -> bool {
         now >= self.not_after
     }
 
-    /// It has begun and is not over.
-    pub fn holds(&self, now: i64) -> bool {
-        now >= self.not_before && !self.is_over(now)
+    /// Returns true if the certificate is valid at the Unix time `now`.
+    pub fn is_valid_at(&self, now: i64) -> bool {
+        now >= self.not_before && !self.is_expired(now)
     }
 }
 
-/// The certificates of a PEM bundle; `what` names it in the error.
+/// Parses the certificates of a PEM bundle. `what` names the bundle in errors.
 ///
 /// # Errors
-/// When it holds none or something else is in the way.
-pub fn certificates(pem: &str, what: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
+/// Fails if the bundle is malformed or holds no certificate.
+pub fn certificates(pem: &str, what: &str) -> Result<Vec<CertificateDer<'static>>, PkiError> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-    let all = all.map_err(|cause| Error::malformed(what, cause))?;
+    let all = all.map_err(|cause| PkiError::malformed(what, cause))?;
     if all.is_empty() {
-        return Err(Error::malformed(what, "no certificate in it"));
+        return Err(PkiError::malformed(what, "no certificate in it"));
     }
     Ok(all)
 }
 
-/// When the first certificate of a bundle ends.
+/// Returns the validity period of the first certificate of a PEM bundle.
 ///
 /// # Errors
-/// When it is malformed.
-pub fn expiry(pem: &str, what: &str) -> Result<Expiry, Error> {
+/// Fails if the certificate is malformed.
+pub fn expiry(pem: &str, what: &str) -> Result<CertificateValidity, PkiError> {
     let chain = certificates(pem, what)?;
-    Ok(valid(&parse(&chain[0], what)?))
+    Ok(validity_period(&parse(&chain[0], what)?))
 }
 
-/// What is shown of a certificate.
+/// The details of a certificate that status output shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct About {
-    pub expiry: Expiry,
-    /// Lower-case hex.
+pub struct CertificateSummary {
+    /// The certificate's validity period.
+    pub expiry: CertificateValidity,
+    /// The serial number, in lower-case hex.
     pub serial: String,
-    /// [`fingerprint_of`] the issuer that signed it, out of those given; empty: none of them did.
+    /// The short fingerprint of the CA that signed the certificate; empty if none of the given CAs did.
     pub issuer: String,
 }
 
-/// What is shown of the first certificate of `pem`; `issuers` is a bundle, `what` names the certificate in the error.
+/// Summarizes the first certificate of `pem`. `issuers` is the bundle of possible CAs, and `what` names the certificate
+/// in errors.
 ///
 /// # Errors
-/// When one is malformed.
-pub fn about(pem: &str, issuers: &str, what: &str) -> Result<About, Error> {
+/// Fails if a certificate is malformed.
+pub fn summarize(pem: &str, issuers: &str, what: &str) -> Result<CertificateSummary, PkiError> {
     let chain = certificates(pem, what)?;
     let certificate = parse(&chain[0], what)?;
     let issuers = certificates(issuers, "the issuer")?;
     let signed = issuers.iter().find(|issuer| signed_by(&certificate, issuer));
-    Ok(About {
+    Ok(CertificateSummary {
         expiry: expiry(pem, what)?,
         serial: hex::encode(certificate.raw_serial()),
-        issuer: signed.map(|issuer| fingerprint_of(issuer)).unwrap_or_default(),
+        issuer: signed.map(|issuer| short_fingerprint(issuer)).unwrap_or_default(),
     })
 }
 
@@ -102,10 +108,10 @@ pub fn about(pem: &str, issuers: &str, what: &str) -> Result<About, Error> {
 ///
 /// # Errors
 /// When the certificate is malformed.
-pub fn server_names(pem: &str, what: &str) -> Result<Vec<String>, Error> {
+pub fn server_names(pem: &str, what: &str) -> Result<Vec<String>, PkiError> {
     let chain = certificates(pem, what)?;
     let certificate = parse(&chain[0], what)?;
-    let extension = certificate.subject_alternative_name().map_err(|cause| Error::malformed(what, cause))?;
+    let extension = certificate.subject_alternative_name().map_err(|cause| PkiError::malformed(what, cause))?;
     let names = extension.iter().flat_map(|names| &names.value.general_names).filter_map(|name| match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
         GeneralName::IPAddress(bytes) => {
@@ -119,8 +125,8 @@ pub fn server_names(pem: &str, what: &str) -> Result<Vec<String>, Error> {
     Ok(names)
 }
 
-/// By what an issuer is named where it is shown.
-pub fn fingerprint_of(certificate: &[u8]) -> String {
+/// Returns the shortened SHA-256 fingerprint by which a CA certificate is displayed.
+pub fn short_fingerprint(certificate: &[u8]) -> String {
     let mut text = super::fingerprint(certificate);
     text.truncate(FINGERPRINT_CHARS);
     text
@@ -128,19 +134,19 @@ pub fn fingerprint_of(certificate: &[u8]) -> String {
 
 const FINGERPRINT_CHARS: usize = 16;
 
-/// When a certificate holds.
-pub fn validity(certificate: &[u8]) -> Option<Expiry> {
-    parse(certificate, "the certificate").ok().map(|certificate| valid(&certificate))
+/// Returns the validity period of a DER certificate, or `None` if it is malformed.
+pub fn validity(certificate: &[u8]) -> Option<CertificateValidity> {
+    parse(certificate, "the certificate").ok().map(|certificate| validity_period(&certificate))
 }
 
-/// The end of a certificate, in seconds since 1970.
-pub fn ends(certificate: &[u8]) -> Option<i64> {
+/// Returns the expiry time of a DER certificate, in seconds since the Unix epoch.
+pub fn expires_at(certificate: &[u8]) -> Option<i64> {
     validity(certificate).map(|validity| validity.not_after)
 }
 
-fn valid(certificate: &X509Certificate<'_>) -> Expiry {
+fn validity_period(certificate: &X509Certificate<'_>) -> CertificateValidity {
     let validity = certificate.validity();
-    Expiry { not_before: validity.not_before.timestamp(), not_after: validity.not_after.timestamp() }
+    CertificateValidity { not_before: validity.not_before.timestamp(), not_after: validity.not_after.timestamp() }
 }
 
 fn signed_by(certificate: &X509Certificate<'_>, issuer: &CertificateDer<'_>) -> bool {
@@ -150,45 +156,45 @@ fn signed_by(certificate: &X509Certificate<'_>, issuer: &CertificateDer<'_>) -> 
     })
 }
 
-/// The raw public key of a certificate.
-pub(super) fn public_key(der: &[u8], what: &str) -> Result<Vec<u8>, Error> {
+/// Returns the raw public key of a DER certificate.
+pub(super) fn public_key(der: &[u8], what: &str) -> Result<Vec<u8>, PkiError> {
     Ok(parse(der, what)?.public_key().subject_public_key.data.to_vec())
 }
 
-/// Which issuer signed `leaf`, and thereby who it names. `None`: none of these issuers did, or it names nobody.
-/// The TLS stack has verified validity and purpose before.
-pub fn identity(leaf: &[u8], bundles: &[(Role, Vec<CertificateDer<'static>>)]) -> Option<Identity> {
+/// Returns the identity in `leaf`, according to the role of the CA that signed it. Returns `None` if none of these CAs
+/// did, or if it names no identity. The TLS stack must already have verified validity and key usage.
+pub fn identity(leaf: &[u8], bundles: &[(CaRole, Vec<CertificateDer<'static>>)]) -> Option<TlsIdentity> {
     let certificate = parse(leaf, "the peer's certificate").ok()?;
     let (role, _) = bundles.iter().find(|(_, issuers)| issuers.iter().any(|issuer| signed_by(&certificate, issuer)))?;
     match role {
-        Role::Peer => peer(&certificate),
-        Role::Node => node(&certificate),
-        Role::Client => user(&certificate),
+        CaRole::Peer => peer(&certificate),
+        CaRole::Node => node(&certificate),
+        CaRole::Client => user(&certificate),
     }
 }
 
-/// Who the first certificate of `pem` names, by the issuers of `bundles`.
+/// Returns the identity in the first certificate of `pem`, if a CA of `bundles` signed it.
 ///
 /// # Errors
-/// When it is malformed.
-pub fn identity_of_pem(pem: &str, bundles: &Bundles) -> Result<Option<Identity>, Error> {
+/// Fails if a certificate is malformed.
+pub fn identity_of_pem(pem: &str, bundles: &CaBundles) -> Result<Option<TlsIdentity>, PkiError> {
     let chain = certificates(pem, "the certificate")?;
     let mut roots = Vec::new();
-    for role in Role::ALL {
-        roots.push((role, certificates(bundles.of(role), role.name())?));
+    for role in CaRole::ALL {
+        roots.push((role, certificates(bundles.for_role(role), role.name())?));
     }
     Ok(identity(&chain[0], &roots))
 }
 
-pub(super) fn parse<'a>(der: &'a [u8], what: &str) -> Result<X509Certificate<'a>, Error> {
-    let (_, certificate) = X509Certificate::from_der(der).map_err(|cause| Error::malformed(what, cause))?;
+pub(super) fn parse<'a>(der: &'a [u8], what: &str) -> Result<X509Certificate<'a>, PkiError> {
+    let (_, certificate) = X509Certificate::from_der(der).map_err(|cause| PkiError::malformed(what, cause))?;
     Ok(certificate)
 }
 
-fn peer(certificate: &X509Certificate<'_>) -> Option<Identity> {
+fn peer(certificate: &X509Certificate<'_>) -> Option<TlsIdentity> {
     let path = hactl_uri(certificate)?;
     match path.as_slice() {
-        [cluster_id, "member", member, "epoch", epoch] => Some(Identity::Peer {
+        [cluster_id, "member", member, "epoch", epoch] => Some(TlsIdentity::Peer {
             cluster_id: (*cluster_id).to_owned(),
             epoch: epoch.parse().ok()?,
             member: member.parse().ok()?,
@@ -197,10 +203,10 @@ fn peer(certificate: &X509Certificate<'_>) -> Option<Identity> {
     }
 }
 
-fn node(certificate: &X509Certificate<'_>) -> Option<Identity> {
+fn node(certificate: &X509Certificate<'_>) -> Option<TlsIdentity> {
     let path = hactl_uri(certificate)?;
     match path.as_slice() {
-        [cluster_id, "node", name, uid] => Some(Identity::Node {
+        [cluster_id, "node", name, uid] => Some(TlsIdentity::Node {
             cluster_id: (*cluster_id).to_owned(),
             name: (*name).to_owned(),
             uid: (*uid).to_owned(),
@@ -209,12 +215,12 @@ fn node(certificate: &X509Certificate<'_>) -> Option<Identity> {
     }
 }
 
-fn user(certificate: &X509Certificate<'_>) -> Option<Identity> {
-    let Subject { name, organizations: groups } = Subject::of(certificate.subject());
-    (!name.is_empty()).then_some(Identity::User { name, groups })
+fn user(certificate: &X509Certificate<'_>) -> Option<TlsIdentity> {
+    let CertificateSubject { name, organizations: groups } = CertificateSubject::from_x509(certificate.subject());
+    (!name.is_empty()).then_some(TlsIdentity::User { name, groups })
 }
 
-/// The parts of the certificate's only `hactl://` URI.
+/// Returns the path segments of the certificate's `hactl://` URI, if it has exactly one.
 fn hactl_uri<'a>(certificate: &'a X509Certificate<'_>) -> Option<Vec<&'a str>> {
     let names = certificate.subject_alternative_name().ok()??;
     let mut uris = names.value.general_names.iter().filter_map(|name| match name {

@@ -1,4 +1,5 @@
-//! The kubeconfig of a user: one cluster and context per server, the first of them current.
+//! Renders, reads and renews a user's kubeconfig. It has one cluster and context per server, and the first context is
+//! the current one.
 
 use std::path::Path;
 
@@ -6,33 +7,40 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use super::{Bundles, Credential, Error, Issuers, Lifetimes, signing_request};
+use super::{CaBundles, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem, PkiError, signing_request};
 
-/// The user and group of the kubeconfig that `cluster init` writes.
+/// The user name in the kubeconfig that `cluster init` writes.
 pub const ADMIN_USER: &str = "admin";
+/// The group of the administrator's certificate, which has all permissions.
 pub const ADMIN_GROUP: &str = "system:masters";
 
-/// One server of a kubeconfig: the name of its context, its https URL, and the name to verify its certificate by where
-/// that is not the URL's host.
+/// One API server in a kubeconfig, which becomes a cluster and a context.
 #[derive(Clone, Debug)]
-pub struct Server {
+pub struct KubeconfigServer {
+    /// Name of the kubeconfig's context and cluster entries.
     pub context: String,
+    /// The API server's `https` URL.
     pub url: String,
+    /// The name by which the server's certificate is verified (`tls-server-name`), if it is not the URL's host.
     pub tls_name: Option<String>,
 }
 
-/// A fresh administrator's certificate.
+/// Issues a new key and client certificate for the cluster administrator.
 ///
 /// # Errors
-/// When it cannot be signed.
-pub fn admin_credential(issuers: &Issuers, lifetimes: &Lifetimes, now: i64) -> Result<Credential, Error> {
+/// Fails if the key cannot be generated or the certificate cannot be signed.
+pub fn admin_credential(
+    issuers: &CertificateAuthorities,
+    lifetimes: &CertificateLifetimes,
+    now: i64,
+) -> Result<CertifiedKeyPem, PkiError> {
     let (key_pem, csr_pem) = signing_request()?;
     let certificate_pem = issuers.issue_user(&csr_pem, ADMIN_USER, Some(ADMIN_GROUP), lifetimes.user, now)?;
-    Ok(Credential { certificate_pem, key_pem })
+    Ok(CertifiedKeyPem { certificate_pem, key_pem })
 }
 
-/// The file's text: JSON, which is YAML.
-pub fn render(user: &str, servers: &[Server], credential: &Credential, bundles: &Bundles) -> String {
+/// Returns the text of a kubeconfig, as JSON, which is also valid YAML.
+pub fn render(user: &str, servers: &[KubeconfigServer], credential: &CertifiedKeyPem, bundles: &CaBundles) -> String {
     let clusters: Vec<_> = servers
         .iter()
         .map(|server| {
@@ -67,34 +75,34 @@ pub fn render(user: &str, servers: &[Server], credential: &Credential, bundles: 
     pretty(&config)
 }
 
-/// The certificate (PEM) in a kubeconfig that [`render`] made.
+/// Returns the client certificate, in PEM, from a kubeconfig that [`render`] created.
 ///
 /// # Errors
-/// When it was made by something else.
-pub fn certificate(text: &str) -> Result<String, Error> {
+/// Fails if the kubeconfig has another form.
+pub fn certificate(text: &str) -> Result<String, PkiError> {
     let config = parse(text)?;
     decoded(&config["users"][0]["user"]["client-certificate-data"])
 }
 
-/// What a kubeconfig that [`render`] made trusts (PEM).
+/// Returns the trusted CA certificates, in PEM, from a kubeconfig that [`render`] created.
 ///
 /// # Errors
-/// When it was made by something else.
-pub fn issuer(text: &str) -> Result<String, Error> {
+/// Fails if the kubeconfig has another form.
+pub fn ca_bundle(text: &str) -> Result<String, PkiError> {
     let config = parse(text)?;
     decoded(&config["clusters"][0]["cluster"]["certificate-authority-data"])
 }
 
-fn decoded(value: &Value) -> Result<String, Error> {
-    let pem = STANDARD.decode(value.as_str().unwrap_or_default()).map_err(|cause| Error::malformed(WHAT, cause))?;
-    String::from_utf8(pem).map_err(|cause| Error::malformed(WHAT, cause))
+fn decoded(value: &Value) -> Result<String, PkiError> {
+    let pem = STANDARD.decode(value.as_str().unwrap_or_default()).map_err(|cause| PkiError::malformed(WHAT, cause))?;
+    String::from_utf8(pem).map_err(|cause| PkiError::malformed(WHAT, cause))
 }
 
-/// The same kubeconfig with another certificate, and these issuers.
+/// Returns the kubeconfig `text` with a new client certificate, key and CA bundle.
 ///
 /// # Errors
-/// When it was made by something else.
-pub fn renewed(text: &str, credential: &Credential, client_issuer_pem: &str) -> Result<String, Error> {
+/// Fails if [`render`] did not create the kubeconfig.
+pub fn renewed(text: &str, credential: &CertifiedKeyPem, client_issuer_pem: &str) -> Result<String, PkiError> {
     let mut config = parse(text)?;
     config["users"][0]["user"]["client-certificate-data"] = STANDARD.encode(&credential.certificate_pem).into();
     config["users"][0]["user"]["client-key-data"] = STANDARD.encode(&credential.key_pem).into();
@@ -106,19 +114,19 @@ pub fn renewed(text: &str, credential: &Credential, client_issuer_pem: &str) -> 
 
 const WHAT: &str = "the kubeconfig";
 
-/// Only what [`render`] makes: JSON, one user, everything in place.
-fn parse(text: &str) -> Result<Value, Error> {
-    let foreign = |cause: &str| Error::malformed(WHAT, cause);
+/// Parses a kubeconfig of the form that [`render`] creates: JSON, with one user and embedded certificates.
+fn parse(text: &str) -> Result<Value, PkiError> {
+    let foreign = |cause: &str| PkiError::malformed(WHAT, cause);
     let config: Value = serde_json::from_str(text).map_err(|_| foreign("it was not made by hactl"))?;
     let has = |value: &Value, name: &str| value[name].is_string();
     let users = config["users"].as_array().ok_or_else(|| foreign("it has no users"))?;
     let clusters = config["clusters"].as_array().ok_or_else(|| foreign("it has no clusters"))?;
     let [user] = users.as_slice() else { return Err(foreign("it has several users")) };
     if !has(&user["user"], "client-certificate-data") || !has(&user["user"], "client-key-data") {
-        return Err(foreign("its user has no client certificate in place"));
+        return Err(foreign("its user has no embedded client certificate"));
     }
     if !clusters.iter().all(|entry| has(&entry["cluster"], "certificate-authority-data")) {
-        return Err(foreign("a cluster of it has no issuer in place"));
+        return Err(foreign("one of its clusters has no embedded CA certificate"));
     }
     Ok(config)
 }
@@ -130,16 +138,16 @@ fn pretty(config: &Value) -> String {
     text
 }
 
-/// Renders and writes it, mode 0600.
+/// Renders a kubeconfig and writes it to `path` with mode 0600.
 ///
 /// # Errors
-/// When the disk refuses.
+/// Fails if the file cannot be written.
 pub fn write(
     path: &Path,
     user: &str,
-    servers: &[Server],
-    credential: &Credential,
-    bundles: &Bundles,
-) -> Result<(), Error> {
+    servers: &[KubeconfigServer],
+    credential: &CertifiedKeyPem,
+    bundles: &CaBundles,
+) -> Result<(), PkiError> {
     super::files::write_private(path, render(user, servers, credential, bundles).as_bytes())
 }

@@ -1,98 +1,115 @@
-//! Certificates: the three issuers, what they sign, where it lies on disk and when it ends.
+//! The cluster's public key infrastructure: its three certificate authorities (CAs), the certificates that they sign,
+//! and the keys on disk.
 //!
-//! - [`issuer`] makes the issuers and signs; names and rights are always the signer's choice, a request gives its key only.
-//! - [`files`] is the layout of `<data-dir>/pki`, all mode 0600, issuer keys sealed by [`seal`].
-//! - [`datakeys`] are the keys that Secrets are sealed with.
-//! - [`jws`] are the keys that tokens of ServiceAccounts are signed with.
-//! - [`inspect`] reads certificates: names, end, issuer.
-//! - [`request`] answers requests that name their own subject, as others write them.
+//! - `authority` creates the CAs and signs certificates. The signer chooses names and usages; a request only supplies
+//!   the key.
+//! - `files` defines the layout of `<data-dir>/pki`. All files have mode 0600, and `encryption` encrypts the CA keys.
+//! - `data_keys` holds the keys that encrypt Secrets at rest.
+//! - `jws` holds the keys that sign ServiceAccount tokens.
+//! - `inspect` reads names, expiry and issuer from certificates.
+//! - `request` signs external requests that name their own subject.
 //!
-//! It holds no TLS configuration (see [`crate::tls`]) and reads the wall clock only in [`unix_now`].
+//! TLS configuration is in [`crate::tls`]. Only [`unix_now`] reads the wall clock.
 //!
-//! **Invariant:** a certificate of one issuer never proves what another issuer's does.
+//! **Invariant:** a certificate of one CA never grants the role of another CA.
 
-pub mod datakeys;
+pub mod authority;
+pub mod data_keys;
+pub mod encryption;
 pub mod files;
 pub mod inspect;
-pub mod issuer;
 pub mod jws;
 pub mod kubeconfig;
 pub mod request;
-pub mod seal;
 
-pub use datakeys::DataKeys;
-pub use files::{Credential, Dir};
-pub use inspect::{About, Expiry, about, expiry};
-pub use issuer::{ApiName, Issuers, Lifetimes, NodeName, PeerName, signing_request, signing_request_of};
+pub use authority::{
+    ApiCertSubject, CertificateAuthorities, CertificateLifetimes, NodeCertSubject, PeerCertSubject, signing_request,
+    signing_request_for_key,
+};
+pub use data_keys::DataEncryptionKeys;
+pub use files::{CertifiedKeyPem, PkiDir};
+pub use inspect::{CertificateSummary, CertificateValidity, expiry, summarize};
 
 use ring::digest;
 
-/// What certificates of an issuer stand for.
+/// The kind of identity that a certificate authority signs certificates for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Role {
-    /// Members of the cluster, towards each other on the peer port.
+pub enum CaRole {
+    /// Raft members, which authenticate each other on the peer port.
     Peer,
-    /// Kubelets.
+    /// Kubelets, which authenticate to the masters on the API port.
     Node,
     /// Users, and the API servers they talk to.
     Client,
 }
 
-impl Role {
-    pub const ALL: [Role; 3] = [Role::Peer, Role::Node, Role::Client];
+impl CaRole {
+    /// All CA roles, in the order in which their bundles and keys are stored.
+    pub const ALL: [CaRole; 3] = [CaRole::Peer, CaRole::Node, CaRole::Client];
 
+    /// Returns the role's lower-case name, as used in file names and messages.
     pub fn name(self) -> &'static str {
         match self {
-            Role::Peer => "peer",
-            Role::Node => "node",
-            Role::Client => "client",
+            CaRole::Peer => "peer",
+            CaRole::Node => "node",
+            CaRole::Client => "client",
         }
     }
 }
 
+/// An error in reading, writing, decrypting or issuing certificates and keys.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum PkiError {
+    /// A file of the PKI directory cannot be read or written.
     #[error("{path}: {source}")]
     File { path: std::path::PathBuf, source: std::io::Error },
+    /// A certificate, key or signing request cannot be parsed.
     #[error("{what} is not a valid certificate, key or request: {cause}")]
     Malformed { what: String, cause: String },
-    #[error("{what} does not open with {key}: it was sealed with another key or is damaged")]
-    Sealed { what: String, key: String },
-    #[error("cannot make a certificate: {0}")]
+    /// Encrypted data is corrupt, or was encrypted with another key.
+    #[error("failed to decrypt {what} with {key}: it was encrypted with another key or is damaged")]
+    Decryption { what: String, key: String },
+    /// Creating a key, certificate, signature or ciphertext failed.
+    #[error("cannot create a certificate: {0}")]
     Issue(String),
 }
 
-impl Error {
+impl PkiError {
     pub(crate) fn malformed(what: impl Into<String>, cause: impl std::fmt::Display) -> Self {
-        Error::Malformed { what: what.into(), cause: cause.to_string() }
+        PkiError::Malformed { what: what.into(), cause: cause.to_string() }
     }
 }
 
-/// The issuers' certificates of all roles, PEM bundles: what everyone trusts and a join token pins.
+/// The trusted CA certificates for all three roles, as PEM bundles. A join token pins their hash.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Bundles {
+pub struct CaBundles {
+    /// The CA certificates that sign Raft members' certificates, in PEM.
     pub peer: String,
+    /// The CA certificates that sign kubelets' certificates, in PEM.
     pub node: String,
+    /// The CA certificates that sign users' and API servers' certificates, in PEM.
     pub client: String,
 }
 
-impl Bundles {
-    pub fn of(&self, role: Role) -> &str {
+impl CaBundles {
+    /// Returns the PEM bundle of one role.
+    pub fn for_role(&self, role: CaRole) -> &str {
         match role {
-            Role::Peer => &self.peer,
-            Role::Node => &self.node,
-            Role::Client => &self.client,
+            CaRole::Peer => &self.peer,
+            CaRole::Node => &self.node,
+            CaRole::Client => &self.client,
         }
     }
 
-    /// The pin of a join token: SHA-256 over the certificates of all three bundles, in whichever order they lie.
+    /// Returns the pin for a join token: a SHA-256 hash over the certificates of all three bundles, independent of
+    /// their order.
     ///
     /// # Errors
     /// When a bundle holds no certificate.
-    pub fn pin(&self) -> Result<String, Error> {
+    pub fn pin(&self) -> Result<String, PkiError> {
         let mut context = digest::Context::new(&digest::SHA256);
-        for role in Role::ALL {
-            let certificates = inspect::certificates(self.of(role), role.name())?;
+        for role in CaRole::ALL {
+            let certificates = inspect::certificates(self.for_role(role), role.name())?;
             context.update(role.name().as_bytes());
             context.update(&(certificates.len() as u64).to_be_bytes());
             let mut digests: Vec<_> =
@@ -105,41 +122,44 @@ impl Bundles {
         Ok(hex::encode(context.finish()))
     }
 
-    /// These issuers, and those of `others` that are not among them.
+    /// Returns these CA certificates, followed by those of `others` that are not among them.
     ///
     /// # Errors
     /// When a bundle holds no certificate.
-    pub fn and(&self, others: &Self) -> Result<Self, Error> {
-        let both = |role: Role| -> Result<String, Error> {
-            let mut all = inspect::certificates(self.of(role), role.name())?;
-            for other in inspect::certificates(others.of(role), role.name())? {
+    pub fn union(&self, others: &Self) -> Result<Self, PkiError> {
+        let both = |role: CaRole| -> Result<String, PkiError> {
+            let mut all = inspect::certificates(self.for_role(role), role.name())?;
+            for other in inspect::certificates(others.for_role(role), role.name())? {
                 if !all.contains(&other) {
                     all.push(other);
                 }
             }
-            Ok(all.iter().map(|certificate| pem_of(certificate)).collect())
+            Ok(all.iter().map(|certificate| certificate_to_pem(certificate)).collect())
         };
-        Ok(Self { peer: both(Role::Peer)?, node: both(Role::Node)?, client: both(Role::Client)? })
+        Ok(Self { peer: both(CaRole::Peer)?, node: both(CaRole::Node)?, client: both(CaRole::Client)? })
     }
 }
 
-/// What a node says of its certificate, as the JSON text of an annotation of its Node.
+/// A node's report about its own certificate, stored as JSON in an annotation of its Node object.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Said {
-    /// Seconds since 1970.
+pub struct CertificateReport {
+    /// Start of the certificate's validity, in seconds since the Unix epoch.
     pub not_before: i64,
+    /// End of the certificate's validity, in seconds since the Unix epoch.
     pub not_after: i64,
+    /// The certificate's serial number, in hex.
     pub serial: String,
-    /// Fingerprint of its issuer.
+    /// Fingerprint of the CA that signed the certificate.
     pub issuer: String,
-    /// [`Bundles::pin`] of what it trusts.
+    /// The [`CaBundles::pin`] of the CA certificates that the node trusts.
     pub trust: String,
+    /// Path of the certificate file on the node.
     pub file: String,
 }
 
-/// A certificate as PEM.
-pub fn pem_of(certificate: &[u8]) -> String {
+/// Encodes a DER certificate as PEM.
+pub fn certificate_to_pem(certificate: &[u8]) -> String {
     use base64::Engine;
     let text = base64::engine::general_purpose::STANDARD.encode(certificate);
     let mut pem = String::from("-----BEGIN CERTIFICATE-----\n");
@@ -152,13 +172,13 @@ pub fn pem_of(certificate: &[u8]) -> String {
     pem
 }
 
-/// The wall clock in seconds since 1970.
+/// Returns the wall clock time, in seconds since the Unix epoch.
 pub fn unix_now() -> i64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     now.map_or(0, |since| i64::try_from(since.as_secs()).unwrap_or(i64::MAX))
 }
 
-/// SHA-256 of some bytes as lower-case hex, as certificates and token secrets are named.
+/// Returns the SHA-256 hash of `bytes` in lower-case hex, which identifies certificates, keys and token secrets.
 pub fn fingerprint(bytes: &[u8]) -> String {
     hex::encode(digest::digest(&digest::SHA256, bytes))
 }

@@ -1,26 +1,26 @@
-//! Stored rows: what restoring refuses.
+//! Tests of the storage encoding, and of the corruption that a restore detects.
 
 use super::*;
-use crate::{CorruptError, Restore, codec};
+use crate::{CorruptStateError, StateRestorer, codec};
 
-type Rows = Vec<(Vec<u8>, Vec<u8>)>;
-/// What it says, and what was done to the rows.
-type Spoilt = (&'static str, fn(&mut Rows));
+type StoredRows = Vec<(Vec<u8>, Vec<u8>)>;
+/// A corruption test case: the expected error message and a function that damages the rows.
+type CorruptionCase = (&'static str, fn(&mut StoredRows));
 
-pub(crate) fn restore(rows: &Rows) -> Result<State, CorruptError> {
-    let mut restore = Restore::new();
+pub(crate) fn restore(rows: &StoredRows) -> Result<State, CorruptStateError> {
+    let mut restore = StateRestorer::new();
     for (key, value) in rows {
-        restore.row(key, value)?;
+        restore.add_row(key, value)?;
     }
     restore.finish()
 }
 
-/// Revisions 1 to 6, compacted to 3: rows of all kinds.
-fn given() -> State {
+/// Builds a state at revision 6, compacted to 3, that has rows of every type.
+fn seeded_state() -> State {
     let mut state = state([
-        vec![thing("@a").put(), thing("a/x").put()],
-        vec![thing("a/y").put(), thing("a/x").body("1").put()],
-        vec![delete("a/y"), thing("n1").put(), compact(3)],
+        vec![test_object("@a").put(), test_object("a/x").put()],
+        vec![test_object("a/y").put(), test_object("a/x").body("1").put()],
+        vec![delete("a/y"), test_object("n1").put(), compact(3)],
     ]);
     for id in 1..=3u128 {
         let proposal = Bytes::copy_from_slice(&id.to_be_bytes());
@@ -30,8 +30,8 @@ fn given() -> State {
 }
 
 #[test]
-fn restores() {
-    let state = given();
+fn dump_and_restore_round_trip() {
+    let state = seeded_state();
     assert_eq!(restore(&codec::dump(&state)), Ok(state));
     assert_eq!(restore(&Vec::new()), Ok(State::default()));
 }
@@ -45,7 +45,7 @@ fn a_key_sorts_as_its_row() {
     let rows = |state: &State, key: &Key| {
         let mut state = state.clone();
         state.compacted = 99;
-        let (mut record, key) = (thing("n1").0, key.clone());
+        let (mut record, key) = (test_object("n1").0, key.clone());
         record.key = key.clone();
         let record = crate::Record {
             header: record.header,
@@ -55,7 +55,7 @@ fn a_key_sorts_as_its_row() {
             created: 1,
             revision: 1,
         };
-        state.replace(&crate::key::Shared::new(key), Some(std::sync::Arc::new(record)));
+        state.replace(&crate::key::SharedKey::new(key), Some(std::sync::Arc::new(record)));
         codec::dump(&state).swap_remove(1).0
     };
     let mut by_row = keys.clone();
@@ -65,8 +65,8 @@ fn a_key_sorts_as_its_row() {
 }
 
 #[test]
-fn no_lost_row_goes_unnoticed() {
-    let state = given();
+fn every_missing_row_is_detected() {
+    let state = seeded_state();
     let rows = codec::dump(&state);
     // Meta; @a, a/x at 2 and 4, a/y at 3 and 5, n1; three outcomes.
     assert_eq!(rows.len(), 10);
@@ -78,45 +78,45 @@ fn no_lost_row_goes_unnoticed() {
 }
 
 #[test]
-fn refuses_what_is_not_a_state() {
-    let cases: [Spoilt; 9] = [
+fn corrupt_rows_are_rejected() {
+    let cases: [CorruptionCase; 9] = [
         ("rows out of order", |rows| rows.swap(2, 3)),
         ("the first row is not the meta row", |rows| drop(rows.remove(0))),
-        ("a row of format 9, this build knows 1", |rows| rows[1].1[0] = 9),
+        ("row has format 9, but this build supports 1", |rows| rows[1].1[0] = 9),
         ("an empty row", |rows| rows[1].1.clear()),
-        ("no row is of revision 4", |rows| rows.retain(|(key, _)| key.last() != Some(&4))),
-        ("a row of no known kind", |rows| rows.push((vec![0x13], vec![1]))),
+        ("missing row for revision 4", |rows| rows.retain(|(key, _)| key.last() != Some(&4))),
+        ("unknown row type", |rows| rows.push((vec![0x13], vec![1]))),
         ("2 outcomes from 0, of 3", |rows| drop(rows.pop())),
         ("nodes/n1 is at revision 255, the store at 6", |rows| {
             for (key, _) in rows.iter_mut().filter(|(key, _)| key.last() == Some(&6)) {
                 *key.last_mut().expect("not empty") = 255;
             }
         }),
-        ("an object's key ends early", |rows| rows[1].0.truncate(5)),
+        ("an object key is truncated", |rows| rows[1].0.truncate(5)),
     ];
-    let good = codec::dump(&given());
-    for (expected, spoil) in cases {
+    let good = codec::dump(&seeded_state());
+    for (expected, corrupt) in cases {
         let mut rows = good.clone();
-        spoil(&mut rows);
+        corrupt(&mut rows);
         let error = restore(&rows).expect_err(expected).to_string();
         assert_eq!(error, format!("stored state is corrupt: {expected}"));
     }
 }
 
 #[test]
-fn rows_without_history() {
+fn export_without_history_restores_the_same_state() {
     let mut state = state([
-        vec![thing("@a").put(), thing("n1").put()],
-        vec![thing("a/x").put(), thing("a/y").put()],
-        vec![thing("a/x").node("n1").put()],
+        vec![test_object("@a").put(), test_object("n1").put()],
+        vec![test_object("a/x").put(), test_object("a/y").put()],
+        vec![test_object("a/x").node("n1").put()],
         vec![delete("a/y")],
     ]);
     let (hash, revision) = (state.hash(), state.revision());
-    state.forget_history(crate::EPOCH_AHEAD);
-    let rows: Vec<_> = state.present_rows().collect();
+    state.discard_history(crate::EPOCH_REVISION_BUMP);
+    let rows: Vec<_> = state.export_rows().collect();
     assert_eq!(rows, crate::codec::dump(&state));
     let restored = restore(&rows).expect("restored");
-    assert_eq!((restored.hash(), restored.revision()), (hash, revision + crate::EPOCH_AHEAD));
+    assert_eq!((restored.hash(), restored.revision()), (hash, revision + crate::EPOCH_REVISION_BUMP));
     assert_eq!(restored.compacted(), restored.revision());
     assert_eq!(restored, state);
 }

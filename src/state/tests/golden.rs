@@ -1,10 +1,10 @@
-//! The bytes of everything stored or sent. `HACTL_GOLDEN=write cargo test -p state golden` writes them anew.
+//! Golden bytes of every stored or sent format. `HACTL_GOLDEN=write cargo test -p state golden` regenerates them.
 
 use prost::Message;
 
 use super::*;
-use crate::codec::{Row, dump, meta, rows};
-use crate::{Beyond, Compact, Condition, Exceeded, RaiseVersion};
+use crate::codec::{RowWrite, dump, meta, rows};
+use crate::{CompactOp, ExceededQuotaLimit, PreconditionKind, QuotaExceeded, RaiseVersionOp};
 
 fn check(name: &str, bytes: &[u8], golden: &[u8]) {
     if std::env::var_os("HACTL_GOLDEN").is_some_and(|mode| mode == "write") {
@@ -19,8 +19,8 @@ fn check(name: &str, bytes: &[u8], golden: &[u8]) {
     );
 }
 
-fn full() -> Put {
-    let mut put = thing("a/x").node("n1").claims(&["ip/1"]).owned_by(&["uid-o"]).terminating().0;
+fn fully_populated_put() -> PutOp {
+    let mut put = test_object("a/x").node("n1").allocations(&["ip/1"]).owned_by(&["uid-o"]).terminating().0;
     put.managed_fields = Bytes::from_static(b"[{}]");
     put.header.owners[0].controller = true;
     put.header.owners[0].block_deletion = true;
@@ -38,21 +38,21 @@ fn commands() {
         proposal: Bytes::copy_from_slice(&7u128.to_be_bytes()),
         term: 3,
         time_ms: 1_700_000_000_001,
-        expects: vec![
-            Expect::absent(Key::new("apps", "deployments", "a", "web")),
-            Expect::exists(key("@a")),
-            Expect::revision(key("a/x"), 5),
-            Expect { key: key("n1"), condition: Some(Condition::Uid("uid-n1".into())) },
+        preconditions: vec![
+            Precondition::absent(Key::new("apps", "deployments", "a", "web")),
+            Precondition::exists(key("@a")),
+            Precondition::revision(key("a/x"), 5),
+            Precondition { key: key("n1"), condition: Some(PreconditionKind::Uid("uid-n1".into())) },
         ],
         ops: vec![
-            Op::put(full()),
+            CommandOp::put(fully_populated_put()),
             delete("a/y"),
-            Op { kind: Some(op::Kind::Compact(Compact { revision: 300 })) },
-            Op { kind: Some(op::Kind::RaiseVersion(RaiseVersion { version: 2 })) },
+            CommandOp { kind: Some(op::OpKind::Compact(CompactOp { revision: 300 })) },
+            CommandOp { kind: Some(op::OpKind::RaiseVersion(RaiseVersionOp { version: 2 })) },
         ],
         system: false,
     };
-    // As the field that came last is appended, so that logs of before are read as they were meant.
+    // `system` is appended as the last field, so older logs keep their meaning.
     let system = Command { system: true, ..full.clone() }.encode_to_vec();
     assert_eq!(system, [full.encode_to_vec().as_slice(), &[0x30, 1]].concat());
     let golden = include_bytes!("../../../tests/golden/state/command.bin");
@@ -63,32 +63,32 @@ fn commands() {
 #[test]
 fn outcomes() {
     let refusals = [
-        Refusal::AlreadyExists(key("a/x")),
-        Refusal::NotFound(key("a/x")),
-        Refusal::Conflict(key("a/x")),
-        Refusal::NamespaceMissing(key("@a")),
-        Refusal::NamespaceTerminating(key("@a")),
-        Refusal::Claimed("ip/1 held by pods/a/x".into()),
-        Refusal::Bind("node \"n1\" does not exist".into()),
-        Refusal::Deposed(2),
-        Refusal::Invalid("what".into()),
-        Refusal::OverQuota("how much".into()),
-        Refusal::Exceeded(Exceeded {
-            by: "q".into(),
-            parts: vec![Beyond { name: "pods".into(), asked: 1, taken: 2, limit: 2 }],
+        ApplyError::AlreadyExists(key("a/x")),
+        ApplyError::NotFound(key("a/x")),
+        ApplyError::Conflict(key("a/x")),
+        ApplyError::NamespaceMissing(key("@a")),
+        ApplyError::NamespaceTerminating(key("@a")),
+        ApplyError::AlreadyAllocated("ip/1 held by pods/a/x".into()),
+        ApplyError::InvalidBinding("node \"n1\" does not exist".into()),
+        ApplyError::Deposed(2),
+        ApplyError::Invalid("what".into()),
+        ApplyError::StoreFull("how much".into()),
+        ApplyError::QuotaExceeded(QuotaExceeded {
+            quota_name: "q".into(),
+            limits: vec![ExceededQuotaLimit { name: "pods".into(), requested: 1, used: 2, limit: 2 }],
         }),
     ];
     let mut bytes = accepted(9, &[8, 0, 9]).encode_length_delimited_to_vec();
     for refusal in refusals {
-        bytes.extend(refused(9, refusal).encode_length_delimited_to_vec());
+        bytes.extend(rejected(9, refusal).encode_length_delimited_to_vec());
     }
     check("outcomes", &bytes, include_bytes!("../../../tests/golden/state/outcomes.bin"));
 }
 
-/// Rows of every kind, each as length, key, length, value; and the hash.
+/// Checks rows of every type, each encoded as key length, key, value length and value, followed by the state hash.
 #[test]
 fn stored_rows() {
-    let mut state = state([vec![thing("@a").put(), thing("n1").put(), thing("a/y").put()]]);
+    let mut state = state([vec![test_object("@a").put(), test_object("n1").put(), test_object("a/y").put()]]);
     let mut all = Vec::new();
     let mut write = |key: &[u8], value: &[u8]| {
         for part in [key, value] {
@@ -97,14 +97,17 @@ fn stored_rows() {
         }
     };
     let proposal = Bytes::copy_from_slice(&7u128.to_be_bytes());
-    let applied = apply(&mut state, &Command { proposal, ..command(vec![Op::put(full()), delete("a/y"), compact(2)]) });
+    let applied = apply(
+        &mut state,
+        &Command { proposal, ..command(vec![CommandOp::put(fully_populated_put()), delete("a/y"), compact(2)]) },
+    );
     let mut changes = Vec::new();
     rows(&applied, &mut |row| changes.push(row));
     changes.push(meta(&state));
     for row in changes {
         match row {
-            Row::Put(key, value) => write(&key, &value),
-            Row::Delete(key) => write(&key, b"deleted"),
+            RowWrite::Put(key, value) => write(&key, &value),
+            RowWrite::Delete(key) => write(&key, b"deleted"),
         }
     }
     for (key, value) in dump(&state) {

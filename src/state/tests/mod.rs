@@ -1,22 +1,25 @@
-//! Short ways to write commands, and the tests of this crate by what they claim.
+//! Tests of the state machine, and helpers for building commands.
 
 mod apply;
-mod bounds;
 mod codec;
 mod golden;
 mod history;
-mod laws;
+mod invariants;
+mod namespace_quota;
 mod outcomes;
-mod quota;
 mod recorded;
+mod store_quota;
 
 use bytes::Bytes;
 
-use crate::{Applied, Command, EntryId, Expect, Header, Key, Op, Outcome, Owner, Put, Refusal, State, op};
+use crate::{
+    AppliedCommand, ApplyError, Command, CommandOp, CommandOutcome, Key, Precondition, PutOp, RaftEntryId,
+    RecordHeader, RecordOwner, State, op,
+};
 
 pub(crate) const TERM: u64 = 3;
 
-/// `node n`, `ns/pod`, `namespace a`: `x` is a Node, `@x` a Namespace, `a/x` a Pod.
+/// Parses a short key notation: `x` is a Node, `@x` a Namespace, and `a/x` a Pod in namespace `a`.
 pub(crate) fn key(short: &str) -> Key {
     match (short.split_once('/'), short.strip_prefix('@')) {
         (Some((namespace, name)), _) => Key::new("", "pods", namespace, name),
@@ -25,17 +28,17 @@ pub(crate) fn key(short: &str) -> Key {
     }
 }
 
-pub(crate) struct Thing(pub(crate) Put);
+pub(crate) struct TestObjectBuilder(pub(crate) PutOp);
 
-/// An object whose uid is its key and whose body is `{}`.
-pub(crate) fn thing(short: &str) -> Thing {
-    let header = Header { uid: format!("uid-{short}"), ..Header::default() };
+/// Starts building a test object with a UID derived from its key and a minimal body.
+pub(crate) fn test_object(short: &str) -> TestObjectBuilder {
+    let header = RecordHeader { uid: format!("uid-{short}"), ..RecordHeader::default() };
     let body = Bytes::from_static(b"{\"metadata\":{\"resourceVersion\":}}");
-    Thing(Put { key: key(short), header, body, split: 31, managed_fields: Bytes::new() })
+    TestObjectBuilder(PutOp { key: key(short), header, body, split: 31, managed_fields: Bytes::new() })
 }
 
-impl Thing {
-    pub(crate) fn with(mut self, change: impl FnOnce(&mut Header)) -> Self {
+impl TestObjectBuilder {
+    pub(crate) fn with(mut self, change: impl FnOnce(&mut RecordHeader)) -> Self {
         change(&mut self.0.header);
         self
     }
@@ -50,12 +53,12 @@ impl Thing {
         self.with(|header| header.node = node.into())
     }
 
-    pub(crate) fn claims(self, claims: &[&str]) -> Self {
-        self.with(|header| header.claims = claims.iter().map(ToString::to_string).collect())
+    pub(crate) fn allocations(self, claims: &[&str]) -> Self {
+        self.with(|header| header.allocations = claims.iter().map(ToString::to_string).collect())
     }
 
     pub(crate) fn owned_by(self, uids: &[&str]) -> Self {
-        let owner = |uid: &&str| Owner { uid: uid.to_string(), ..Owner::default() };
+        let owner = |uid: &&str| RecordOwner { uid: uid.to_string(), ..RecordOwner::default() };
         self.with(|header| header.owners = uids.iter().map(owner).collect())
     }
 
@@ -67,55 +70,55 @@ impl Thing {
         self.with(|header| header.deletion_ms = 1)
     }
 
-    pub(crate) fn put(self) -> Op {
-        Op::put(self.0)
+    pub(crate) fn put(self) -> CommandOp {
+        CommandOp::put(self.0)
     }
 }
 
-pub(crate) fn delete(short: &str) -> Op {
-    Op::delete(key(short))
+pub(crate) fn delete(short: &str) -> CommandOp {
+    CommandOp::delete(key(short))
 }
 
-pub(crate) fn compact(revision: u64) -> Op {
-    Op { kind: Some(op::Kind::Compact(crate::Compact { revision })) }
+pub(crate) fn compact(revision: u64) -> CommandOp {
+    CommandOp { kind: Some(op::OpKind::Compact(crate::CompactOp { revision })) }
 }
 
-pub(crate) fn raise(version: u32) -> Op {
-    Op { kind: Some(op::Kind::RaiseVersion(crate::RaiseVersion { version })) }
+pub(crate) fn raise(version: u32) -> CommandOp {
+    CommandOp { kind: Some(op::OpKind::RaiseVersion(crate::RaiseVersionOp { version })) }
 }
 
-pub(crate) fn quota(bytes: u64) -> Op {
-    Op { kind: Some(op::Kind::SetQuota(crate::SetQuota { bytes })) }
+pub(crate) fn quota(bytes: u64) -> CommandOp {
+    CommandOp { kind: Some(op::OpKind::SetQuota(crate::SetQuotaOp { bytes })) }
 }
 
-pub(crate) fn command(ops: Vec<Op>) -> Command {
+pub(crate) fn command(ops: Vec<CommandOp>) -> Command {
     Command { ops, ..Command::default() }
 }
 
-pub(crate) fn expecting(expects: Vec<Expect>, ops: Vec<Op>) -> Command {
-    Command { expects, ops, ..Command::default() }
+pub(crate) fn with_preconditions(expects: Vec<Precondition>, ops: Vec<CommandOp>) -> Command {
+    Command { preconditions: expects, ops, ..Command::default() }
 }
 
-/// Applies in the next entry of [`TERM`].
-pub(crate) fn apply(state: &mut State, command: &Command) -> Applied {
-    let entry = EntryId { term: TERM, index: state.applied().index + 1 };
+/// Applies a command as the next log entry of [`TERM`].
+pub(crate) fn apply(state: &mut State, command: &Command) -> AppliedCommand {
+    let entry = RaftEntryId { term: TERM, index: state.applied().index + 1 };
     state.apply(entry, command)
 }
 
-/// A state in which these commands have been accepted.
-pub(crate) fn state(commands: impl IntoIterator<Item = Vec<Op>>) -> State {
+/// Builds a state by applying these commands, all of which must be accepted.
+pub(crate) fn state(commands: impl IntoIterator<Item = Vec<CommandOp>>) -> State {
     let mut state = State::default();
     for ops in commands {
         let outcome = apply(&mut state, &command(ops)).outcome;
-        assert_eq!(outcome.refusal, None);
+        assert_eq!(outcome.rejection, None);
     }
     state
 }
 
-pub(crate) fn accepted(revision: u64, revisions: &[u64]) -> Outcome {
-    Outcome { revision, revisions: revisions.to_vec(), refusal: None }
+pub(crate) fn accepted(revision: u64, revisions: &[u64]) -> CommandOutcome {
+    CommandOutcome { revision, revisions: revisions.to_vec(), rejection: None }
 }
 
-pub(crate) fn refused(revision: u64, refusal: Refusal) -> Outcome {
-    Outcome { revision, revisions: Vec::new(), refusal: Some(refusal) }
+pub(crate) fn rejected(revision: u64, refusal: ApplyError) -> CommandOutcome {
+    CommandOutcome { revision, revisions: Vec::new(), rejection: Some(refusal) }
 }

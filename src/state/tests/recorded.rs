@@ -1,8 +1,8 @@
-//! Logs and snapshots as earlier versions wrote them: replayed by this version they end in the same state.
+//! Replays logs and snapshots recorded by earlier versions and checks that they produce the same state.
 //!
-//! `tests/golden/state/recorded-<version>.{log,rows}` were written once, when that version of the rules was the newest, and
-//! are never written again: a change that makes one of these tests fail would make members of two versions differ. When
-//! [`crate::VERSION`] grows, `HACTL_GOLDEN=write cargo test -p state recorded` adds the recording of the new one.
+//! `tests/golden/state/recorded-<version>.{log,rows}` are written once, when that state version is the newest, and
+//! never regenerated. A failure here means that members of two versions would diverge. After raising
+//! [`crate::VERSION`], run `HACTL_GOLDEN=write cargo test -p state recorded` to add a recording.
 
 use std::path::PathBuf;
 
@@ -12,21 +12,21 @@ use super::codec::restore;
 use super::*;
 use crate::codec::dump;
 
-/// Commands of one recording.
+/// Number of random commands in one recording.
 const COMMANDS: u64 = 400;
 
 fn path(version: u32, kind: &str) -> PathBuf {
     PathBuf::from(format!("{}/../../tests/golden/state/recorded-{version}.{kind}", env!("CARGO_MANIFEST_DIR")))
 }
 
-/// A log that visits every rule of `version`, the same at every call.
+/// Generates a deterministic log that exercises every apply rule of `version`.
 fn log(version: u32) -> Vec<Command> {
     let mut seed = u64::from(version);
     let mut draw = move |below: u64| {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (seed >> 33) % below
     };
-    let mut all = vec![command(["@a", "@b", "n1", "n2"].map(|short| thing(short).put()).to_vec())];
+    let mut all = vec![command(["@a", "@b", "n1", "n2"].map(|short| test_object(short).put()).to_vec())];
     if version > 1 {
         all.push(command(vec![raise(version)]));
     }
@@ -41,12 +41,12 @@ fn log(version: u32) -> Vec<Command> {
             3 => compact(draw(number + 1)),
             4 if version > 1 => quota(draw(3) * 2000),
             _ => {
-                let mut thing = thing(&short).body(&format!("{{\"at\":{}}}", draw(5)));
+                let mut thing = test_object(&short).body(&format!("{{\"at\":{}}}", draw(5)));
                 if short.contains('/') {
                     thing = thing.node(["", "n1", "n2"][draw(3) as usize]);
                 }
                 if draw(4) == 0 {
-                    thing = thing.claims(&[["ip/1", "ip/2", "port/3"][draw(3) as usize]]);
+                    thing = thing.allocations(&[["ip/1", "ip/2", "port/3"][draw(3) as usize]]);
                 }
                 if draw(5) == 0 {
                     thing = thing.owned_by(&["uid-n1"]);
@@ -63,9 +63,9 @@ fn log(version: u32) -> Vec<Command> {
             }
         };
         let expects = match draw(6) {
-            0 => vec![Expect::absent(key(&short))],
-            1 => vec![Expect::exists(key(&short))],
-            2 => vec![Expect::revision(key(&short), draw(number + 1))],
+            0 => vec![Precondition::absent(key(&short))],
+            1 => vec![Precondition::exists(key(&short))],
+            2 => vec![Precondition::revision(key(&short), draw(number + 1))],
             _ => Vec::new(),
         };
         let proposal = u128::from(if draw(20) == 0 { number.saturating_sub(1) } else { number }) + 1;
@@ -77,7 +77,7 @@ fn log(version: u32) -> Vec<Command> {
             term,
             system,
             time_ms: 1_700_000_000_000 + number as i64,
-            ..expecting(expects, vec![op])
+            ..with_preconditions(expects, vec![op])
         });
     }
     all
@@ -89,7 +89,8 @@ fn replay(state: &mut State, log: &[Command]) {
     }
 }
 
-/// The state's hash, its revision, then the log; the rows of the state after the first half.
+/// Writes the recording of a version: a file with the final hash, revision and log, and a file with the rows after half
+/// of the log.
 fn record(version: u32) {
     let log = log(version);
     let half = log.len() / 2;
@@ -133,7 +134,7 @@ fn every_version_ends_in_the_state_it_recorded() {
         assert_eq!(state.revision().to_be_bytes(), revision, "version {version}: the revision");
         assert_eq!(state.hash().to_be_bytes(), hash, "version {version}: the state's hash");
 
-        // A member that begins with the snapshot and takes the rest of the log ends in the same state.
+        // A member that starts from the snapshot and applies the rest of the log reaches the same state.
         let stored = std::fs::read(path(version, "rows")).expect("rows beside the log");
         let mut parts = Vec::new();
         let mut left = stored.as_slice();

@@ -1,7 +1,7 @@
 //! Machines whose address changes, and machines that are cloned.
 
-use super::lab::Lab;
-use crate::pods::READY;
+use super::lab::NetworkLab;
+use crate::fixtures::pods::READY;
 use crate::support::{HACTL, eventually};
 
 const NODE_IP: &str = "{.status.addresses[?(@.type=='InternalIP')].address}";
@@ -27,17 +27,17 @@ items:
 "#;
 
 /// Replaces the address of a machine, as DHCP does.
-fn renumber(lab: &Lab, machine: &str, address: &str) {
+fn renumber(lab: &NetworkLab, machine: &str, address: &str) {
     let commands = format!("ip address flush dev eth0; ip address add {address}/24 dev eth0");
     lab.sh(machine, &format!("{commands}; ip route replace default via 192.0.2.1"));
 }
 
 /// Runs `hactl cluster` on a machine, and returns its output whether or not it fails.
-fn cluster(lab: &Lab, machine: &str, arguments: &str) -> String {
+fn cluster(lab: &NetworkLab, machine: &str, arguments: &str) -> String {
     lab.sh(machine, &format!("{HACTL} cluster {arguments} --data-dir {}/{machine}/data 2>&1 || true", lab.dir))
 }
 
-fn await_status(lab: &Lab, machine: &str, expected: &str) {
+fn await_status(lab: &NetworkLab, machine: &str, expected: &str) {
     eventually(&format!("the status says {expected:?}"), || {
         let status = cluster(lab, machine, "status");
         if status.contains(expected) { Ok(()) } else { Err(status) }
@@ -45,33 +45,33 @@ fn await_status(lab: &Lab, machine: &str, expected: &str) {
 }
 
 /// Waits until kubectl, which verifies the certificate, reaches the API with the kubeconfig of a master.
-fn await_api(lab: &Lab, machine: &str, flags: &str) {
+fn await_api(lab: &NetworkLab, machine: &str, flags: &str) {
     let kubeconfig = format!("{}/{machine}/data/admin.kubeconfig", lab.dir);
-    let kubectl = crate::pods::Kubectl(kubeconfig.into());
-    kubectl.says(format!("get --raw /readyz --request-timeout=2s {flags}").trim_end(), "ok");
+    let kubectl = crate::fixtures::pods::KubectlRunner(kubeconfig.into());
+    kubectl.wait_for_output(format!("get --raw /readyz --request-timeout=2s {flags}").trim_end(), "ok");
 }
 
 #[test]
 fn machines_follow_their_addresses_and_a_clone_is_rejected() {
     let settings = ["--pod-network", "vxlan", "--tls-san", "api.example", "--tls-san", "203.0.113.9"];
-    let lab = &Lab::up(&["MASTERS=", "WORKERS=w1 w2"], &settings);
+    let lab = &NetworkLab::up(&["MASTERS=", "WORKERS=w1 w2"], &settings);
     lab.kubectl.apply(PODS);
     let [a, b, _] = ["a", "b", "host"].map(|name| lab.pod("default", name));
     let containers = lab.sh("w1", CONTAINERS);
     let listener = b.listen(99);
 
     renumber(lab, "w1", "192.0.2.55");
-    lab.kubectl.is("node/w1", NODE_IP, "192.0.2.55");
-    lab.kubectl.is("pod/a", "{.status.hostIP}", "192.0.2.55");
-    lab.kubectl.is("endpoints/host", "{.subsets[*].addresses[*].ip}", "192.0.2.55");
+    lab.kubectl.wait_for("node/w1", NODE_IP, "192.0.2.55");
+    lab.kubectl.wait_for("pod/a", "{.status.hostIP}", "192.0.2.55");
+    lab.kubectl.wait_for("endpoints/host", "{.subsets[*].addresses[*].ip}", "192.0.2.55");
     b.reach(&format!("{}:8080", a.1));
-    assert_eq!(a.seen_as(&format!("{}:99", b.1), &listener), a.1);
+    assert_eq!(a.observed_source(&format!("{}:99", b.1), &listener), a.1);
 
     renumber(lab, "m1", "192.0.2.22");
     await_api(lab, "m1", "");
     await_api(lab, "m1", "--tls-server-name api.example");
     await_api(lab, "m1", "--tls-server-name 203.0.113.9");
-    lab.kubectl.is("endpoints/kubernetes", "{.subsets[*].addresses[*].ip}", "192.0.2.22");
+    lab.kubectl.wait_for("endpoints/kubernetes", "{.subsets[*].addresses[*].ip}", "192.0.2.22");
     assert!(cluster(lab, "m1", "token create --node").contains("join 192.0.2.22:6443"));
     let write_kubeconfig =
         |host| cluster(lab, "m1", &format!("kubeconfig -o {}/other --server https://{host}", lab.dir));
@@ -84,7 +84,7 @@ fn machines_follow_their_addresses_and_a_clone_is_rejected() {
     for node in ["w1", "w2"] {
         cluster(lab, node, command);
     }
-    lab.kubectl.is("nodes", "{.items[*].status.conditions[?(@.type=='Ready')].status}", "True True");
+    lab.kubectl.wait_for("nodes", "{.items[*].status.conditions[?(@.type=='Ready')].status}", "True True");
     a.reach("10.96.0.1:443");
 
     // w2 becomes a clone of w1 that uses its own Docker.
@@ -94,20 +94,20 @@ fn machines_follow_their_addresses_and_a_clone_is_rejected() {
     lab.sh("w2", &format!("cd {}; rm -rf w2/data; cp -a w1/data w2/; sed -i s,/w1/,/w2/, w2/data/hactl.json", lab.dir));
     lab.act("start", "w2");
     await_status(lab, "m1", "second machine (192.0.2.6) that claims to be node w1 (192.0.2.55)");
-    lab.kubectl.says("get events --field-selector reason=DuplicateNode", "192.0.2.6");
+    lab.kubectl.wait_for_output("get events --field-selector reason=DuplicateNode", "192.0.2.6");
     lab.act("kill", "w1");
     lab.act("start", "w1");
-    eventually("the restarted original has a session", || lab.kubectl.attempt("logs a", &[]));
+    eventually("the restarted original has a session", || lab.kubectl.try_run("logs a", &[]));
     assert_eq!(lab.sh("w2", CONTAINERS), "");
     let left = cluster(lab, "w2", "leave");
     assert!(left.contains("removed this copy") && !left.contains("left cluster"), "{left}");
-    lab.kubectl.is("node/w1", &format!("{NODE_IP} {READY}"), "192.0.2.55 True");
+    lab.kubectl.wait_for("node/w1", &format!("{NODE_IP} {READY}"), "192.0.2.55 True");
     assert_eq!(lab.sh("w1", CONTAINERS), containers, "no container was restarted");
 }
 
 #[test]
 fn one_master_of_three_follows_its_address() {
-    let lab = &Lab::up(&["WORKERS="], &["--tls-san", "api.example"]);
+    let lab = &NetworkLab::up(&["WORKERS="], &["--tls-san", "api.example"]);
     let endpoints = "{.subsets[*].addresses[*].ip}";
     await_status(lab, "m1", "Nothing is wrong");
     await_api(lab, "m3", "--tls-server-name api.example");
@@ -116,7 +116,7 @@ fn one_master_of_three_follows_its_address() {
     cluster(lab, "m1", "transfer-leadership m1");
     renumber(lab, "m3", "192.0.2.44");
     await_api(lab, "m3", "");
-    lab.kubectl.is("endpoints/kubernetes", endpoints, "192.0.2.2 192.0.2.3 192.0.2.44");
+    lab.kubectl.wait_for("endpoints/kubernetes", endpoints, "192.0.2.2 192.0.2.3 192.0.2.44");
     await_status(lab, "m3", "Nothing is wrong");
 
     // The leader comes back with another interface, which is not followed. The status names the command.
@@ -127,6 +127,6 @@ fn one_master_of_three_follows_its_address() {
     let command = "set-address --advertise 192.0.2.22";
     await_status(lab, "m1", command);
     cluster(lab, "m1", command);
-    lab.kubectl.is("endpoints/kubernetes", endpoints, "192.0.2.22 192.0.2.3 192.0.2.44");
+    lab.kubectl.wait_for("endpoints/kubernetes", endpoints, "192.0.2.22 192.0.2.3 192.0.2.44");
     await_status(lab, "m1", "Nothing is wrong");
 }

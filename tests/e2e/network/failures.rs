@@ -1,15 +1,15 @@
-//! What traffic does while things break. Times are printed, not judged.
+//! Tests of traffic while components fail. Recovery times are printed, not asserted.
 
 use std::time::Instant;
 
-use super::Scene;
-use super::lab::{Spot, page};
-use super::services::is_answered_by;
+use super::NetworkFixture;
+use super::lab::{LabNamespace, http_get};
+use super::services::wait_for_backends;
 use crate::support::{HACTL, eventually, run};
 
 const TRIO: &str = "10.96.0.20:80";
 
-pub fn the_firewall_and_docker_are_reloaded(Scene { lab, a, c, shell, .. }: &Scene) {
+pub fn traffic_survives_firewall_and_docker_reloads(NetworkFixture { lab, a, c, shell, .. }: &NetworkFixture) {
     for damage in [
         "nft flush map ip $(nft list tables | grep -o 'hactl.*') inside",
         "iptables -F",
@@ -17,24 +17,24 @@ pub fn the_firewall_and_docker_are_reloaded(Scene { lab, a, c, shell, .. }: &Sce
         "ip route flush proto 104; ip link delete $(ip -br link show type vxlan | cut -d' ' -f1)",
     ] {
         lab.sh("w1", damage);
-        is_answered_by(a, TRIO, "abc");
+        wait_for_backends(a, TRIO, "abc");
     }
-    lab.kubectl.says("describe node w1", "RulesRepaired");
+    lab.kubectl.wait_for_output("describe node w1", "RulesRepaired");
     assert!(!lab.kubectl.run("describe node w2", &[]).contains("RulesRepaired"));
     lab.act("engine", "w1");
-    super::carries(a, c);
-    super::carries(c, a);
-    shell.is_kept_from(&format!("{}:8080", c.1));
+    super::assert_bulk_transfer(a, c);
+    super::assert_bulk_transfer(c, a);
+    shell.wait_until_blocked(&format!("{}:8080", c.1));
 }
 
-fn api_answers(from: &Spot, address: &str) {
+fn wait_for_api(from: &LabNamespace, address: &str) {
     let curl = format!("curl -fsSk -m 5 --connect-timeout 2 --noproxy '*' https://{address}/readyz 2>&1 || true");
     eventually(address, || {
-        Some(from.within(|| run("sh", &["-c", &curl]))).filter(|said| said == "ok").ok_or("not ready")
+        Some(from.within(|| run("sh", &["-c", &curl]))).filter(|output| output == "ok").ok_or("not ready")
     });
 }
 
-pub fn the_holders_of_addresses_die(Scene { lab, a, b, c, router, .. }: &Scene) {
+pub fn floating_addresses_fail_over(NetworkFixture { lab, a, b, c, router, .. }: &NetworkFixture) {
     let moves = |address: &str, harm: &dyn Fn(&str)| {
         let (old, since) = (lab.holder(address), Instant::now());
         harm(&old);
@@ -45,20 +45,20 @@ pub fn the_holders_of_addresses_die(Scene { lab, a, b, c, router, .. }: &Scene) 
         old
     };
     let node = moves("192.0.2.10", &|node| drop(lab.sh("router", &format!("ip link set {node} nomaster"))));
-    eventually("a pod that lives answers", || page(router.connect("192.0.2.10:80"), "trio.example"));
-    is_answered_by(c, TRIO, if node == "w1" { "bc" } else { "ac" });
+    eventually("a pod that lives answers", || http_get(router.connect("192.0.2.10:80"), "trio.example"));
+    wait_for_backends(c, TRIO, if node == "w1" { "bc" } else { "ac" });
     lab.sh("router", &format!("ip link set {node} master near"));
     for from in [a, b, c] {
-        is_answered_by(from, TRIO, "abc");
+        wait_for_backends(from, TRIO, "abc");
     }
 
     let master = moves("192.0.2.9", &|master| lab.act("kill", master));
-    api_answers(&lab.machine(&master), "192.0.2.9:6443");
-    api_answers(c, "10.96.0.1");
-    lab.kubectl.says("get service trio", "10.96.0.20");
+    wait_for_api(&lab.machine(&master), "192.0.2.9:6443");
+    wait_for_api(c, "10.96.0.1");
+    lab.kubectl.wait_for_output("get service trio", "10.96.0.20");
 }
 
-pub fn all_masters_are_away(scene @ Scene { lab, a, c, shell, .. }: &Scene) {
+pub fn traffic_flows_without_masters(fixture @ NetworkFixture { lab, a, c, shell, .. }: &NetworkFixture) {
     for machine in ["m1", "m2", "m3", "w1"] {
         lab.act("kill", machine);
     }
@@ -66,8 +66,8 @@ pub fn all_masters_are_away(scene @ Scene { lab, a, c, shell, .. }: &Scene) {
     lab.sh("w1", "nft flush ruleset");
     lab.act("start", "w1");
     a.reach(TRIO);
-    scene.resolves("trio.default", "10.96.0.20");
-    shell.is_kept_from(&format!("{}:8080", c.1));
+    fixture.wait_for_resolution("trio.default", "10.96.0.20");
+    shell.wait_until_blocked(&format!("{}:8080", c.1));
 
     lab.sh("w3", &format!("{HACTL} cluster leave --force --data-dir {}/w3/data", lab.dir));
     assert_eq!(

@@ -2,20 +2,20 @@
 
 use std::time::{Duration, Instant};
 
-use super::lab::Lab;
+use super::lab::NetworkLab;
 use crate::support::{HACTL, eventually};
 
 /// Prints the reasons of the problem conditions that are True, and of Ready.
 const TRUE_CONDITIONS: &str = "{.status.conditions[?(@.status=='True')].reason}";
-/// The promised 30 s, and as much again for a busy machine.
-const NAMED_WITHIN: Duration = Duration::from_secs(60);
+/// The documented detection time of 30 s, doubled for a busy machine.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn status(lab: &Lab) -> String {
+fn status(lab: &NetworkLab) -> String {
     lab.sh("m1", &format!("{HACTL} cluster status --data-dir {}/m1/data || true", lab.dir))
 }
 
 /// Waits until each of the lines, given by its beginning and another part, has appeared in the status.
-fn status_names(lab: &Lab, lines: &[(&str, &str)]) {
+fn wait_for_status_lines(lab: &NetworkLab, lines: &[(&str, &str)]) {
     let started = Instant::now();
     for (beginning, part) in lines {
         eventually(&format!("the status has {beginning:?} with {part:?}"), || {
@@ -24,10 +24,10 @@ fn status_names(lab: &Lab, lines: &[(&str, &str)]) {
         });
     }
     println!("named after {:.1?}:\n{}", started.elapsed(), status(lab));
-    assert!(started.elapsed() < NAMED_WITHIN);
+    assert!(started.elapsed() < DETECTION_TIMEOUT);
 }
 
-fn failed_checks(lab: &Lab, node: &str, check: &str) -> u32 {
+fn failed_checks(lab: &NetworkLab, node: &str, check: &str) -> u32 {
     let metrics = lab.kubectl.run(&format!("get --raw /api/v1/nodes/{node}/proxy/metrics"), &[]);
     let series = format!("hactl_node_check_failures_total{{check=\"{check}\"}} ");
     metrics.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok()).unwrap_or(0)
@@ -36,8 +36,8 @@ fn failed_checks(lab: &Lab, node: &str, check: &str) -> u32 {
 /// w1 and w2 share a link, and w3 is reached through the tunnel. No node runs a pod.
 #[test]
 fn nodes_report_a_broken_data_path_and_its_repair() {
-    let lab = &Lab::up(&["MASTERS="], &[]);
-    lab.kubectl.is("nodes", "{.items[*].status.conditions[?(@.type=='Ready')].status}", "True True True");
+    let lab = &NetworkLab::up(&["MASTERS="], &[]);
+    lab.kubectl.wait_for("nodes", "{.items[*].status.conditions[?(@.type=='Ready')].status}", "True True True");
 
     // Each fault is on another path, and none is in a node's own firewall, in which hactl would open its ports.
     let faults = "nft -f - <<EOF
@@ -63,7 +63,7 @@ fn nodes_report_a_broken_data_path_and_its_repair() {
             }
         }\nEOF";
     lab.sh("w2", drop_dns);
-    status_names(
+    wait_for_status_lines(
         lab,
         &[
             ("- node w1: its pods cannot reach the pods of node w3", "not arrive at node w3 through the VXLAN tunnel"),
@@ -72,9 +72,9 @@ fn nodes_report_a_broken_data_path_and_its_repair() {
             ("- node w2: pods get no response from the cluster's DNS", "must accept input from the pod range"),
         ],
     );
-    lab.kubectl.is("node/w2", TRUE_CONDITIONS, "MTUBlackHole DNSUnreachable KubeletReady");
-    lab.kubectl.is("node/w3", TRUE_CONDITIONS, "TunnelBlocked KubeletReady");
-    lab.kubectl.says("get events --field-selector involvedObject.name=w3,type=Warning", "TunnelBlocked");
+    lab.kubectl.wait_for("node/w2", TRUE_CONDITIONS, "MTUBlackHole DNSUnreachable KubeletReady");
+    lab.kubectl.wait_for("node/w3", TRUE_CONDITIONS, "TunnelBlocked KubeletReady");
+    lab.kubectl.wait_for_output("get events --field-selector involvedObject.name=w3,type=Warning", "TunnelBlocked");
     lab.sh("m1", &format!("! {HACTL} cluster status --strict --data-dir {}/m1/data", lab.dir));
 
     lab.sh("router", "nft delete table bridge faults; nft delete table ip faults");
@@ -83,15 +83,16 @@ fn nodes_report_a_broken_data_path_and_its_repair() {
         let text = status(lab);
         if text.contains("Nothing is wrong") { Ok(()) } else { Err(text) }
     });
-    lab.kubectl.is("node/w2", "{.status.conditions[?(@.type=='DNSProblem')].status}", "False");
-    lab.kubectl.says("get events --field-selector involvedObject.name=w2,type=Normal", "DNSProblem is resolved");
+    lab.kubectl.wait_for("node/w2", "{.status.conditions[?(@.type=='DNSProblem')].status}", "False");
+    lab.kubectl
+        .wait_for_output("get events --field-selector involvedObject.name=w2,type=Normal", "DNSProblem is resolved");
 
     // The probe disappears with its process, and the other nodes do not blame the network for that.
     let before = failed_checks(lab, "w2", "pod-network");
     lab.act("kill", "w3");
     eventually("w2 gives up on w3", || {
         let failures = failed_checks(lab, "w2", "pod-network") - before;
-        if failures >= 6 || lab.kubectl.get("node/w3", crate::pods::READY) == "Unknown" {
+        if failures >= 6 || lab.kubectl.get("node/w3", crate::fixtures::pods::READY) == "Unknown" {
             Ok(())
         } else {
             Err(failures)

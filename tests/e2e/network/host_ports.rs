@@ -5,21 +5,21 @@ use std::net::UdpSocket;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Scene;
-use super::lab::{Lab, SILENCE, page};
+use super::NetworkFixture;
+use super::lab::{DROP_TIMEOUT, NetworkLab, http_get};
 use crate::support::eventually;
 
 /// Starts the sample server on w1. It responds with the pod's name, or the machine's on the host network.
-fn start_pod(lab: &Lab, name: &str, spec: &str, container: &str) {
+fn start_pod(lab: &NetworkLab, name: &str, spec: &str, container: &str) {
     lab.kubectl.apply(&format!(
         "---\n{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{nodeName: w1, terminationGracePeriodSeconds: 1, {spec}
           containers: [{{name: main, image: 'hactl.local/sample:2', {container}}}]}}}}"
     ));
 }
 
-pub fn udp_senders_reach_each_new_pod(Scene { lab, shell, router, .. }: &Scene) {
-    let senders =
-        [shell, &lab.machine("w1"), router].map(|spot| spot.within(|| UdpSocket::bind("0.0.0.0:0")).expect("bound"));
+pub fn udp_senders_reach_each_new_pod(NetworkFixture { lab, shell, router, .. }: &NetworkFixture) {
+    let senders = [shell, &lab.machine("w1"), router]
+        .map(|namespace| namespace.within(|| UdpSocket::bind("0.0.0.0:0")).expect("bound"));
     let running = Arc::new(());
     let is_running = Arc::downgrade(&running);
     // The flows are older than the first pod, and never pause.
@@ -34,12 +34,12 @@ pub fn udp_senders_reach_each_new_pod(Scene { lab, shell, router, .. }: &Scene) 
     for name in ["agent-1", "agent-2"] {
         start_pod(lab, name, "", "ports: [{containerPort: 9125, hostPort: 8125, protocol: UDP}]");
         let socket = lab.pod("default", name).within(|| UdpSocket::bind("0.0.0.0:9125")).expect("bound");
-        socket.set_read_timeout(Some(SILENCE)).expect("set");
-        let mut heard = BTreeSet::new();
+        socket.set_read_timeout(Some(DROP_TIMEOUT)).expect("set");
+        let mut received = BTreeSet::new();
         eventually(&format!("{name} hears a pod, the node and the LAN"), || {
             let mut index = [0];
-            heard.extend((0..6).map_while(|_| socket.recv(&mut index).ok().map(|_| index[0])));
-            if heard.len() == 3 { Ok(()) } else { Err(format!("{heard:?}")) }
+            received.extend((0..6).map_while(|_| socket.recv(&mut index).ok().map(|_| index[0])));
+            if received.len() == 3 { Ok(()) } else { Err(format!("{received:?}")) }
         });
         drop(socket);
         lab.kubectl.run(&format!("delete pod {name}"), &[]);
@@ -49,12 +49,12 @@ pub fn udp_senders_reach_each_new_pod(Scene { lab, shell, router, .. }: &Scene) 
     assert_eq!(lab.sh("w1", sysctls).trim(), "1 3600");
 }
 
-pub fn the_ingress_yields_its_ports_and_returns(Scene { lab, router, .. }: &Scene) {
+pub fn the_ingress_yields_its_ports_and_returns(NetworkFixture { lab, router, .. }: &NetworkFixture) {
     let w1 = lab.machine("w1");
     // The Ingress leads to pods of version 1.
     let is_served_by = |version: &str| {
         for (from, to) in [(router, "192.0.2.5:80"), (&w1, "127.0.0.1:80")] {
-            eventually(&format!("{version} responds at {to}"), || match page(from.connect(to), "trio.example") {
+            eventually(&format!("{version} responds at {to}"), || match http_get(from.connect(to), "trio.example") {
                 Ok(body) if body.contains(version) => Ok(()),
                 other => Err(format!("{other:?}")),
             });
@@ -68,11 +68,11 @@ pub fn the_ingress_yields_its_ports_and_returns(Scene { lab, router, .. }: &Scen
         start_pod(lab, name, spec, container);
         is_served_by("version 2");
         assert_eq!(lab.kubectl.get(&format!("pod/{name}"), "{.status.containerStatuses[*].restartCount}"), "0");
-        assert!(page(router.connect("192.0.2.10:80"), "trio.example").expect("served").contains("version 1"));
+        assert!(http_get(router.connect("192.0.2.10:80"), "trio.example").expect("served").contains("version 1"));
         lab.kubectl.run(&format!("delete pod {name}"), &[]);
         is_served_by("version 1");
     }
-    lab.kubectl.says("describe ingress sites", "port 80 of node w1 is in use by pod default/edge");
+    lab.kubectl.wait_for_output("describe ingress sites", "port 80 of node w1 is in use by pod default/edge");
 
     let program = w1.listen(443);
     program.set_nonblocking(true).expect("set");

@@ -1,19 +1,19 @@
-//! The ways in from outside.
+//! Tests of traffic from outside the cluster, through Ingresses and LoadBalancer Services.
 
 use std::net::TcpStream;
 use std::sync::Arc;
 
-use super::Scene;
-use super::lab::page;
+use super::NetworkFixture;
+use super::lab::http_get;
 use crate::support::eventually;
 
 const ADDRESS: &str = "{.status.loadBalancer.ingress[0].ip}";
 
-pub fn serves_with_the_newest_certificate(Scene { lab, router, .. }: &Scene) {
-    lab.kubectl.is("ingress/sites", ADDRESS, "192.0.2.10");
-    lab.kubectl.says("describe ingress sites", "Secret \"site\" cannot be used");
+pub fn serves_with_the_newest_certificate(NetworkFixture { lab, router, .. }: &NetworkFixture) {
+    lab.kubectl.wait_for("ingress/sites", ADDRESS, "192.0.2.10");
+    lab.kubectl.wait_for_output("describe ingress sites", "Secret \"site\" cannot be used");
     for address in ["192.0.2.10:80", "198.51.100.7:80"] {
-        eventually(address, || page(router.connect(address), "trio.example"));
+        eventually(address, || http_get(router.connect(address), "trio.example"));
     }
     let sh = |script: &str| lab.sh("router", &format!("cd {}; {script}", lab.dir));
     for _ in 0..2 {
@@ -23,14 +23,14 @@ pub fn serves_with_the_newest_certificate(Scene { lab, router, .. }: &Scene) {
         lab.kubectl.apply(&sh("kubectl create secret tls site --cert crt --key key --dry-run=client -o yaml"));
         eventually("the certificate is served", || {
             let curl = "curl -sS -m 9 --noproxy '*' --cacert crt -w 'HTTP/%{http_version} %{http_code}'";
-            let said = sh(&format!("{curl} --resolve trio.example:443:192.0.2.10 https://trio.example 2>&1 || true"));
-            if said.ends_with("HTTP/2 200") { Ok(()) } else { Err(said) }
+            let output = sh(&format!("{curl} --resolve trio.example:443:192.0.2.10 https://trio.example 2>&1 || true"));
+            if output.ends_with("HTTP/2 200") { Ok(()) } else { Err(output) }
         });
     }
 }
 
-pub fn a_rollout_loses_no_request_and_all_are_counted(Scene { lab, router, .. }: &Scene) {
-    let (kubectl, ways) = (&lab.kubectl, ["192.0.2.10:80", "192.0.2.11:80"]);
+pub fn a_rollout_loses_no_request_and_all_are_counted(NetworkFixture { lab, router, .. }: &NetworkFixture) {
+    let (kubectl, addresses) = (&lab.kubectl, ["192.0.2.10:80", "192.0.2.11:80"]);
     // The kubelet delays SIGTERM by one second, which a proxy on an overloaded machine can miss.
     let pre_stop = "        lifecycle: {preStop: {sleep: {seconds: 6}}}\n        readinessProbe:";
     kubectl.apply(&include_str!("../../../deploy/sample.yaml").replace("        readinessProbe:", pre_stop));
@@ -38,18 +38,18 @@ pub fn a_rollout_loses_no_request_and_all_are_counted(Scene { lab, router, .. }:
     kubectl.run("scale deployment sample --replicas=10", &[]);
     kubectl.run("rollout status deployment sample --timeout=300s", &[]);
     let running = Arc::new(());
-    let loads = ways.map(|way| {
-        eventually(way, || page(router.connect(way), "web.example"));
+    let loads = addresses.map(|address| {
+        eventually(address, || http_get(router.connect(address), "web.example"));
         let running = Arc::downgrade(&running);
         let ask = move || {
             std::thread::sleep(std::time::Duration::from_millis(10));
-            (running.strong_count() > 0).then(|| page(TcpStream::connect(way), "web.example").expect(way))
+            (running.strong_count() > 0).then(|| http_get(TcpStream::connect(address), "web.example").expect(address))
         };
         std::thread::spawn(move || Vec::from_iter(std::iter::from_fn(ask)))
     });
     kubectl.run("set image deployment sample sample=hactl.local/sample:2", &[]);
     kubectl.run("rollout status deployment sample --timeout=300s", &[]);
-    kubectl.is("pods -l app=sample", "{..deletionTimestamp}", "");
+    kubectl.wait_for("pods -l app=sample", "{..deletionTimestamp}", "");
 
     for (path, items) in [
         ("custom.metrics.k8s.io/v1beta2/namespaces/default/pods/*/requests_per_second?labelSelector=app=sample", 10),
@@ -57,23 +57,23 @@ pub fn a_rollout_loses_no_request_and_all_are_counted(Scene { lab, router, .. }:
         ("external.metrics.k8s.io/v1beta1/namespaces/default/connections_per_second?labelSelector=service=sample", 1),
     ] {
         eventually(path, || {
-            let said = kubectl.run("get --raw", &[&format!("/apis/{path}")]);
-            if said.matches(r#""value":"#).count() == items && !said.contains(r#""value":"0""#) {
+            let output = kubectl.run("get --raw", &[&format!("/apis/{path}")]);
+            if output.matches(r#""value":"#).count() == items && !output.contains(r#""value":"0""#) {
                 Ok(())
             } else {
-                Err(said)
+                Err(output)
             }
         });
     }
-    kubectl.says(
+    kubectl.wait_for_output(
         "get --raw /api/v1/nodes/w2/proxy/metrics",
         r#"hactl_proxy_connections_total{namespace="default",service="near",pod="b"} 40"#,
     );
     drop(running);
-    for (way, load) in ways.into_iter().zip(loads) {
+    for (address, load) in addresses.into_iter().zip(loads) {
         let pages = load.join().expect("none is lost");
         assert!(pages[0].contains("version 1") && pages[pages.len() - 1].contains("version 2"));
-        println!("{way}: {} requests, none lost", pages.len());
+        println!("{address}: {} requests, none lost", pages.len());
     }
     kubectl.run("delete deployment sample", &[]);
 }

@@ -1,4 +1,5 @@
-//! The machines of `tests/lab`. The test's thread stands on the router, and opens sockets within machines and pods.
+//! Controls the simulated machines of `tests/lab`. The test's thread runs in the router's network namespace, and opens
+//! sockets inside machines and pods.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -7,17 +8,18 @@ use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns};
 
-use crate::pods::{Kubectl, READY};
-use crate::support::{HACTL, PATIENCE, eventually, run};
+use crate::fixtures::pods::{KubectlRunner, READY};
+use crate::support::{HACTL, WAIT_TIMEOUT, eventually, run};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab");
-/// The kernel answers a connect by itself, however busy the machine is.
-pub const SILENCE: Duration = Duration::from_millis(700);
+/// Time after which a connection or packet counts as dropped. It can be short, because the kernel responds by itself
+/// even on a busy machine.
+pub const DROP_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// The network of a machine or a pod, and its address.
-pub struct Spot(File, pub String);
+/// The network namespace of a machine or a pod, with the machine's name or the pod's IP address.
+pub struct LabNamespace(File, pub String);
 
-impl Spot {
+impl LabNamespace {
     pub fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let entered = || setns(&self.0, CloneFlags::CLONE_NEWNET).map(|()| work()).expect("entered");
         std::thread::scope(|scope| scope.spawn(entered).join().expect("done"))
@@ -28,7 +30,7 @@ impl Spot {
     }
 
     pub fn connect(&self, to: &str) -> std::io::Result<TcpStream> {
-        self.within(|| TcpStream::connect_timeout(&to.parse().expect("an address"), SILENCE))
+        self.within(|| TcpStream::connect_timeout(&to.parse().expect("an address"), DROP_TIMEOUT))
     }
 
     #[track_caller]
@@ -43,49 +45,49 @@ impl Spot {
             self.within(|| socket(AddressFamily::Inet, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Icmp));
         let socket = std::net::UdpSocket::from(raw?);
         socket.connect((address, 0))?;
-        socket.set_read_timeout(Some(SILENCE))?;
+        socket.set_read_timeout(Some(DROP_TIMEOUT))?;
         // Type 8, the checksum, and 0 as identifier and sequence number.
         socket.send(&[8, 0, 0xf7, 0xff, 0, 0, 0, 0])?;
         socket.recv(&mut [0; 64]).map(drop)
     }
 
-    /// Waits until it gets no answer at all there.
-    pub fn is_kept_from(&self, to: &str) {
-        eventually(&format!("{} is kept from {to}", self.1), || match self.connect(to) {
+    /// Waits until connections to `to` are dropped without any response.
+    pub fn wait_until_blocked(&self, to: &str) {
+        eventually(&format!("{} is blocked from {to}", self.1), || match self.connect(to) {
             Err(error) if error.kind() == std::io::ErrorKind::TimedOut => Ok(()),
             other => Err(format!("{other:?}")),
         });
     }
 
-    /// The address that it has for whoever listens behind `to`.
-    pub fn seen_as(&self, to: &str, listener: &TcpListener) -> String {
+    /// Connects to `to`, and returns the source address that `listener` sees.
+    pub fn observed_source(&self, to: &str, listener: &TcpListener) -> String {
         let _open = self.reach(to);
         listener.set_nonblocking(true).expect("set");
         eventually(&format!("{to} leads to the listener"), || listener.accept()).1.ip().to_string()
     }
 }
 
-/// The body of a 200.
-pub fn page(stream: std::io::Result<TcpStream>, host: &str) -> std::io::Result<String> {
-    let (mut stream, mut answer) = (stream?, String::new());
-    stream.set_read_timeout(Some(PATIENCE))?;
+/// Sends `GET /` for `host` and returns the body. Any status other than 200 is an error.
+pub fn http_get(stream: std::io::Result<TcpStream>, host: &str) -> std::io::Result<String> {
+    let (mut stream, mut response) = (stream?, String::new());
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     stream.write_all(format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").as_bytes())?;
-    stream.read_to_string(&mut answer)?;
-    let body = answer.strip_prefix("HTTP/1.1 200").and_then(|rest| rest.split_once("\r\n\r\n"));
-    body.map(|(_, body)| body.trim().to_owned()).ok_or_else(|| std::io::Error::other(answer.clone()))
+    stream.read_to_string(&mut response)?;
+    let body = response.strip_prefix("HTTP/1.1 200").and_then(|rest| rest.split_once("\r\n\r\n"));
+    body.map(|(_, body)| body.trim().to_owned()).ok_or_else(|| std::io::Error::other(response.clone()))
 }
 
-pub struct Lab {
+pub struct NetworkLab {
     pub dir: String,
-    pub kubectl: Kubectl,
+    pub kubectl: KubectlRunner,
     home: File,
 }
 
-impl Lab {
+impl NetworkLab {
     pub fn up(variables: &[&str], settings: &[&str]) -> Self {
         let dir = tempfile::Builder::new().prefix("lab").tempdir().expect("a directory").keep();
         let home = File::open("/proc/thread-self/ns/net").expect("a namespace");
-        let lab = Self { dir: dir.display().to_string(), kubectl: Kubectl(dir.join("kubeconfig")), home };
+        let lab = Self { dir: dir.display().to_string(), kubectl: KubectlRunner(dir.join("kubeconfig")), home };
         run(
             "env",
             &[variables, &[&format!("HACTL={HACTL}"), SCRIPT, "up", &lab.dir, "--node-silence", "15s"], settings]
@@ -108,30 +110,30 @@ impl Lab {
         run(SCRIPT, &["on", &self.dir, machine, "sh", "-ec", script])
     }
 
-    pub fn machine(&self, name: &str) -> Spot {
-        Spot(File::open(format!("{}/{name}/net", self.dir)).expect("a machine"), name.to_owned())
+    pub fn machine(&self, name: &str) -> LabNamespace {
+        LabNamespace(File::open(format!("{}/{name}/net", self.dir)).expect("a machine"), name.to_owned())
     }
 
-    /// Once it is ready.
-    pub fn pod(&self, namespace: &str, name: &str) -> Spot {
+    /// Waits until the pod is ready, and returns its network namespace.
+    pub fn pod(&self, namespace: &str, name: &str) -> LabNamespace {
         let pod = format!("-n {namespace} pod/{name}");
-        self.kubectl.is(&pod, READY, "True");
-        let said =
+        self.kubectl.wait_for(&pod, READY, "True");
+        let output =
             self.kubectl.get(&pod, "{.spec.nodeName} {.status.podIP} {.status.containerStatuses[0].containerID}");
-        let [node, address, id] = Vec::from_iter(said.split(' '))[..] else { panic!("{said}") };
+        let [node, address, id] = Vec::from_iter(output.split(' '))[..] else { panic!("{output}") };
         let process =
             self.sh(node, &format!("docker inspect -f '{{{{.State.Pid}}}}' {}", id.trim_start_matches("docker://")));
-        Spot(File::open(format!("/proc/{process}/ns/net")).expect("it runs"), address.to_owned())
+        LabNamespace(File::open(format!("/proc/{process}/ns/net")).expect("it runs"), address.to_owned())
     }
 
-    /// The machine that the router sends this address to.
+    /// Returns the machine to which the router currently sends this floating address.
     pub fn holder(&self, address: &str) -> String {
         let hardware = format!("$(ip neighbour show {address} | cut -d' ' -f5)");
         self.sh("router", &format!("bridge fdb show br near | grep \"^{hardware} \" | cut -d' ' -f3"))
     }
 }
 
-impl Drop for Lab {
+impl Drop for NetworkLab {
     fn drop(&mut self) {
         let shell = |script| std::process::Command::new("sh").args(["-c", script, SCRIPT, &self.dir]).status();
         if std::thread::panicking() {

@@ -4,12 +4,12 @@ use std::io::{Read as _, Write as _};
 
 use serde_json::json;
 
-use super::Scene;
-use super::lab::{Lab, SILENCE, page};
-use crate::pods::pod;
+use super::NetworkFixture;
+use super::lab::{DROP_TIMEOUT, NetworkLab, http_get};
+use crate::fixtures::pods::pod;
 use crate::support::eventually;
 
-fn set(lab: &Lab, namespace: &str, spec: &str) {
+fn apply_policy(lab: &NetworkLab, namespace: &str, spec: &str) {
     let head = format!(
         "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: only, namespace: {namespace}}}"
     );
@@ -17,10 +17,10 @@ fn set(lab: &Lab, namespace: &str, spec: &str) {
 }
 
 /// A pod with raw sockets cannot pose as its node or as a pod of another node, even on the same bridge.
-pub fn forged_sources_are_dropped(Scene { a, b, shell, .. }: &Scene) {
+pub fn forged_sources_are_dropped(NetworkFixture { a, b, shell, .. }: &NetworkFixture) {
     use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrIn, bind, setsockopt, socket, sockopt};
     let receiver = a.within(|| std::net::UdpSocket::bind("0.0.0.0:93")).expect("bound");
-    receiver.set_read_timeout(Some(crate::support::PATIENCE)).expect("set");
+    receiver.set_read_timeout(Some(crate::support::WAIT_TIMEOUT)).expect("set");
     let gateway = format!("{}.1", a.1.rsplit_once('.').expect("an address").0);
     for source in [&b.1, &gateway, &shell.1] {
         let sender = shell.within(|| socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None));
@@ -34,9 +34,10 @@ pub fn forged_sources_are_dropped(Scene { a, b, shell, .. }: &Scene) {
     assert_eq!(first.ip().to_string(), shell.1);
 }
 
-pub fn keep_out(Scene { lab, a, b, c, shell, router }: &Scene) {
-    let allow =
-        |rules: &str| set(lab, "default", &format!("podSelector: {{matchLabels: {{app: trio}}}}, ingress: [{rules}]"));
+pub fn ingress_rules_are_enforced(NetworkFixture { lab, a, b, c, shell, router }: &NetworkFixture) {
+    let allow = |rules: &str| {
+        apply_policy(lab, "default", &format!("podSelector: {{matchLabels: {{app: trio}}}}, ingress: [{rules}]"))
+    };
     let (listener, http, through_service) = (a.listen(90), &format!("{}:8080", a.1), "10.96.0.24:90");
     let mut ends = [c.reach(through_service), listener.accept().expect("accepted").0];
 
@@ -47,7 +48,7 @@ pub fn keep_out(Scene { lab, a, b, c, shell, router }: &Scene) {
     for (from, to) in
         [(c, http.as_str()), (shell, http), (shell, host_port), (b, through_service), (router, "192.0.2.5:30090")]
     {
-        from.is_kept_from(to);
+        from.wait_until_blocked(to);
     }
     b.reach(http);
     lab.machine("w1").reach(http);
@@ -57,15 +58,17 @@ pub fn keep_out(Scene { lab, a, b, c, shell, router }: &Scene) {
     assert!(c.ping(&a.1).is_err(), "pods may not");
     a.reach(through_service);
     let [from, to] = [shell, a].map(|pod| pod.within(|| std::net::UdpSocket::bind("0.0.0.0:92")).expect("bound"));
-    from.send_to(b"?", "224.0.0.1:92").and(to.set_read_timeout(Some(SILENCE))).expect("sent");
-    assert!(to.recv(&mut [0]).is_err(), "multicast is no way in");
+    from.send_to(b"?", "224.0.0.1:92").and(to.set_read_timeout(Some(DROP_TIMEOUT))).expect("sent");
+    assert!(to.recv(&mut [0]).is_err(), "multicast must not bypass the policy");
     for (from, to) in [(0, 1), (1, 0)] {
-        ends[from].write_all(b"?").and(ends[to].set_read_timeout(Some(SILENCE))).expect("sent");
-        assert!(ends[to].read(&mut [0]).is_err(), "what was established is cut");
+        ends[from].write_all(b"?").and(ends[to].set_read_timeout(Some(DROP_TIMEOUT))).expect("sent");
+        assert!(ends[to].read(&mut [0]).is_err(), "established connections must be cut");
     }
-    eventually("not even the Ingress proxy beside it", || match page(router.connect("192.0.2.5:80"), "trio.example") {
-        Err(refused) if refused.to_string().contains("502") => Ok(()),
-        other => Err(format!("{other:?}")),
+    eventually("the local Ingress proxy is blocked too", || {
+        match http_get(router.connect("192.0.2.5:80"), "trio.example") {
+            Err(refused) if refused.to_string().contains("502") => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     });
 
     allow(&format!(
@@ -75,24 +78,24 @@ pub fn keep_out(Scene { lab, a, b, c, shell, router }: &Scene) {
     ));
     shell.reach(through_service);
     c.reach(http);
-    shell.is_kept_from(http);
-    b.is_kept_from(http);
+    shell.wait_until_blocked(http);
+    b.wait_until_blocked(http);
     lab.kubectl.run("label namespace other team-", &[]);
-    shell.is_kept_from(through_service);
+    shell.wait_until_blocked(through_service);
 
     allow("{from: [{namespaceSelector: {}, podSelector: {matchLabels: {app.kubernetes.io/name: hactl-ingress}}}]}");
-    c.is_kept_from(http);
+    c.wait_until_blocked(http);
     for name in ['a', 'c'] {
-        let answer = || page(router.connect("192.0.2.5:80"), "trio.example");
+        let answer = || http_get(router.connect("192.0.2.5:80"), "trio.example");
         eventually("the Ingress proxy is let in", || answer().ok().filter(|page| page.ends_with(name)).ok_or(name));
     }
-    set(lab, "default", "podSelector: {matchLabels: {app: mistyped}}");
+    apply_policy(lab, "default", "podSelector: {matchLabels: {app: mistyped}}");
     c.reach(http);
-    lab.kubectl.says("events --for networkpolicy/only", "selects no pod");
+    lab.kubectl.wait_for_output("events --for networkpolicy/only", "selects no pod");
 }
 
-pub fn keep_in(scene @ Scene { lab, b, c, shell, router, .. }: &Scene) {
-    // Made in one go with its policy, it sends one packet as soon as it runs.
+pub fn egress_rules_are_enforced(fixture @ NetworkFixture { lab, b, c, shell, router, .. }: &NetworkFixture) {
+    // The pod is created together with its policy, and sends one packet as soon as it starts.
     let outside = router.within(|| std::net::UdpSocket::bind("0.0.0.0:91")).expect("bound");
     let send = "perl -e 'socket S, 2, 2, 0; send S, 1, 0, pack q(SnC4x8), 2, 91, 192, 0, 2, 1 or die'";
     let first = |name| pod(name, send, json!({}), json!({"nodeName": "w1", "restartPolicy": "Never"}));
@@ -102,19 +105,19 @@ pub fn keep_in(scene @ Scene { lab, b, c, shell, router, .. }: &Scene) {
         "metadata": {"name": "none", "namespace": "other"}, "spec": {"podSelector": {}, "policyTypes": ["Egress"]}});
     lab.kubectl.create(&[policy, closed, open]);
     for pod in ["pod/open", "pod/closed -n other"] {
-        lab.kubectl.is(pod, "{.status.phase}", "Succeeded");
+        lab.kubectl.wait_for(pod, "{.status.phase}", "Succeeded");
     }
-    outside.set_read_timeout(Some(SILENCE)).expect("set");
+    outside.set_read_timeout(Some(DROP_TIMEOUT)).expect("set");
     assert_eq!(std::iter::from_fn(|| outside.recv(&mut [0]).ok()).count(), 1);
-    assert_eq!(scene.resolve("trio.default.svc.cluster.local."), "");
-    shell.is_kept_from("10.96.0.1:443");
+    assert_eq!(fixture.resolve("trio.default.svc.cluster.local."), "");
+    shell.wait_until_blocked("10.96.0.1:443");
 
     let rules = "{to: [{namespaceSelector: {}, podSelector: {matchLabels: {k8s-app: kube-dns}}}], ports: [{port: 53, protocol: UDP}]},
         {to: [{namespaceSelector: {}, podSelector: {matchLabels: {name: b}}}], ports: [{port: http}]},
         {to: [{ipBlock: {cidr: 192.0.2.0/29}}], ports: [{port: 6443}]}";
-    set(lab, "other", &format!("podSelector: {{}}, policyTypes: [Egress], egress: [{rules}]"));
+    apply_policy(lab, "other", &format!("podSelector: {{}}, policyTypes: [Egress], egress: [{rules}]"));
     shell.reach(&format!("{}:8080", b.1));
     shell.reach("10.96.0.1:443");
-    shell.is_kept_from(&format!("{}:8080", c.1));
-    scene.resolves("trio.default", "10.96.0.20");
+    shell.wait_until_blocked(&format!("{}:8080", c.1));
+    fixture.wait_for_resolution("trio.default", "10.96.0.20");
 }

@@ -9,9 +9,9 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::lab::{Lab, Spot, page};
-use crate::pods::READY;
-use crate::support::{HACTL, PATIENCE, eventually};
+use super::lab::{LabNamespace, NetworkLab, http_get};
+use crate::fixtures::pods::READY;
+use crate::support::{HACTL, WAIT_TIMEOUT, eventually};
 
 const OBJECTS: &str = include_str!("restarts.yaml");
 const WORKERS: [&str; 2] = ["w1", "w2"];
@@ -45,17 +45,17 @@ fn receive_response(socket: io::Result<UdpSocket>, last: u8) -> io::Result<()> {
     }
 }
 
-/// Repeats one request until it is stopped, and records every failure.
-struct Client<'a> {
+/// A network client that repeats one request until it is stopped, and records every failure.
+struct RepeatingClient<'a> {
     name: &'static str,
-    from: &'a Spot,
+    from: &'a LabNamespace,
     request: Box<dyn Fn() -> io::Result<()> + Sync + 'a>,
     successes: AtomicUsize,
     failures: Mutex<Vec<String>>,
 }
 
-impl<'a> Client<'a> {
-    fn new(name: &'static str, from: &'a Spot, request: impl Fn() -> io::Result<()> + Sync + 'a) -> Self {
+impl<'a> RepeatingClient<'a> {
+    fn new(name: &'static str, from: &'a LabNamespace, request: impl Fn() -> io::Result<()> + Sync + 'a) -> Self {
         eventually(name, || from.within(&request));
         Self { name, from, request: Box::new(request), successes: 0.into(), failures: Mutex::default() }
     }
@@ -84,22 +84,22 @@ impl<'a> Client<'a> {
 }
 
 /// Stops the clients also when the test panics.
-struct StopOnDrop<'a>(&'a AtomicBool);
+struct StopClientsOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for StopOnDrop<'_> {
+impl Drop for StopClientsOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 /// A response through the Ingress that does not end: the test is both its client and the pod that sends it.
-struct OpenResponse {
+struct StreamingIngressResponse {
     client: TcpStream,
     server: TcpStream,
 }
 
-impl OpenResponse {
-    fn begin(router: &Spot, pod: &Spot) -> Self {
+impl StreamingIngressResponse {
+    fn begin(router: &LabNamespace, pod: &LabNamespace) -> Self {
         let (listener, mut client) = (pod.listen(90), router.reach(&format!("{INGRESS}:80")));
         client.write_all(b"GET / HTTP/1.1\r\nHost: open.example\r\n\r\n").expect("sent");
         listener.set_nonblocking(true).expect("set");
@@ -116,7 +116,7 @@ impl OpenResponse {
 }
 
 fn read_through(stream: &mut TcpStream, end: &str) {
-    stream.set_read_timeout(Some(PATIENCE)).expect("set");
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("set");
     let (mut read, mut byte) = (Vec::new(), [0]);
     while !read.ends_with(end.as_bytes()) {
         stream.read_exact(&mut byte).unwrap_or_else(|error| panic!("the connection broke before {end:?}: {error}"));
@@ -125,7 +125,7 @@ fn read_through(stream: &mut TcpStream, end: &str) {
 }
 
 /// Returns the pids of a machine's dataplane processes.
-fn dataplanes(lab: &Lab, machine: &str) -> Vec<Pid> {
+fn dataplanes(lab: &NetworkLab, machine: &str) -> Vec<Pid> {
     let wanted = format!("hactl-dataplane\0dataplane\0--data-dir\0{}/{machine}/data\0", lab.dir);
     let processes = std::fs::read_dir("/proc").expect("/proc").flatten();
     let found =
@@ -133,7 +133,7 @@ fn dataplanes(lab: &Lab, machine: &str) -> Vec<Pid> {
     found.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw).collect()
 }
 
-fn only_dataplane(lab: &Lab, machine: &str) -> Pid {
+fn only_dataplane(lab: &NetworkLab, machine: &str) -> Pid {
     eventually("one dataplane runs", || match dataplanes(lab, machine)[..] {
         [pid] => Ok(pid),
         ref all => Err(format!("{all:?}")),
@@ -148,21 +148,24 @@ fn await_exit(pid: Pid) {
     });
 }
 
-fn hactl_pid(lab: &Lab, machine: &str) -> Pid {
+fn hactl_pid(lab: &NetworkLab, machine: &str) -> Pid {
     let text = std::fs::read_to_string(format!("{}/{machine}/hactl.process", lab.dir)).expect("a pid file");
     Pid::from_raw(text.trim().parse().expect("a pid"))
 }
 
-fn stop(lab: &Lab, machines: &[&str], signal: Signal) {
+fn stop(lab: &NetworkLab, machines: &[&str], signal: Signal) {
     let pids = Vec::from_iter(machines.iter().map(|machine| hactl_pid(lab, machine)));
     pids.iter().for_each(|pid| kill(*pid, signal).expect("signalled"));
     pids.into_iter().for_each(await_exit);
 }
 
 /// Starts workers and waits until they have written their rules again.
-fn start(lab: &Lab, workers: &[&str], program: &str) {
+fn start(lab: &NetworkLab, workers: &[&str], program: &str) {
     let starts = |worker: &str| {
-        std::fs::read_to_string(format!("{}/{worker}/hactl.log", lab.dir)).expect("a log").matches("proxy runs").count()
+        std::fs::read_to_string(format!("{}/{worker}/hactl.log", lab.dir))
+            .expect("a log")
+            .matches("proxy started")
+            .count()
     };
     let before = Vec::from_iter(workers.iter().map(|worker| starts(worker)));
     workers.iter().for_each(|worker| lab.act_with(program, "start", worker));
@@ -173,28 +176,28 @@ fn start(lab: &Lab, workers: &[&str], program: &str) {
 
 #[test]
 fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
-    let lab = &Lab::up(&["MASTERS=", "WORKERS=w1 w2"], &[]);
+    let lab = &NetworkLab::up(&["MASTERS=", "WORKERS=w1 w2"], &[]);
     lab.kubectl.apply(OBJECTS);
     let (pod, router, w1) = (&lab.pod("default", "a"), &lab.machine("router"), &lab.machine("w1"));
     let dns = &lab.kubectl.get("-n kube-system service/kube-dns", "{.spec.clusterIP}");
-    let get = |address: &'static str| move || page(TcpStream::connect(address), "web.example").map(drop);
+    let get = |address: &'static str| move || http_get(TcpStream::connect(address), "web.example").map(drop);
     let clients = [
-        Client::new("DNS", pod, || receive_response(send_query(dns, "web"), 20)),
-        Client::new("a ClusterIP", pod, get("10.96.0.20:80")),
-        Client::new("kubernetes.default", pod, || TcpStream::connect("10.96.0.1:443").map(drop)),
-        Client::new("the Ingress of a node", router, get("192.0.2.6:80")),
-        Client::new("the Ingress at its floating address", router, get("192.0.2.10:80")),
-        Client::new("a NodePort on loopback", w1, get("127.0.0.1:30090")),
-        Client::new("a health check port", router, get("192.0.2.5:30093")),
-        Client::new("a hostPort", router, get("192.0.2.5:8081")),
+        RepeatingClient::new("DNS", pod, || receive_response(send_query(dns, "web"), 20)),
+        RepeatingClient::new("a ClusterIP", pod, get("10.96.0.20:80")),
+        RepeatingClient::new("kubernetes.default", pod, || TcpStream::connect("10.96.0.1:443").map(drop)),
+        RepeatingClient::new("the Ingress of a node", router, get("192.0.2.6:80")),
+        RepeatingClient::new("the Ingress at its floating address", router, get("192.0.2.10:80")),
+        RepeatingClient::new("a NodePort on loopback", w1, get("127.0.0.1:30090")),
+        RepeatingClient::new("a health check port", router, get("192.0.2.5:30093")),
+        RepeatingClient::new("a hostPort", router, get("192.0.2.5:8081")),
     ];
-    let (mut response, stopped) = (OpenResponse::begin(router, pod), AtomicBool::new(false));
+    let (mut response, stopped) = (StreamingIngressResponse::begin(router, pod), AtomicBool::new(false));
     let (holder, first) = (lab.holder(INGRESS), WORKERS.map(|worker| only_dataplane(lab, worker)));
     let upgraded = &format!("{}/hactl-upgraded", lab.dir);
     std::fs::copy(HACTL, upgraded).expect("copied");
 
     std::thread::scope(|scope| {
-        let _stop = StopOnDrop(&stopped);
+        let _stop = StopClientsOnDrop(&stopped);
         for client in &clients {
             scope.spawn(|| client.run(&stopped));
         }
@@ -211,12 +214,12 @@ fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
         }
 
         stop(lab, &[&holder], Signal::SIGKILL);
-        lab.kubectl.is(&format!("node/{holder}"), READY, "Unknown");
+        lab.kubectl.wait_for(&format!("node/{holder}"), READY, "Unknown");
         check("a node is Unknown");
         start(lab, &[&holder], HACTL);
         check("the node is back");
 
-        // No master can repair the view, and the checkpoint is older than what the node serves.
+        // No master can update the network state, and the checkpoint is older than what the node serves.
         lab.sh("w1", &format!("cp {0}/w1/data/proxy/feed {0}/w1/old-feed", lab.dir));
         lab.kubectl.run("expose pod a --name late --port 80 --target-port 8080 --cluster-ip 10.96.0.21", &[]);
         let reach_late_service =
@@ -254,7 +257,7 @@ fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
     let (query, connection) = (pod.within(|| send_query(dns, "web")), router.connect("192.0.2.5:80"));
     kill(parent, Signal::SIGCONT).expect("signalled");
     receive_response(query, 20).expect("the next dataplane responds");
-    page(connection, "web.example").expect("the next dataplane responds");
+    http_get(connection, "web.example").expect("the next dataplane responds");
 
     let hung = only_dataplane(lab, "w1");
     kill(hung, Signal::SIGSTOP).expect("signalled");

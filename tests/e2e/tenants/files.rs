@@ -1,16 +1,17 @@
-//! Files that a pod writes: each of them counts against its limit, and no tree is too deep to be removed.
+//! Tests that every file that a pod writes counts against its storage limit, and that no directory tree is too deep to
+//! be removed.
 
 use serde_json::{Value, json};
 
-use super::Cluster;
-use crate::pods::{IDLE, READY, pod};
+use super::TenantTestCluster;
+use crate::fixtures::pods::{IDLE, READY, pod};
 use crate::support::tools::IMAGE;
 
 const IMAGE_WITH_VOLUME: &str = "hactl.test/files-volume:1";
 /// More levels than a recursive removal has stack for, and than some Docker daemons have descriptors.
 const DEPTH: usize = 21_000;
 
-/// The image of the tests with `VOLUME /data`, on the engine while this lives.
+/// The tools image with `VOLUME /data`. It is removed from Docker on drop.
 struct ImageWithVolume;
 
 impl ImageWithVolume {
@@ -39,7 +40,7 @@ fn writer(name: &str, open: &str, megabytes: u32) -> Value {
     pod(name, "", container, json!({"terminationGracePeriodSeconds": 0}))
 }
 
-pub fn run(cluster: &Cluster) {
+pub fn run(cluster: &TenantTestCluster) {
     let _image = ImageWithVolume::build();
     let kubectl = cluster.namespace("files");
     let volumes = json!([{"name": "v", "emptyDir": {}}]);
@@ -69,7 +70,7 @@ pub fn run(cluster: &Cluster) {
     let modest = writer("modest", "open F, '>/dev/shm/f'; unlink '/dev/shm/f'", 6);
     kubectl.create(&[&[modest, deep], &offenders[..]].concat());
 
-    kubectl.says("logs deep", "nested");
+    kubectl.wait_for_output("logs deep", "nested");
     // runc starts no container while the node's mount table has a line of 64 KiB.
     kubectl.sh(
         "deep",
@@ -78,10 +79,10 @@ pub fn run(cluster: &Cluster) {
     let table = std::fs::read("/proc/self/mountinfo").expect("the mount table");
     assert!(table.split(|byte| *byte == b'\n').all(|line| line.len() < 64 << 10));
     kubectl.run("delete pod deep --wait=false", &[]);
-    kubectl.says("get pod deep", "NotFound");
+    kubectl.wait_for_output("get pod deep", "NotFound");
     for offender in &offenders {
         let name = offender["metadata"]["name"].as_str().expect("a name");
-        kubectl.is(&format!("pod/{name}"), "{.status.reason}", "Evicted");
+        kubectl.wait_for(&format!("pod/{name}"), "{.status.reason}", "Evicted");
     }
-    kubectl.is("pod/modest", READY, "True");
+    kubectl.wait_for("pod/modest", READY, "True");
 }

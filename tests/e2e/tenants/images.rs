@@ -1,9 +1,10 @@
-//! A tenant's images and containers on the real engine: names, users, stop signals, capabilities and process limits.
+//! Tests of a tenant's images and containers on real Docker: names, users, stop signals, capabilities and process
+//! limits.
 
 use serde_json::{Value, json};
 
-use super::Cluster;
-use crate::pods::{IDLE, pod};
+use super::TenantTestCluster;
+use crate::fixtures::pods::{IDLE, pod};
 use crate::support;
 use crate::support::tools::IMAGE;
 
@@ -13,10 +14,10 @@ const WAITING: &str = "{.status.containerStatuses[0].state.waiting.reason}";
 const PING: &str = r#"perl -e 'print socket(R, 2, 3, 1) ? "raw " : "no-raw "; socket(S, 2, 2, 1) or die $!;
     send(S, pack("Cx7", 8), 0, pack("SxxC4x8", 2, 127, 0, 0, 1)) or die $!; recv(S, $reply, 64, 0); print ord $reply'"#;
 
-/// The tools image with other instructions, on the engine while this lives.
-struct DerivedImage(String);
+/// The tools image with additional Dockerfile instructions. It is removed from Docker on drop.
+struct DerivedToolsImage(String);
 
-impl DerivedImage {
+impl DerivedToolsImage {
     fn new(tag: &str, changes: &[&str]) -> Self {
         let name = format!("hactl.test/tenant-{}:{tag}", std::process::id());
         let script =
@@ -26,19 +27,19 @@ impl DerivedImage {
     }
 }
 
-impl Drop for DerivedImage {
+impl Drop for DerivedToolsImage {
     fn drop(&mut self) {
-        // It only takes a name away if the test has failed and a container still runs.
+        // If the test failed and a container still uses the image, this only removes the tag.
         let _ = std::process::Command::new("docker").args(["rmi", "-f", &self.0]).output();
     }
 }
 
-pub fn run(cluster: &Cluster) {
+pub fn run(cluster: &TenantTestCluster) {
     let kubectl = cluster.namespace("images");
-    let root = DerivedImage::new("root", &["-c", "USER 00"]);
-    let odd = DerivedImage::new("odd", &["-c", "USER +01000", "-c", "LABEL hactl.io/role=init"]);
+    let root = DerivedToolsImage::new("root", &["-c", "USER 00"]);
+    let odd = DerivedToolsImage::new("odd", &["-c", "USER +01000", "-c", "LABEL hactl.io/role=init"]);
     let one = |name: &str, container: Value| pod(name, IDLE, container, json!({}));
-    let non_root = |image: &DerivedImage| json!({"image": image.0, "securityContext": {"runAsNonRoot": true}});
+    let non_root = |image: &DerivedToolsImage| json!({"image": image.0, "securityContext": {"runAsNonRoot": true}});
     let doubling = (0..40).map(|n| json!({"name": "V", "value": if n == 0 { "x" } else { "$(V)$(V)" }}));
     kubectl.create(&[
         one("path", json!({"image": "../version#"})),
@@ -47,9 +48,9 @@ pub fn run(cluster: &Cluster) {
         one("odd", non_root(&odd)),
         one("plain", json!({})),
     ]);
-    kubectl.is("pod/path", WAITING, "InvalidImageName");
-    kubectl.says("events --for pod/root", "image will run as root");
-    kubectl.says("events --for pod/doubling", "exceeds the limit of 4194304 bytes");
+    kubectl.wait_for("pod/path", WAITING, "InvalidImageName");
+    kubectl.wait_for_output("events --for pod/root", "image will run as root");
+    kubectl.wait_for_output("events --for pod/doubling", "exceeds the limit of 4194304 bytes");
 
     assert_eq!(kubectl.sh("odd", "perl -e 'print $<'"), "1000");
     assert_eq!(kubectl.get("pod/odd", "{.status.containerStatuses[0].image}"), odd.0);

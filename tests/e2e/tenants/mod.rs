@@ -1,29 +1,29 @@
 //! A hostile tenant on a real node: each attack fails alone, and no process of the cluster restarts.
 //!
-//! The scenarios share one cluster and run side by side, each in namespaces of its own.
+//! The scenarios share one cluster and run concurrently, each in its own namespaces.
 
 mod files;
 mod images;
 mod sessions;
 
-use crate::pods::Kubectl;
-use crate::support::Local;
-use crate::support::tools::Tools;
+use crate::fixtures::pods::KubectlRunner;
+use crate::support::LocalTestCluster;
+use crate::support::tools::ToolsImage;
 
-/// One master and one node, `node-1`.
-pub struct Cluster {
-    pub local: Local,
+/// The cluster that the tenant scenarios share, with one master and one node, `node-1`.
+pub struct TenantTestCluster {
+    pub local: LocalTestCluster,
 }
 
-impl Cluster {
+impl TenantTestCluster {
     /// Creates `namespace` and returns an administrator's kubectl that uses it by default.
-    pub fn namespace(&self, namespace: &str) -> Kubectl {
+    pub fn namespace(&self, namespace: &str) -> KubectlRunner {
         let kubeconfig = self.local.dir().join(format!("{namespace}.kubeconfig"));
         std::fs::copy(self.local.kubeconfig(), &kubeconfig).expect("copy the kubeconfig");
-        let kubectl = Kubectl(kubeconfig);
+        let kubectl = KubectlRunner(kubeconfig);
         kubectl.run("create namespace", &[namespace]);
         kubectl.run("config set-context --current --namespace", &[namespace]);
-        kubectl.is("serviceaccount/default", "{.metadata.name}", "default");
+        kubectl.wait_for("serviceaccount/default", "{.metadata.name}", "default");
         kubectl
     }
 
@@ -36,8 +36,8 @@ impl Cluster {
 
 #[test]
 fn a_hostile_tenant_harms_only_itself() {
-    let _tools = Tools::load();
-    let cluster = Cluster { local: Local::calm(1, 1) };
+    let _tools = ToolsImage::load();
+    let cluster = TenantTestCluster { local: LocalTestCluster::up_with_long_grace(1, 1) };
     let process_ids = cluster.process_ids();
     std::thread::scope(|scope| {
         for scenario in [files::run, images::run, sessions::run] {

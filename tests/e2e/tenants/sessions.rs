@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 
-use super::Cluster;
-use crate::pods::{IDLE, READY, pod};
+use super::TenantTestCluster;
+use crate::fixtures::pods::{IDLE, READY, pod};
 
-pub fn run(cluster: &Cluster) {
+pub fn run(cluster: &TenantTestCluster) {
     let kubectl = cluster.namespace("large-config");
     // Each reference counts as 4 KiB, so 3,900 absent ConfigMaps leave less than a megabyte of the pod's budget.
     let absent = (0..3900).map(|at| json!({"configMapRef": {"name": format!("m{at}"), "optional": true}}));
@@ -15,10 +15,10 @@ pub fn run(cluster: &Cluster) {
     let large = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "large"},
         "data": {"key": "x".repeat(1_000_000)}});
     kubectl.create(&[large, pod("large", IDLE, container, volumes), pod("bystander", IDLE, json!({}), json!({}))]);
-    kubectl.says("events --for pod/large", "exceed the limit of 16 MiB per pod");
-    kubectl.is("pod/bystander", READY, "True");
+    kubectl.wait_for_output("events --for pod/large", "exceed the limit of 16 MiB per pod");
+    kubectl.wait_for("pod/bystander", READY, "True");
 
     kubectl.run("patch configmap large -p", &[r#"{"data": {"key": "small"}}"#]);
-    kubectl.is("pod/large", READY, "True");
+    kubectl.wait_for("pod/large", READY, "True");
     assert_eq!(kubectl.sh("large", "cat /v/key"), "small");
 }

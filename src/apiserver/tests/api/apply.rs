@@ -1,12 +1,12 @@
-//! Server-side apply through the API: who owns what after each way of writing, conflicts, and what an apply creates.
+//! Server-side apply through the API: field ownership after each kind of write, conflicts, and creation by apply.
 
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use super::{Answer, Api, DEPLOYMENTS, MAPS};
+use super::{DEPLOYMENTS, MAPS, TestApiResponse, TestApiServer};
 
-impl Api {
-    async fn apply(&self, path: &str, query: &str, body: Value) -> Answer {
+impl TestApiServer {
+    async fn apply(&self, path: &str, query: &str, body: Value) -> TestApiResponse {
         self.patch(&format!("{path}?{query}"), "apply-patch+yaml", body).await
     }
 }
@@ -19,7 +19,7 @@ fn deployment(spec: Value) -> Value {
     json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "spec": spec})
 }
 
-/// Manager, operation, subresource and fields of each entry.
+/// Returns the manager, operation, subresource and fields of each `managedFields` entry.
 fn owners(object: &Value) -> Vec<(String, String, String, Value)> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let entries = object["metadata"]["managedFields"].as_array().cloned().unwrap_or_default();
@@ -30,17 +30,20 @@ fn owners(object: &Value) -> Vec<(String, String, String, Value)> {
 }
 
 #[tokio::test]
-async fn an_apply_creates_changes_and_takes_away() {
-    let api = Api::new().await;
+async fn apply_creates_updates_and_removes_fields() {
+    let api = TestApiServer::new().await;
     let path = format!("{MAPS}/a");
-    let made = api.apply(&path, "fieldManager=me", map(json!({"k": "1", "l": "2"}))).await;
-    assert_eq!(made.status, StatusCode::CREATED, "{}", made.text);
+    let created = api.apply(&path, "fieldManager=me", map(json!({"k": "1", "l": "2"}))).await;
+    assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
     let mine = |fields: Value| vec![("me".to_owned(), "Apply".to_owned(), String::new(), json!({"f:data": fields}))];
-    assert_eq!(owners(&made.body), mine(json!({"f:k": {}, "f:l": {}})));
+    assert_eq!(owners(&created.body), mine(json!({"f:k": {}, "f:l": {}})));
 
     let same = api.apply(&path, "fieldManager=me", map(json!({"k": "1", "l": "2"}))).await;
     assert_eq!(same.status, StatusCode::OK);
-    assert_eq!(same.body["metadata"]["resourceVersion"], made.body["metadata"]["resourceVersion"], "nothing changed");
+    assert_eq!(
+        same.body["metadata"]["resourceVersion"], created.body["metadata"]["resourceVersion"],
+        "nothing changed"
+    );
 
     let fewer = api.apply(&path, "fieldManager=me", map(json!({"k": "3"}))).await;
     assert_eq!(fewer.body["data"], json!({"k": "3"}), "{}", fewer.text);
@@ -55,15 +58,15 @@ async fn an_apply_creates_changes_and_takes_away() {
 }
 
 #[tokio::test]
-async fn others_fields_are_a_conflict_until_they_are_taken() {
-    let api = Api::new().await;
+async fn fields_of_other_managers_conflict_unless_forced() {
+    let api = TestApiServer::new().await;
     let path = format!("{MAPS}/a");
     api.apply(&path, "fieldManager=first", map(json!({"k": "1"}))).await;
-    let refused = api.apply(&path, "fieldManager=second", map(json!({"k": "2"}))).await;
-    assert_eq!((refused.status, refused.body["reason"].as_str()), (StatusCode::CONFLICT, Some("Conflict")));
-    assert_eq!(refused.body["message"], "Apply failed with 1 conflict: conflict with \"first\": .data.k");
+    let rejected = api.apply(&path, "fieldManager=second", map(json!({"k": "2"}))).await;
+    assert_eq!((rejected.status, rejected.body["reason"].as_str()), (StatusCode::CONFLICT, Some("Conflict")));
+    assert_eq!(rejected.body["message"], "Apply failed with 1 conflict: conflict with \"first\": .data.k");
     let cause = json!({"reason": "FieldManagerConflict", "message": "conflict with \"first\"", "field": ".data.k"});
-    assert_eq!(refused.body["details"]["causes"], json!([cause]));
+    assert_eq!(rejected.body["details"]["causes"], json!([cause]));
     let taken = api.apply(&path, "fieldManager=second&force=true", map(json!({"k": "2"}))).await;
     assert_eq!(taken.body["data"], json!({"k": "2"}), "{}", taken.text);
     let shared = api.apply(&path, "fieldManager=third", map(json!({"k": "2"}))).await;
@@ -72,8 +75,8 @@ async fn others_fields_are_a_conflict_until_they_are_taken() {
 }
 
 #[tokio::test]
-async fn every_way_of_writing_owns_what_it_wrote() {
-    let api = Api::new().await;
+async fn every_write_verb_records_field_ownership() {
+    let api = TestApiServer::new().await;
     let spec = json!({
         "replicas": 2, "selector": {"matchLabels": {"app": "web"}},
         "template": {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "c", "image": "i:1"}]}},
@@ -81,9 +84,9 @@ async fn every_way_of_writing_owns_what_it_wrote() {
     let path = format!("{DEPLOYMENTS}/web");
     let agent = [("content-type", "application/json"), ("user-agent", "operator/v1 (linux)")];
     let body = deployment(spec.clone()).to_string().into_bytes();
-    let made = api.send("POST", DEPLOYMENTS, &agent, body).await;
-    assert_eq!(made.status, StatusCode::CREATED, "{}", made.text);
-    let [(manager, operation, _, fields)] = owners(&made.body).try_into().expect("one owner");
+    let created = api.send("POST", DEPLOYMENTS, &agent, body).await;
+    assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
+    let [(manager, operation, _, fields)] = owners(&created.body).try_into().expect("one owner");
     assert_eq!((manager.as_str(), operation.as_str()), ("operator", "Update"));
     let container = &fields["f:spec"]["f:template"]["f:spec"]["f:containers"]["k:{\"name\":\"c\"}"];
     assert_eq!(container["f:image"], json!({}), "{fields}");
@@ -97,11 +100,11 @@ async fn every_way_of_writing_owns_what_it_wrote() {
     let of = |name: &str| owned.iter().find(|one| one.0 == name).cloned().unwrap_or_default();
     assert_eq!((of("hpa").2, of("hpa").3), ("scale".to_owned(), json!({"f:spec": {"f:replicas": {}}})), "{owned:?}");
     assert_eq!((of("ctl").2, of("ctl").3), ("status".to_owned(), json!({"f:status": {"f:observedGeneration": {}}})));
-    assert_eq!(of("operator").3["f:spec"]["f:replicas"], Value::Null, "given up to whoever scaled");
+    assert_eq!(of("operator").3["f:spec"]["f:replicas"], Value::Null, "now owned by the manager that scaled");
 
-    // An apply of another number conflicts with who scaled; one without a number leaves it alone.
-    let refused = api.apply(&path, "fieldManager=git", deployment(spec.clone())).await;
-    assert_eq!(refused.status, StatusCode::CONFLICT, "{}", refused.text);
+    // Applying a different replica count conflicts with the manager that scaled; omitting it keeps the count.
+    let rejected = api.apply(&path, "fieldManager=git", deployment(spec.clone())).await;
+    assert_eq!(rejected.status, StatusCode::CONFLICT, "{}", rejected.text);
     let mut without = spec;
     without["replicas"].take();
     let applied = api.apply(&path, "fieldManager=git", deployment(without)).await;
@@ -113,8 +116,8 @@ async fn every_way_of_writing_owns_what_it_wrote() {
 }
 
 #[tokio::test]
-async fn what_is_no_configuration_is_refused() {
-    let api = Api::new().await;
+async fn invalid_apply_configurations_are_rejected() {
+    let api = TestApiServer::new().await;
     let path = format!("{MAPS}/a");
     let managed = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "managedFields": []}});
     for (query, body, code, message) in [
@@ -135,17 +138,17 @@ async fn what_is_no_configuration_is_refused() {
             "unknown field \"dat\"",
         ),
     ] {
-        let refused = api.apply(&path, query, body.clone()).await;
-        assert_eq!(refused.status.as_u16(), code, "{query} {body}: {}", refused.text);
-        assert!(refused.body["message"].as_str().is_some_and(|text| text.contains(message)), "{}", refused.text);
+        let rejected = api.apply(&path, query, body.clone()).await;
+        assert_eq!(rejected.status.as_u16(), code, "{query} {body}: {}", rejected.text);
+        assert!(rejected.body["message"].as_str().is_some_and(|text| text.contains(message)), "{}", rejected.text);
     }
     let forced = api.patch(&format!("{path}?force=true"), "merge-patch+json", json!({})).await;
     assert_eq!(forced.status.as_u16(), 422, "{}", forced.text);
     assert_eq!(api.get(&path).await.status, StatusCode::NOT_FOUND, "nothing was made");
-    // Elsewhere there is no such option.
+    // Create and update ignore `force`.
     let body = json!({"metadata": {"name": "forced"}});
-    let made = api.post(&format!("{MAPS}?force=true"), body.clone()).await;
-    assert_eq!(made.status, StatusCode::CREATED, "{}", made.text);
+    let created = api.post(&format!("{MAPS}?force=true"), body.clone()).await;
+    assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
     let put = api.put(&format!("{MAPS}/forced?force=true"), body).await;
     assert_eq!(put.status, StatusCode::OK, "{}", put.text);
 }

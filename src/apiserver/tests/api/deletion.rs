@@ -1,16 +1,16 @@
-//! What a DELETE does to what an object owns, and the deletion of all objects of a kind.
+//! The propagation policy of DELETE, and the deletion of collections.
 
 use http::StatusCode;
 use objects::Kinds;
 use serde_json::{Value, json};
 
-use super::{Api, MAPS};
+use super::{MAPS, TestApiServer};
 
 const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
 
 #[tokio::test]
-async fn a_deletion_without_policy_means_what_the_kind_says() {
-    let api = Api::new().await;
+async fn delete_without_a_policy_uses_the_default_of_the_kind() {
+    let api = TestApiServer::new().await;
     let job = |name: &str| {
         let spec = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]});
         json!({"metadata": {"name": name}, "spec": {"template": {"spec": spec}}})
@@ -21,12 +21,12 @@ async fn a_deletion_without_policy_means_what_the_kind_says() {
         (json!({"propagationPolicy": "Background"}), Value::Null),
         (json!({"orphanDependents": false}), Value::Null),
     ] {
-        let name = format!("job-{}", api.replica.root().revision());
-        let made = api.post(JOBS, job(&name)).await;
-        assert_eq!(made.status, StatusCode::CREATED, "{}", made.text);
+        let name = format!("job-{}", api.replica.local_state().revision());
+        let created = api.post(JOBS, job(&name)).await;
+        assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
         let gone = api.delete(&format!("{JOBS}/{name}"), options.clone()).await;
         assert_eq!(gone.body["metadata"]["finalizers"], finalizers, "{options}: {}", gone.text);
-        // Asked again without a policy it is as it was.
+        // A second DELETE without a policy keeps the finalizers.
         let again = api.delete(&format!("{JOBS}/{name}"), Value::Null).await;
         assert_eq!(again.body["metadata"]["finalizers"], finalizers, "{options}: {}", again.text);
     }
@@ -36,29 +36,30 @@ async fn a_deletion_without_policy_means_what_the_kind_says() {
 }
 
 #[tokio::test]
-async fn all_of_a_kind_go_with_one_request() {
-    let api = Api::new().await;
+async fn delete_collection_works_for_every_kind() {
+    let api = TestApiServer::new().await;
     for kind in Kinds::builtin().all() {
-        let root = if kind.group.is_empty() { "/api/v1".to_owned() } else { format!("/apis/{}", kind.api_version()) };
+        let prefix = if kind.group.is_empty() { "/api/v1".to_owned() } else { format!("/apis/{}", kind.api_version()) };
         let all = match kind.namespaced {
-            true => format!("{root}/namespaces/default/{}", kind.plural),
-            false => format!("{root}/{}", kind.plural),
+            true => format!("{prefix}/namespaces/default/{}", kind.plural),
+            false => format!("{prefix}/{}", kind.plural),
         };
         let namespace = if kind.namespaced { json!("default") } else { Value::Null };
         for name in ["x", "y"] {
             let metadata = json!({"name": name, "namespace": namespace, "uid": format!("{}-{name}", kind.plural)});
-            let put = control::record::put(kind, &json!({ "metadata": metadata })).expect("complete");
-            let command = state::Command { ops: vec![state::Op::put(put)], ..state::Command::default() };
-            assert_eq!(api.replica.propose(command).await.expect("applied").refusal, None);
+            let put = control::object::record::put(kind, &json!({ "metadata": metadata })).expect("complete");
+            let command = state::Command { ops: vec![state::CommandOp::put(put)], ..state::Command::default() };
+            assert_eq!(api.replica.propose(command).await.expect("applied").rejection, None);
         }
         let left = || {
-            let root = api.replica.root();
-            root.list(kind.group, kind.plural, None)
+            let prefix = api.replica.local_state();
+            prefix
+                .list(kind.group, kind.plural, None)
                 .filter(|(key, object)| ["x", "y"].contains(&key.name.as_str()) && object.header.deletion_ms == 0)
                 .count()
         };
         let one = api.delete(&format!("{all}?fieldSelector=metadata.name%3Dx"), Value::Null).await;
-        if !kind.deletes_collections() {
+        if !kind.supports_delete_collection() {
             assert_eq!(one.status, StatusCode::METHOD_NOT_ALLOWED, "{all}");
             continue;
         }

@@ -1,4 +1,4 @@
-//! Requests that mean no good: each costs little and gets a clear Status.
+//! Malicious requests must be cheap to handle and get a clear `Status`.
 
 use std::io::Write;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const REVISIONS: &str = "/apis/apps/v1/namespaces/default/controllerrevisions";
 
 fn zipped(bytes: &[u8]) -> Vec<u8> {
@@ -18,7 +18,7 @@ fn zipped(bytes: &[u8]) -> Vec<u8> {
 
 #[tokio::test]
 async fn hostile_requests_get_a_clear_status() {
-    let api = Api::new().await;
+    let api = TestApiServer::new().await;
     let json = "application/json";
     let yaml = "application/yaml";
     let named = |rest: &str| format!(r#"{{"metadata":{{"name":"x"}},{rest}}}"#).into_bytes();
@@ -101,19 +101,23 @@ async fn hostile_requests_get_a_clear_status() {
     ] {
         let headers = [("content-type", media), ("content-encoding", "gzip")];
         let headers = if what == "a bomb" { &headers[..] } else { &headers[..1] };
-        let answer = api.send(method, path, headers, body).await;
-        assert_eq!(answer.body["kind"], "Status", "{what}: {}", answer.text);
-        assert_eq!(answer.body["reason"], reason, "{what}: {}", answer.text);
-        assert!(answer.body["message"].as_str().is_some_and(|text| text.contains(message)), "{what}: {}", answer.text);
-        assert!(answer.text.len() < 10_000, "{what}: an answer of {} bytes", answer.text.len());
+        let response = api.send(method, path, headers, body).await;
+        assert_eq!(response.body["kind"], "Status", "{what}: {}", response.text);
+        assert_eq!(response.body["reason"], reason, "{what}: {}", response.text);
+        assert!(
+            response.body["message"].as_str().is_some_and(|text| text.contains(message)),
+            "{what}: {}",
+            response.text
+        );
+        assert!(response.text.len() < 10_000, "{what}: an answer of {} bytes", response.text.len());
     }
 }
 
 #[tokio::test]
 async fn patches_do_not_nest_beyond_what_can_be_read() {
-    let api = Api::new().await;
-    let made = api.post(REVISIONS, json!({"metadata": {"name": "r"}, "revision": 1, "data": {"x": {}}})).await;
-    assert_eq!(made.status, StatusCode::CREATED, "{}", made.text);
+    let api = TestApiServer::new().await;
+    let created = api.post(REVISIONS, json!({"metadata": {"name": "r"}, "revision": 1, "data": {"x": {}}})).await;
+    assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
     let one = format!("{REVISIONS}/r");
     let deeper = |path: &str| {
         let nested = (0..60).fold(json!({}), |inner, _| json!({"x": inner}));
@@ -132,42 +136,49 @@ async fn patches_do_not_nest_beyond_what_can_be_read() {
 }
 
 #[tokio::test]
-async fn slow_large_bodies_of_one_user_leave_room_for_others() {
-    let replica = Api::new().await.replica;
-    let mut api =
-        Api::bounded(replica, apiserver::Limits { large_bodies: 2, administrators: 0, ..apiserver::Limits::default() });
+async fn slow_large_bodies_of_one_user_do_not_block_others() {
+    let replica = TestApiServer::new().await.replica;
+    let mut api = TestApiServer::with_limits(
+        replica,
+        apiserver::ApiServerLimits { large_bodies: 2, administrators: 0, ..apiserver::ApiServerLimits::default() },
+    );
     let large = |name: &str| json!({"metadata": {"name": name}, "data": {"k": "x".repeat(100_000)}});
-    // Its beginning is large already, and the rest never comes.
+    // The first part of the body is already large, and the rest never arrives.
     let beginning = Bytes::from(large("never").to_string().into_bytes()).slice(..80_000);
     let body = futures::stream::iter([Ok::<_, std::io::Error>(beginning)]).chain(futures::stream::pending());
     let mut request = Request::post(MAPS).body(Body::from_stream(body)).expect("a request");
     request.extensions_mut().insert(api.user.clone().expect("somebody"));
     let mut slow = Box::pin(api.router.clone().oneshot(request));
     assert!(futures::FutureExt::now_or_never(&mut slow).is_none(), "it waits for the rest of its body");
-    let refused = api.post(MAPS, large("refused")).await;
-    assert_eq!(refused.status, StatusCode::TOO_MANY_REQUESTS, "{}", refused.text);
-    assert!(refused.text.contains("api-large-bodies"), "{}", refused.text);
+    let rejected = api.post(MAPS, large("refused")).await;
+    assert_eq!(rejected.status, StatusCode::TOO_MANY_REQUESTS, "{}", rejected.text);
+    assert!(rejected.text.contains("api-large-bodies"), "{}", rejected.text);
     assert_eq!(api.config_map("small", json!({})).await.status, StatusCode::CREATED);
-    let user = api.user.replace(User::authenticated("other", vec![MASTERS.into()]));
+    let user = api.user.replace(UserIdentity::authenticated("other", vec![MASTERS_GROUP.into()]));
     assert_eq!(api.post(MAPS, large("other")).await.status, StatusCode::CREATED, "another user has room");
     api.user = user;
     drop(slow);
     assert_eq!(api.post(MAPS, large("later")).await.status, StatusCode::CREATED);
 }
 
-/// What is only read is copied as it lies in the store: a body that is no JSON shows that nobody looked into it.
+/// Reads copy the stored bytes. A stored body that is not valid JSON proves that it is never parsed.
 #[tokio::test]
 async fn reading_parses_nothing() {
-    let api = Api::new().await;
+    let api = TestApiServer::new().await;
     let kind = objects::Kinds::builtin().by_resource("", "configmaps").expect("built in");
     let object = json!({"metadata": {"name": "odd", "namespace": "default", "uid": "u", "labels": {"a": "b"}}});
-    let mut put = control::record::put(kind, &object).expect("complete");
+    let mut put = control::object::record::put(kind, &object).expect("complete");
     put.body = [&put.body[..], b" and no JSON"].concat().into();
-    let outcome = api.replica.propose(state::Command { ops: vec![state::Op::put(put)], ..Default::default() }).await;
-    assert_eq!(outcome.expect("applied").refusal, None);
+    let outcome =
+        api.replica.propose(state::Command { ops: vec![state::CommandOp::put(put)], ..Default::default() }).await;
+    assert_eq!(outcome.expect("applied").rejection, None);
     for path in ["/odd", "", "?limit=1", "?labelSelector=a%3Db", "?fieldSelector=metadata.name%3Dodd"] {
-        let answer = api.get(&format!("{MAPS}{path}")).await;
-        assert!(answer.status == StatusCode::OK && answer.text.contains("and no JSON"), "{path}: {}", answer.text);
+        let response = api.get(&format!("{MAPS}{path}")).await;
+        assert!(
+            response.status == StatusCode::OK && response.text.contains("and no JSON"),
+            "{path}: {}",
+            response.text
+        );
     }
     let watch = api.raw("GET", &format!("{MAPS}?watch=1"), &[], Vec::new()).await;
     let event = watch.into_body().into_data_stream().next().await.expect("an event").expect("no error");
@@ -176,7 +187,7 @@ async fn reading_parses_nothing() {
 
 #[tokio::test]
 async fn malformed_frames_end_their_connection_and_nothing_else() {
-    let api = Api::runs("web").await;
+    let api = TestApiServer::with_scheduled_pod("web").await;
     let websocket = format!(
         "GET {PODS}/web/exec?command=cat&stdin=1&stdout=1 HTTP/1.1\r\nhost: server\r\nconnection: Upgrade\r\n\
          upgrade: websocket\r\nsec-websocket-version: 13\r\nsec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n\
@@ -186,7 +197,7 @@ async fn malformed_frames_end_their_connection_and_nothing_else() {
         "POST {PODS}/web/exec?command=cat&stdin=1&stdout=1 HTTP/1.1\r\nhost: server\r\nconnection: Upgrade\r\n\
          upgrade: SPDY/3.1\r\nx-stream-protocol-version: v4.channel.k8s.io\r\ncontent-length: 0\r\n\r\n"
     );
-    for (what, head, said) in [
+    for (what, head, bytes) in [
         ("a frame that is not masked", &websocket, &[0x82, 2, 0, b'a'][..]),
         ("reserved bits", &websocket, &[0xf2, 0x80, 0, 0, 0, 0]),
         ("a frame of exabytes", &websocket, &[0x82, 0xff, 0x7f, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0, 0, 0, 0]),
@@ -199,55 +210,55 @@ async fn malformed_frames_end_their_connection_and_nothing_else() {
     ] {
         let mut stream = api.connection();
         stream.write_all(head.as_bytes()).await.expect("sent");
-        let mut answer = Vec::new();
-        while !answer.ends_with(b"\r\n\r\n") {
-            answer.push(stream.read_u8().await.expect("an answer"));
+        let mut response = Vec::new();
+        while !response.ends_with(b"\r\n\r\n") {
+            response.push(stream.read_u8().await.expect("an answer"));
         }
-        assert!(answer.starts_with(b"HTTP/1.1 101"), "{what}: {}", String::from_utf8_lossy(&answer));
-        stream.write_all(said).await.expect("sent");
+        assert!(response.starts_with(b"HTTP/1.1 101"), "{what}: {}", String::from_utf8_lossy(&response));
+        stream.write_all(bytes).await.expect("sent");
         if what == "another protocol" {
-            // It reads as the head of data that never comes.
+            // These bytes parse as the header of a data frame whose payload never arrives.
             stream.shutdown().await.expect("ended");
         }
         let mut rest = Vec::new();
-        let _ = tokio::time::timeout(LIMIT, stream.read_to_end(&mut rest)).await.expect(what);
+        let _ = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut rest)).await.expect(what);
     }
     assert_eq!(api.get(&format!("{PODS}/web")).await.status, StatusCode::OK);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_body_that_never_ends_gets_a_status() {
-    let api = Api::new().await;
+    let api = TestApiServer::new().await;
     let body = Body::from_stream(futures::stream::pending::<std::io::Result<Bytes>>());
     let request = Request::post(MAPS).extension(api.user.clone().expect("somebody")).body(body).expect("a request");
-    let answer = api.router.oneshot(request).await.expect("infallible");
-    let status = axum::body::to_bytes(answer.into_body(), usize::MAX).await.expect("a Status");
+    let response = api.router.oneshot(request).await.expect("infallible");
+    let status = axum::body::to_bytes(response.into_body(), usize::MAX).await.expect("a Status");
     assert!(String::from_utf8_lossy(&status).contains("the request body did not arrive within"), "{status:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_master_that_is_cut_off_ends_its_watches_and_sends_their_clients_away() {
+async fn a_master_without_a_leader_ends_watches_and_sends_goaway() {
     let (replica, controls) = replica::memory::start_controlled(state::State::default());
-    let api = Api::over(replica);
+    let api = TestApiServer::with_replica(replica);
     let watch = api.raw("GET", &format!("{MAPS}?watch=true&allowWatchBookmarks=true"), &[], Vec::new()).await;
     controls.depose();
     assert!(watch.into_body().into_data_stream().next().await.is_none(), "not even a bookmark");
-    let connection = apiserver::Connection::default();
+    let connection = apiserver::ClientConnectionHandle::default();
     let request = Request::get(MAPS).version(http::Version::HTTP_2).extension(connection.clone());
     let request = request.extension(api.user.clone().expect("somebody")).body(Body::empty()).expect("a request");
     assert_eq!(api.router.oneshot(request).await.expect("infallible").status(), StatusCode::SERVICE_UNAVAILABLE);
-    assert!(connection.dismissed.is_cancelled());
+    assert!(connection.goaway.is_cancelled());
 }
 
 #[tokio::test]
-async fn a_mistyped_annotation_is_named() {
-    let api = Api::new().await;
+async fn a_mistyped_annotation_gets_a_warning() {
+    let api = TestApiServer::new().await;
     for (name, key, is_warned) in [("a", "hactl.io/at-most-onec", true), ("b", "hactl.io/at-most-once", false)] {
         let spec = json!({"containers": [{"name": "c", "image": "i:1"}]});
-        let made =
+        let created =
             api.post(PODS, json!({"metadata": {"name": name, "annotations": {key: "true"}}, "spec": spec})).await;
-        assert_eq!(made.status, StatusCode::CREATED, "{}", made.text);
-        let warning = made.headers.get("warning").and_then(|text| text.to_str().ok()).unwrap_or_default();
+        assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
+        let warning = created.headers.get("warning").and_then(|text| text.to_str().ok()).unwrap_or_default();
         assert_eq!(warning.contains(&format!("metadata.annotations[{key}]: unknown")), is_warned, "{warning}");
     }
 }

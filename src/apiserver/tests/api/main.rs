@@ -1,107 +1,118 @@
-//! The HTTP contract over a store in memory: verbs, refusals, lists, watches, forms.
+//! Tests of the HTTP API against an in-memory store: verbs, errors, lists, watches and content negotiation.
 
 mod admission;
 mod apply;
-mod audit;
+mod auth;
 mod deletion;
-mod ephemeral;
-mod eviction;
-mod forms;
 mod hostile;
-mod large;
+mod large_requests;
 mod protobuf;
-mod resize;
-mod reviews;
-mod signers;
-mod streams;
-mod tokens;
+mod resource_metrics;
+mod response_formats;
+mod served_versions;
+mod subresources;
 mod unstored;
-mod usage;
-mod views;
 mod warnings;
 
 use std::sync::Arc;
 
-use apiserver::{Check, Config, Health, Link, LogOptions, LogStream, PodRef, Session, StreamError, Streams};
+use apiserver::{
+    Config, HealthCheckResult, HealthChecker, NodeStreamError, NodeStreams, PodLogOptions, PodLogStream, PodStream,
+    PodStreamRequest, StreamTargetPod,
+};
 use axum::body::Body;
 use bytes::Bytes;
-use control::authz::{MASTERS, User};
+use control::auth::authorizer::{MASTERS_GROUP, UserIdentity};
 use futures::StreamExt;
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
-struct Node;
+struct FakeNodeBackend;
 
-impl Health for Node {
-    fn live(&self) -> Vec<Check> {
+impl HealthChecker for FakeNodeBackend {
+    fn liveness(&self) -> Vec<HealthCheckResult> {
         Vec::new()
     }
 
-    fn ready(&self) -> Vec<Check> {
-        vec![Check { name: "leader", result: Err("none is known".into()) }]
+    fn readiness(&self) -> Vec<HealthCheckResult> {
+        vec![HealthCheckResult { name: "leader", result: Err("none is known".into()) }]
     }
 }
 
 #[async_trait::async_trait]
-impl Streams for Node {
-    async fn logs(&self, _: &User, pod: PodRef, options: LogOptions) -> Result<LogStream, StreamError> {
+impl NodeStreams for FakeNodeBackend {
+    async fn logs(
+        &self,
+        _: &UserIdentity,
+        pod: StreamTargetPod,
+        options: PodLogOptions,
+    ) -> Result<PodLogStream, NodeStreamError> {
         let text = format!("{} {} {} {:?}", pod.name, pod.node, options.container, options.tail_lines);
-        let said = futures::stream::iter([Ok(Bytes::from(text))]);
-        // A pod that says no more, and does not end.
-        Ok(if options.follow { said.chain(futures::stream::pending()).boxed() } else { said.boxed() })
+        let lines = futures::stream::iter([Ok(Bytes::from(text))]);
+        // A followed log stays open without further output.
+        Ok(if options.follow { lines.chain(futures::stream::pending()).boxed() } else { lines.boxed() })
     }
 
-    async fn open(&self, _: &User, pod: PodRef, session: Session) -> Result<Link, StreamError> {
-        streams::open(pod, session)
+    async fn open(
+        &self,
+        _: &UserIdentity,
+        pod: StreamTargetPod,
+        session: PodStreamRequest,
+    ) -> Result<PodStream, NodeStreamError> {
+        subresources::streams::open(pod, session)
     }
 }
 
-/// A server with the namespace `default`, and whoever asks.
-struct Api {
+/// An API server on an in-memory store with the namespace `default`, and the user that requests are sent as.
+struct TestApiServer {
     router: axum::Router,
     replica: replica::Replica,
     shutdown: tokio_util::sync::CancellationToken,
-    user: Option<User>,
-    /// What was written to the audit log.
-    lines: Arc<audit::Lines>,
+    user: Option<UserIdentity>,
+    /// The recorded audit log.
+    audit_log: Arc<auth::audit::RecordingAuditBackend>,
 }
 
-struct Answer {
+struct TestApiResponse {
     status: StatusCode,
     headers: http::HeaderMap,
     body: Value,
     text: String,
 }
 
-impl Api {
+impl TestApiServer {
     async fn new() -> Self {
-        let api = Self::over(replica::memory::start());
-        let made = api.post("/api/v1/namespaces", json!({"metadata": {"name": "default"}})).await;
-        assert_eq!(made.status, StatusCode::CREATED, "{}", made.text);
+        let api = Self::with_replica(replica::memory::start());
+        let created = api.post("/api/v1/namespaces", json!({"metadata": {"name": "default"}})).await;
+        assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
         api
     }
 
-    fn over(replica: replica::Replica) -> Self {
-        Self::bounded(replica, apiserver::Limits::default())
+    fn with_replica(replica: replica::Replica) -> Self {
+        Self::with_limits(replica, apiserver::ApiServerLimits::default())
     }
 
-    fn bounded(replica: replica::Replica, limits: apiserver::Limits) -> Self {
-        Self::telling(replica, limits, Arc::new(()))
+    fn with_limits(replica: replica::Replica, limits: apiserver::ApiServerLimits) -> Self {
+        Self::with_usage_source(replica, limits, Arc::new(()))
     }
 
-    fn telling(replica: replica::Replica, limits: apiserver::Limits, usages: Arc<dyn apiserver::Usages>) -> Self {
+    fn with_usage_source(
+        replica: replica::Replica,
+        limits: apiserver::ApiServerLimits,
+        usages: Arc<dyn apiserver::UsageSource>,
+    ) -> Self {
         let shutdown = tokio_util::sync::CancellationToken::new();
-        let lines = Arc::new(audit::Lines::default());
+        let lines = Arc::new(auth::audit::RecordingAuditBackend::default());
         let config = Config {
             replica: replica.clone(),
             settings: Arc::default(),
-            streams: Arc::new(Node),
+            streams: Arc::new(FakeNodeBackend),
             usages,
-            tokens: Some(Arc::new(tokens::Keys)),
+            tokens: Some(Arc::new(auth::tokens::FakeTokenSigner)),
             audit: Some(lines.clone()),
-            health: Arc::new(Node),
+            health: Arc::new(FakeNodeBackend),
             metrics: None,
             limits,
             now: Arc::new(|| "2026-01-01T00:00:00Z".parse().expect("a time")),
@@ -110,8 +121,8 @@ impl Api {
             commit: String::new(),
             shutdown: shutdown.clone(),
         };
-        let user = Some(User::authenticated("admin", vec![MASTERS.into()]));
-        Self { router: apiserver::service(config), replica, shutdown, user, lines }
+        let user = Some(UserIdentity::authenticated("admin", vec![MASTERS_GROUP.into()]));
+        Self { router: apiserver::service(config), replica, shutdown, user, audit_log: lines }
     }
 
     async fn raw(&self, method: &str, path: &str, headers: &[(&str, &str)], body: Vec<u8>) -> Response<Body> {
@@ -126,44 +137,44 @@ impl Api {
         self.router.clone().oneshot(request).await.expect("infallible")
     }
 
-    async fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], body: Vec<u8>) -> Answer {
+    async fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], body: Vec<u8>) -> TestApiResponse {
         let response = self.raw(method, path, headers, body).await;
         let (parts, body) = response.into_parts();
         let bytes = body.collect().await.expect("a body").to_bytes();
         let text = String::from_utf8_lossy(&bytes).into_owned();
         let body = serde_json::from_slice(&bytes).unwrap_or_default();
-        Answer { status: parts.status, headers: parts.headers, body, text }
+        TestApiResponse { status: parts.status, headers: parts.headers, body, text }
     }
 
-    async fn get(&self, path: &str) -> Answer {
+    async fn get(&self, path: &str) -> TestApiResponse {
         self.send("GET", path, &[], Vec::new()).await
     }
 
-    async fn post(&self, path: &str, body: Value) -> Answer {
+    async fn post(&self, path: &str, body: Value) -> TestApiResponse {
         self.send("POST", path, &[("content-type", "application/json")], body.to_string().into_bytes()).await
     }
 
-    async fn put(&self, path: &str, body: Value) -> Answer {
-        // No Content-Type: that means JSON.
+    async fn put(&self, path: &str, body: Value) -> TestApiResponse {
+        // A missing Content-Type means JSON.
         self.send("PUT", path, &[], body.to_string().into_bytes()).await
     }
 
-    async fn patch(&self, path: &str, kind: &str, body: Value) -> Answer {
+    async fn patch(&self, path: &str, kind: &str, body: Value) -> TestApiResponse {
         let media = format!("application/{kind}");
         self.send("PATCH", path, &[("content-type", &media)], body.to_string().into_bytes()).await
     }
 
-    async fn delete(&self, path: &str, body: Value) -> Answer {
+    async fn delete(&self, path: &str, body: Value) -> TestApiResponse {
         let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
         self.send("DELETE", path, &[], body).await
     }
 
-    async fn config_map(&self, name: &str, data: Value) -> Answer {
+    async fn config_map(&self, name: &str, data: Value) -> TestApiResponse {
         let labels = json!({"name": name});
         self.post(MAPS, json!({"metadata": {"name": name, "labels": labels}, "data": data})).await
     }
 
-    async fn pod(&self, name: &str) -> Answer {
+    async fn pod(&self, name: &str) -> TestApiResponse {
         self.post(PODS, json!({"metadata": {"name": name}, "spec": {"containers": [{"name": "c", "image": "i"}]}}))
             .await
     }
@@ -188,8 +199,8 @@ fn deployment(name: &str) -> Value {
 }
 
 #[tokio::test]
-async fn refusals_are_worded_as_in_kubernetes() {
-    let api = Api::new().await;
+async fn errors_match_kubernetes() {
+    let api = TestApiServer::new().await;
     api.config_map("a", json!({})).await;
     let elsewhere = json!({"metadata": {"name": "b", "namespace": "other"}});
     let strict = format!("{MAPS}?fieldValidation=Strict");
@@ -293,13 +304,13 @@ async fn refusals_are_worded_as_in_kubernetes() {
         ),
     ] {
         let sent = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
-        let answer = api.send(method, path, &[], sent).await;
-        let what = format!("{method} {path} {body}: {}", answer.text);
-        assert_eq!(answer.status.as_u16(), code, "{what}");
-        assert_eq!(answer.body["kind"], "Status", "{what}");
-        assert_eq!(answer.body["reason"], reason, "{what}");
-        assert_eq!(answer.body["code"], code, "{what}");
-        assert!(answer.body["message"].as_str().is_some_and(|m| m.contains(message)), "{what}");
+        let response = api.send(method, path, &[], sent).await;
+        let what = format!("{method} {path} {body}: {}", response.text);
+        assert_eq!(response.status.as_u16(), code, "{what}");
+        assert_eq!(response.body["kind"], "Status", "{what}");
+        assert_eq!(response.body["reason"], reason, "{what}");
+        assert_eq!(response.body["code"], code, "{what}");
+        assert!(response.body["message"].as_str().is_some_and(|m| m.contains(message)), "{what}");
     }
     let large = vec![b' '; 3 * 1024 * 1024 + 1];
     assert_eq!(api.send("POST", MAPS, &[], large).await.status, StatusCode::PAYLOAD_TOO_LARGE);
@@ -313,31 +324,31 @@ async fn refusals_are_worded_as_in_kubernetes() {
 }
 
 #[tokio::test]
-async fn kinds_of_every_group_are_kept_and_explained() {
-    let api = Api::new().await;
+async fn kinds_of_every_group_are_stored_and_have_openapi_schemas() {
+    let api = TestApiServer::new().await;
     let template = json!({
         "metadata": {"labels": {"a": "b"}},
         "spec": {"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]},
     });
     let job = json!({"metadata": {"name": "j"}, "spec": {"template": template}});
-    let made = api.post("/apis/batch/v1/namespaces/default/jobs", job).await;
-    assert_eq!(made.status, StatusCode::CREATED, "{}", made.text);
-    assert_eq!(made.body["spec"]["completions"], 1, "{}", made.text);
-    let uid = &made.body["metadata"]["uid"];
-    assert_eq!(&made.body["spec"]["selector"]["matchLabels"]["batch.kubernetes.io/controller-uid"], uid);
+    let created = api.post("/apis/batch/v1/namespaces/default/jobs", job).await;
+    assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
+    assert_eq!(created.body["spec"]["completions"], 1, "{}", created.text);
+    let uid = &created.body["metadata"]["uid"];
+    assert_eq!(&created.body["spec"]["selector"]["matchLabels"]["batch.kubernetes.io/controller-uid"], uid);
     let index = api.get("/openapi/v3").await;
-    for root in ["api/v1", "apis/apps/v1", "apis/batch/v1", "apis/rbac.authorization.k8s.io/v1"] {
-        let url = index.body["paths"][root]["serverRelativeURL"].as_str().unwrap_or_default().to_owned();
+    for prefix in ["api/v1", "apis/apps/v1", "apis/batch/v1", "apis/rbac.authorization.k8s.io/v1"] {
+        let url = index.body["paths"][prefix]["serverRelativeURL"].as_str().unwrap_or_default().to_owned();
         let document = api.get(&url).await;
-        assert_eq!(document.status, StatusCode::OK, "{root}");
+        assert_eq!(document.status, StatusCode::OK, "{prefix}");
         let schemas = document.body["components"]["schemas"].as_object().map_or(0, serde_json::Map::len);
-        assert!(schemas > 5, "{root} has {schemas} schemas");
+        assert!(schemas > 5, "{prefix} has {schemas} schemas");
     }
 }
 
 #[tokio::test]
-async fn who_may_what_follows_roles_and_bindings() {
-    let mut api = Api::new().await;
+async fn authorization_follows_roles_and_bindings() {
+    let mut api = TestApiServer::new().await;
     const ROLES: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/roles";
     const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings";
     let role = json!({
@@ -356,71 +367,71 @@ async fn who_may_what_follows_roles_and_bindings() {
     let bound = api.post(BINDINGS, binding).await;
     assert_eq!(bound.status, StatusCode::CREATED, "{}", bound.text);
     api.config_map("a", json!({})).await;
-    api.user = Some(User::authenticated("eve", vec![]));
+    api.user = Some(UserIdentity::authenticated("eve", vec![]));
     assert_eq!(api.get(&format!("{MAPS}/a")).await.status, StatusCode::OK);
     assert_eq!(api.get("/api/v1/namespaces/default/secrets").await.status, StatusCode::FORBIDDEN);
     // An apply that would create needs more than `patch`.
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "b"}});
-    let made = api.patch(&format!("{MAPS}/b?fieldManager=m"), "apply-patch+yaml", map).await;
-    assert_eq!(made.status, StatusCode::FORBIDDEN, "{}", made.text);
+    let created = api.patch(&format!("{MAPS}/b?fieldManager=m"), "apply-patch+yaml", map).await;
+    assert_eq!(created.status, StatusCode::FORBIDDEN, "{}", created.text);
     let more = json!({
         "metadata": {"name": "more"},
         "rules": [{"apiGroups": [""], "resources": ["secrets"], "verbs": ["get"]}],
     });
-    let refused = api.post(ROLES, more).await;
-    assert_eq!(refused.status, StatusCode::FORBIDDEN, "{}", refused.text);
-    assert!(refused.text.contains("is attempting to grant RBAC permissions not currently held"), "{}", refused.text);
+    let rejected = api.post(ROLES, more).await;
+    assert_eq!(rejected.status, StatusCode::FORBIDDEN, "{}", rejected.text);
+    assert!(rejected.text.contains("is attempting to grant RBAC permissions not currently held"), "{}", rejected.text);
 }
 
 #[tokio::test]
-async fn who_acts_as_another_may_what_the_other_may() {
-    let mut api = Api::new().await;
+async fn impersonation_uses_the_permissions_of_the_impersonated_user() {
+    let mut api = TestApiServer::new().await;
     let secrets = "/api/v1/namespaces/default/secrets";
     let eve = [("impersonate-user", "eve"), ("impersonate-group", "dev")];
-    let refused = api.send("GET", secrets, &eve, Vec::new()).await;
-    assert_eq!(refused.status, StatusCode::FORBIDDEN, "{}", refused.text);
-    assert!(refused.text.contains("User \\\"eve\\\" cannot list"), "{}", refused.text);
-    let masters = [("impersonate-user", "eve"), ("impersonate-group", MASTERS)];
+    let rejected = api.send("GET", secrets, &eve, Vec::new()).await;
+    assert_eq!(rejected.status, StatusCode::FORBIDDEN, "{}", rejected.text);
+    assert!(rejected.text.contains("User \\\"eve\\\" cannot list"), "{}", rejected.text);
+    let masters = [("impersonate-user", "eve"), ("impersonate-group", MASTERS_GROUP)];
     assert_eq!(api.send("GET", secrets, &masters, Vec::new()).await.status, StatusCode::OK);
     let nobody = api.send("GET", secrets, &[("impersonate-group", "dev")], Vec::new()).await;
     assert_eq!(nobody.status, StatusCode::BAD_REQUEST, "{}", nobody.text);
-    api.user = Some(User::authenticated("eve", vec![]));
-    let refused = api.send("GET", "/apis", &[("impersonate-user", "admin")], Vec::new()).await;
-    assert_eq!(refused.status, StatusCode::FORBIDDEN, "{}", refused.text);
-    assert!(refused.text.contains("cannot impersonate resource"), "{}", refused.text);
+    api.user = Some(UserIdentity::authenticated("eve", vec![]));
+    let rejected = api.send("GET", "/apis", &[("impersonate-user", "admin")], Vec::new()).await;
+    assert_eq!(rejected.status, StatusCode::FORBIDDEN, "{}", rejected.text);
+    assert!(rejected.text.contains("cannot impersonate resource"), "{}", rejected.text);
 }
 
 #[tokio::test]
-async fn who_may_not_is_told_so() {
-    let mut api = Api::new().await;
+async fn unauthenticated_and_unauthorized_requests_are_rejected() {
+    let mut api = TestApiServer::new().await;
     api.user = None;
     for (path, code) in [("/api/v1/pods", 401), ("/apis", 401), ("/metrics", 401), ("/version", 200), ("/livez", 200)] {
         assert_eq!(api.get(path).await.status.as_u16(), code, "{path}");
     }
-    api.user = Some(User::authenticated("eve", vec![]));
-    let refused = api.get("/api/v1/namespaces/default/secrets/s").await;
-    assert_eq!(refused.status, StatusCode::FORBIDDEN);
+    api.user = Some(UserIdentity::authenticated("eve", vec![]));
+    let rejected = api.get("/api/v1/namespaces/default/secrets/s").await;
+    assert_eq!(rejected.status, StatusCode::FORBIDDEN);
     assert_eq!(
-        refused.body["message"],
+        rejected.body["message"],
         "secrets \"s\" is forbidden: User \"eve\" cannot get resource \"secrets\" in API group \"\" in the namespace \"default\""
     );
     assert_eq!(api.get("/apis").await.status, StatusCode::OK);
 }
 
 #[tokio::test]
-async fn an_object_lives() {
-    let api = Api::new().await;
-    let made = api.post(DEPLOYMENTS, deployment("web")).await;
-    assert_eq!(made.status, StatusCode::CREATED, "{}", made.text);
-    assert_eq!(made.body["metadata"]["generation"], 1);
-    assert_eq!(made.body["metadata"]["creationTimestamp"], "2026-01-01T00:00:00Z");
-    assert_eq!(made.body["spec"]["strategy"]["type"], "RollingUpdate");
+async fn an_object_can_be_created_updated_and_deleted() {
+    let api = TestApiServer::new().await;
+    let created = api.post(DEPLOYMENTS, deployment("web")).await;
+    assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
+    assert_eq!(created.body["metadata"]["generation"], 1);
+    assert_eq!(created.body["metadata"]["creationTimestamp"], "2026-01-01T00:00:00Z");
+    assert_eq!(created.body["spec"]["strategy"]["type"], "RollingUpdate");
     let one = format!("{DEPLOYMENTS}/web");
-    assert_eq!(api.get(&one).await.body, made.body);
+    assert_eq!(api.get(&one).await.body, created.body);
 
-    // A write that changes nothing keeps the version; status is not the main resource's to write.
+    // A no-op write keeps the resourceVersion, and a write to the main resource cannot change the status.
     let same = api.patch(&one, "merge-patch+json", json!({"status": {"replicas": 7}})).await;
-    assert_eq!(same.body["metadata"]["resourceVersion"], made.body["metadata"]["resourceVersion"]);
+    assert_eq!(same.body["metadata"]["resourceVersion"], created.body["metadata"]["resourceVersion"]);
     let status = api
         .patch(
             &format!("{one}/status"),
@@ -448,7 +459,7 @@ async fn an_object_lives() {
     stale["spec"]["replicas"] = 6.into();
     assert_eq!(api.put(&format!("{one}/scale"), stale).await.status, StatusCode::CONFLICT);
 
-    // Immutable, invalid: one cause per error.
+    // An invalid object gets one cause per validation error.
     let invalid = api.patch(&one, "merge-patch+json", json!({"spec": {"replicas": -1}})).await;
     assert_eq!(invalid.status, StatusCode::UNPROCESSABLE_ENTITY, "{}", invalid.text);
     assert_eq!(invalid.body["details"]["causes"][0]["field"], "spec.replicas");
@@ -459,14 +470,14 @@ async fn an_object_lives() {
     let gone = api.delete(&one, json!({"propagationPolicy": "Background"})).await;
     assert_eq!(
         (&gone.body["status"], &gone.body["details"]["uid"]),
-        (&json!("Success"), &made.body["metadata"]["uid"])
+        (&json!("Success"), &created.body["metadata"]["uid"])
     );
     assert_eq!(api.get(&one).await.status, StatusCode::NOT_FOUND);
 }
 
 #[tokio::test]
 async fn warnings_names_and_dry_runs() {
-    let api = Api::new().await;
+    let api = TestApiServer::new().await;
     let warned = api.post(MAPS, json!({"metadata": {"generateName": "x-"}, "date": {}})).await;
     assert_eq!(warned.status, StatusCode::CREATED, "{}", warned.text);
     assert_eq!(warned.headers["warning"], "299 - \"unknown field \\\"date\\\"\"");
@@ -480,20 +491,20 @@ async fn warnings_names_and_dry_runs() {
     assert_eq!(dry.status, StatusCode::CREATED);
     assert_eq!(api.get(&format!("{MAPS}/dry")).await.status, StatusCode::NOT_FOUND);
     let yaml = b"metadata:\n  name: y\ndata: {k: v}\n".to_vec();
-    let made =
+    let created =
         api.send("POST", MAPS, &[("content-type", "application/yaml"), ("accept", "application/yaml")], yaml).await;
-    assert_eq!(made.status, StatusCode::CREATED, "{}", made.text);
-    assert!(made.text.contains("k: v"), "{}", made.text);
+    assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
+    assert!(created.text.contains("k: v"), "{}", created.text);
     let lease = "/apis/coordination.k8s.io/v1/namespaces/default/leases/l";
-    let made = api.put(lease, json!({"metadata": {"name": "l"}, "spec": {"holderIdentity": "me"}})).await;
-    assert_eq!(made.status, StatusCode::CREATED, "{}", made.text);
+    let created = api.put(lease, json!({"metadata": {"name": "l"}, "spec": {"holderIdentity": "me"}})).await;
+    assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
     let blind = api.put(lease, json!({"metadata": {"name": "l"}, "spec": {"holderIdentity": "you"}})).await;
     assert_eq!(blind.status, StatusCode::UNPROCESSABLE_ENTITY, "{}", blind.text);
 }
 
 #[tokio::test]
 async fn recorded_protobuf_creates_objects() {
-    let api = Api::new().await;
+    let api = TestApiServer::new().await;
     let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/requests");
     for (file, path) in [
         ("create-namespace", "/api/v1/namespaces"),
@@ -506,21 +517,21 @@ async fn recorded_protobuf_creates_objects() {
             ("content-type", "application/vnd.kubernetes.protobuf"),
             ("accept", "application/vnd.kubernetes.protobuf,application/json"),
         ];
-        let made = api.send("POST", &format!("{path}?fieldValidation=Strict"), &headers, body).await;
-        assert_eq!(made.status, StatusCode::CREATED, "{file}: {}", made.text);
+        let created = api.send("POST", &format!("{path}?fieldValidation=Strict"), &headers, body).await;
+        assert_eq!(created.status, StatusCode::CREATED, "{file}: {}", created.text);
     }
 }
 
 #[tokio::test]
-async fn deletion_marks_and_waits() {
-    let api = Api::new().await;
+async fn deletion_respects_grace_periods_and_finalizers() {
+    let api = TestApiServer::new().await;
     let node = api.post("/api/v1/nodes", json!({"metadata": {"name": "n"}})).await;
     assert_eq!(node.status, StatusCode::CREATED, "{}", node.text);
     for name in ["a", "b", "c"] {
-        let made = api.pod(name).await;
-        assert_eq!(made.status, StatusCode::CREATED, "{}", made.text);
+        let created = api.pod(name).await;
+        assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
     }
-    // Unscheduled: at once.
+    // An unscheduled pod is deleted at once.
     assert_eq!(api.delete(&format!("{PODS}/a"), json!(null)).await.body["status"], "Success");
     for name in ["b", "c"] {
         let bound = api.post(&format!("{PODS}/{name}/binding"), json!({"target": {"kind": "Node", "name": "n"}})).await;
@@ -554,7 +565,7 @@ async fn deletion_marks_and_waits() {
     let foreground = api.delete(&format!("{DEPLOYMENTS}/owner"), json!({"propagationPolicy": "Foreground"})).await;
     assert_eq!(foreground.body["metadata"]["finalizers"], json!(["foregroundDeletion"]));
 
-    // A namespace is emptied by its controller; meanwhile it takes nothing new.
+    // A terminating namespace rejects new objects while its controller empties it.
     api.post("/api/v1/namespaces", json!({"metadata": {"name": "old"}})).await;
     let leaving = api.delete("/api/v1/namespaces/old", json!(null)).await;
     assert_eq!(leaving.body["status"]["phase"], "Terminating");
@@ -567,87 +578,95 @@ async fn deletion_marks_and_waits() {
 }
 
 #[tokio::test]
-async fn what_is_too_large_is_refused_as_in_kubernetes() {
-    let replica = Api::new().await.replica;
-    let api = Api::bounded(replica, apiserver::Limits { body_bytes: 2 << 20, ..apiserver::Limits::default() });
+async fn oversized_requests_and_objects_are_rejected_as_in_kubernetes() {
+    let replica = TestApiServer::new().await.replica;
+    let api = TestApiServer::with_limits(
+        replica,
+        apiserver::ApiServerLimits { body_bytes: 2 << 20, ..apiserver::ApiServerLimits::default() },
+    );
     let large = |bytes: usize| json!({"text": "x".repeat(bytes)});
-    let refused = |answer: &Answer, limit: &str| {
-        let body = &answer.body;
-        assert_eq!(answer.status, StatusCode::PAYLOAD_TOO_LARGE, "{}", answer.text);
+    let rejected = |response: &TestApiResponse, limit: &str| {
+        let body = &response.body;
+        assert_eq!(response.status, StatusCode::PAYLOAD_TOO_LARGE, "{}", response.text);
         assert_eq!((&body["reason"], &body["code"]), (&json!("RequestEntityTooLarge"), &json!(413)), "{body}");
         let message = body["message"].as_str().unwrap_or_default();
         assert!(message.starts_with(&format!("Request entity too large: limit is {limit}")), "{message}");
     };
-    // The body of a request, whatever it is of.
-    refused(&api.config_map("body", large(2 << 20)).await, "2097152 (setting api-body)");
-    refused(&api.patch(&format!("{MAPS}/body"), "merge-patch+json", large(2 << 20)).await, "2097152");
-    // An object, however it got so large.
+    // The body limit applies to every kind of request.
+    rejected(&api.config_map("body", large(2 << 20)).await, "2097152 (setting api-body)");
+    rejected(&api.patch(&format!("{MAPS}/body"), "merge-patch+json", large(2 << 20)).await, "2097152");
+    // The object limit applies however the object grew.
     let with = |name: &str, bytes: usize| {
         let mut object = deployment(name);
         object["spec"]["template"]["spec"]["containers"][0]["args"] = json!(["x".repeat(bytes)]);
         object
     };
-    refused(&api.post(DEPLOYMENTS, with("object", 1_600_000)).await, "1572864");
-    let made = api.post(DEPLOYMENTS, with("grows", 1_000_000)).await;
-    assert_eq!(made.status, StatusCode::CREATED, "{}", made.text);
+    rejected(&api.post(DEPLOYMENTS, with("object", 1_600_000)).await, "1572864");
+    let created = api.post(DEPLOYMENTS, with("grows", 1_000_000)).await;
+    assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
     let more = json!({"metadata": {"annotations": {"more": "x".repeat(200_000)}},
         "spec": {"template": {"metadata": {"annotations": {"more": "x".repeat(200_000)}}}}});
     let one = format!("{DEPLOYMENTS}/grows");
     assert_eq!(api.patch(&one, "merge-patch+json", more.clone()).await.status, StatusCode::OK, "there is room yet");
     let args =
         json!([{"op": "add", "path": "/spec/template/spec/containers/0/command", "value": ["x".repeat(300_000)]}]);
-    refused(&api.patch(&one, "json-patch+json", args).await, "1572864");
+    rejected(&api.patch(&one, "json-patch+json", args).await, "1572864");
     assert_eq!(api.get(&one).await.body["spec"]["template"]["spec"]["containers"][0]["command"], Value::Null);
     assert_eq!(api.get(&format!("{DEPLOYMENTS}/object")).await.status, StatusCode::NOT_FOUND);
 }
 
 #[tokio::test]
-async fn followed_logs_are_bounded_in_number_and_in_all_for_each_user() {
-    let all = Api::new().await;
+async fn followed_logs_are_limited_per_user_and_in_total() {
+    let all = TestApiServer::new().await;
     all.post("/api/v1/nodes", json!({"metadata": {"name": "n"}})).await;
-    let made = all
+    let created = all
         .post(
             PODS,
             json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n", "containers": [{"name": "c", "image": "i"}]}}),
         )
         .await;
-    assert_eq!(made.status, StatusCode::CREATED, "{}", made.text);
-    let limits =
-        apiserver::Limits { logs: 3, logs_per_user: 2, requests: 1, administrators: 0, ..apiserver::Limits::default() };
-    let mut api = Api::bounded(all.replica, limits);
+    assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
+    let limits = apiserver::ApiServerLimits {
+        logs: 3,
+        logs_per_user: 2,
+        requests: 1,
+        administrators: 0,
+        ..apiserver::ApiServerLimits::default()
+    };
+    let mut api = TestApiServer::with_limits(all.replica, limits);
     let one = format!("{PODS}/p/log");
     let follow = format!("{one}?follow=true");
-    let user = |name: &str| Some(User::authenticated(name, vec![MASTERS.into()]));
-    let refused = |answer: &Answer, setting: &str| {
-        let body = &answer.body;
-        assert_eq!(answer.status, StatusCode::TOO_MANY_REQUESTS, "{}", answer.text);
+    let user = |name: &str| Some(UserIdentity::authenticated(name, vec![MASTERS_GROUP.into()]));
+    let rejected = |response: &TestApiResponse, setting: &str| {
+        let body = &response.body;
+        assert_eq!(response.status, StatusCode::TOO_MANY_REQUESTS, "{}", response.text);
         assert_eq!(
-            (&body["reason"], &answer.headers["retry-after"]),
+            (&body["reason"], &response.headers["retry-after"]),
             (&json!("TooManyRequests"), &"1".parse().expect("a header"))
         );
         assert!(body["message"].as_str().unwrap_or_default().contains(&format!("`{setting}`")), "{body}");
     };
     let mut open = Vec::new();
     for _ in 0..2 {
-        let answer = api.raw("GET", &follow, &[], Vec::new()).await;
-        assert_eq!(answer.status(), StatusCode::OK);
-        let mut body = answer.into_body().into_data_stream();
-        assert!(body.next().await.is_some_and(|frame| frame.is_ok()), "it says something");
+        let response = api.raw("GET", &follow, &[], Vec::new()).await;
+        assert_eq!(response.status(), StatusCode::OK);
+        let mut body = response.into_body().into_data_stream();
+        assert!(body.next().await.is_some_and(|frame| frame.is_ok()), "the log has output");
         open.push(body);
     }
-    refused(&api.get(&follow).await, "api-logs-per-user");
+    rejected(&api.get(&follow).await, "api-logs-per-user");
     let plain = api.get(&one).await;
     assert_eq!(
         (plain.status, plain.text.as_str()),
         (StatusCode::OK, "p n c None"),
-        "what is not followed is a request"
+        "a log without follow counts as an ordinary request"
     );
     api.user = user("other");
     let last = api.raw("GET", &follow, &[], Vec::new()).await;
     assert_eq!(last.status(), StatusCode::OK, "another user has room");
     api.user = user("third");
-    refused(&api.get(&follow).await, "api-logs");
-    // Whoever goes gives the place back.
+    rejected(&api.get(&follow).await, "api-logs");
+    // Closing a stream releases its permit.
     drop(open);
     assert_eq!(api.raw("GET", &follow, &[], Vec::new()).await.status(), StatusCode::OK);
     drop(last);
@@ -655,12 +674,12 @@ async fn followed_logs_are_bounded_in_number_and_in_all_for_each_user() {
 
 #[tokio::test]
 async fn lists_select_and_page() {
-    let api = Api::new().await;
+    let api = TestApiServer::new().await;
     for name in ["a", "b", "c", "d", "e"] {
         api.config_map(name, json!({})).await;
     }
-    let names = |answer: &Answer| -> Vec<String> {
-        answer.body["items"]
+    let names = |response: &TestApiResponse| -> Vec<String> {
+        response.body["items"]
             .as_array()
             .into_iter()
             .flatten()
@@ -685,7 +704,7 @@ async fn lists_select_and_page() {
         (names(&first), &first.body["metadata"]["remainingItemCount"]),
         (vec!["a".into(), "b".into()], &json!(3))
     );
-    // Later pages show the state of the first one.
+    // Later pages are served at the revision of the first page.
     api.delete(&format!("{MAPS}/c"), json!(null)).await;
     api.config_map("f", json!({})).await;
     let token = first.body["metadata"]["continue"].as_str().unwrap_or("").to_owned();
@@ -696,21 +715,22 @@ async fn lists_select_and_page() {
     let exact = api.get(&format!("{MAPS}?resourceVersion={version}&resourceVersionMatch=Exact")).await;
     assert_eq!(names(&exact), ["a", "b", "c", "d", "e"]);
 
-    // So does another master, under another leader: the token holds all there is to know, and history is the same.
-    let (replica, controls) = replica::memory::start_controlled(state::State::clone(&api.replica.root()));
+    // Another master under another leader serves the same page, because the token is self-contained and the history is
+    // the same.
+    let (replica, controls) = replica::memory::start_controlled(state::State::clone(&api.replica.local_state()));
     controls.lead(7);
-    let other = Api::over(replica);
+    let other = TestApiServer::with_replica(replica);
     let rest = other.get(&format!("{MAPS}?limit=9&continue={token}")).await;
     assert_eq!(names(&rest), ["c", "d", "e"], "{}", rest.text);
 
-    // Compacted: the token goes on only inconsistently.
+    // After compaction, the list can continue only inconsistently.
     let compact = state::Command {
-        ops: vec![state::Op {
-            kind: Some(state::op::Kind::Compact(state::Compact { revision: api.replica.root().revision() })),
+        ops: vec![state::CommandOp {
+            kind: Some(state::op::OpKind::Compact(state::CompactOp { revision: api.replica.local_state().revision() })),
         }],
         ..state::Command::default()
     };
-    assert!(api.replica.propose(compact).await.is_ok_and(|outcome| outcome.refusal.is_none()));
+    assert!(api.replica.propose(compact).await.is_ok_and(|outcome| outcome.rejection.is_none()));
     let expired = api.get(&format!("{MAPS}?limit=2&continue={token}")).await;
     assert_eq!((expired.status, &expired.body["reason"]), (StatusCode::GONE, &json!("Expired")));
     let fresh = expired.body["metadata"]["continue"].as_str().unwrap_or("").to_owned();
@@ -724,7 +744,7 @@ async fn lists_select_and_page() {
 async fn tables_and_metadata() {
     const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
     const PARTIAL: &str = "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io";
-    let api = Api::new().await;
+    let api = TestApiServer::new().await;
     api.config_map("a", json!({"k": "v"})).await;
     let table = api.send("GET", MAPS, &[("accept", TABLE)], Vec::new()).await.body;
     assert_eq!((&table["kind"], &table["apiVersion"]), (&json!("Table"), &json!("meta.k8s.io/v1")));
@@ -745,7 +765,7 @@ async fn tables_and_metadata() {
 
 #[tokio::test]
 async fn large_lists_are_streamed_and_compressed() {
-    let api = Api::new().await;
+    let api = TestApiServer::new().await;
     let text = "x".repeat(20_000);
     for i in 0..20 {
         api.config_map(&format!("m{i:02}"), json!({"k": text})).await;
@@ -761,8 +781,8 @@ async fn large_lists_are_streamed_and_compressed() {
     assert_eq!(text, plain.text);
 }
 
-/// The next frames of a watch.
-async fn frames(body: &mut axum::body::BodyDataStream, count: usize) -> Vec<Value> {
+/// Reads at least `count` events from a watch.
+async fn read_events(body: &mut axum::body::BodyDataStream, count: usize) -> Vec<Value> {
     let mut out = Vec::new();
     while out.len() < count {
         let chunk = body.next().await.expect("a frame").expect("no error");
@@ -773,7 +793,7 @@ async fn frames(body: &mut axum::body::BodyDataStream, count: usize) -> Vec<Valu
     out
 }
 
-fn brief(frames: &[Value]) -> Vec<String> {
+fn summarize(frames: &[Value]) -> Vec<String> {
     frames
         .iter()
         .map(|frame| {
@@ -788,7 +808,7 @@ fn brief(frames: &[Value]) -> Vec<String> {
 
 #[tokio::test]
 async fn watches_show_every_change_once() {
-    let api = Api::new().await;
+    let api = TestApiServer::new().await;
     api.config_map("a", json!({})).await;
     let version = api.get(MAPS).await.body["metadata"]["resourceVersion"].as_str().unwrap_or("").to_owned();
     let watch = |query: String| {
@@ -812,21 +832,21 @@ async fn watches_show_every_change_once() {
     api.config_map("b", json!({})).await;
     api.delete(&one, json!(null)).await;
 
-    let got = frames(&mut after, 4).await;
-    assert_eq!(brief(&got), ["MODIFIED a", "MODIFIED a", "ADDED b", "DELETED a"]);
+    let got = read_events(&mut after, 4).await;
+    assert_eq!(summarize(&got), ["MODIFIED a", "MODIFIED a", "ADDED b", "DELETED a"]);
     let revisions: Vec<u64> =
         got.iter().filter_map(|frame| frame["object"]["metadata"]["resourceVersion"].as_str()?.parse().ok()).collect();
     assert!(revisions.is_sorted_by(|a, b| a < b), "{revisions:?}");
-    assert_eq!(revisions.last().copied(), Some(api.replica.root().revision()));
-    assert_eq!(brief(&frames(&mut fresh, 5).await)[..2], ["ADDED a", "MODIFIED a"]);
-    assert_eq!(brief(&frames(&mut labelled, 2).await), ["ADDED a", "DELETED a"]);
-    let got = frames(&mut listed, 6).await;
-    assert_eq!(brief(&got)[..3], ["ADDED a", "BOOKMARK -", "MODIFIED a"]);
+    assert_eq!(revisions.last().copied(), Some(api.replica.local_state().revision()));
+    assert_eq!(summarize(&read_events(&mut fresh, 5).await)[..2], ["ADDED a", "MODIFIED a"]);
+    assert_eq!(summarize(&read_events(&mut labelled, 2).await), ["ADDED a", "DELETED a"]);
+    let got = read_events(&mut listed, 6).await;
+    assert_eq!(summarize(&got)[..3], ["ADDED a", "BOOKMARK -", "MODIFIED a"]);
     assert_eq!(got[1]["object"]["metadata"]["annotations"]["k8s.io/initial-events-end"], "true");
 
-    // A watch resumes anywhere in history, and ends cleanly when the server does.
+    // A watch can resume at any retained revision, and ends cleanly when the server shuts down.
     let mut resumed = watch(format!("resourceVersion={}", revisions[1])).await;
-    assert_eq!(brief(&frames(&mut resumed, 2).await), ["ADDED b", "DELETED a"]);
+    assert_eq!(summarize(&read_events(&mut resumed, 2).await), ["ADDED b", "DELETED a"]);
     api.shutdown.cancel();
     for stream in [after, fresh, labelled, listed, resumed] {
         assert_eq!(stream.count().await, 0);
@@ -834,9 +854,9 @@ async fn watches_show_every_change_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn watches_end_in_time_with_a_bookmark() {
+async fn watches_send_a_bookmark_before_their_timeout() {
     const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
-    let api = Api::new().await;
+    let api = TestApiServer::new().await;
     let path = format!("{MAPS}?watch=true&resourceVersion=1&allowWatchBookmarks=true&timeoutSeconds=90");
     let response = api.raw("GET", &path, &[], Vec::new()).await;
     let text = response.into_body().collect().await.expect("a clean end").to_bytes();
@@ -845,21 +865,21 @@ async fn watches_end_in_time_with_a_bookmark() {
         .filter(|l| !l.is_empty())
         .map(|l| serde_json::from_slice(l).expect("JSON"))
         .collect();
-    assert_eq!(brief(&lines), ["BOOKMARK -", "BOOKMARK -"]);
+    assert_eq!(summarize(&lines), ["BOOKMARK -", "BOOKMARK -"]);
     let future = api.get("/api/v1/pods?resourceVersion=999").await;
     assert_eq!(future.status, StatusCode::GATEWAY_TIMEOUT);
     assert_eq!(future.body["details"]["causes"][0]["reason"], "ResourceVersionTooLarge");
     api.config_map("a", json!({})).await;
     let path = format!("{MAPS}?watch=true&timeoutSeconds=1");
-    let answer = api.send("GET", &path, &[("accept", TABLE)], Vec::new()).await;
-    assert_eq!(answer.body["object"]["kind"], "Table", "{}", answer.text);
-    assert_eq!(answer.body["object"]["rows"][0]["cells"][0], "a");
+    let response = api.send("GET", &path, &[("accept", TABLE)], Vec::new()).await;
+    assert_eq!(response.body["object"]["kind"], "Table", "{}", response.text);
+    assert_eq!(response.body["object"]["rows"][0]["cells"][0], "a");
 }
 
 #[tokio::test]
 async fn discovery_version_and_health() {
     const V2: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList,application/json";
-    let api = Api::new().await;
+    let api = TestApiServer::new().await;
     let version = api.get("/version").await.body;
     assert_eq!((&version["major"], &version["minor"]), (&json!("1"), &json!("36")));
     assert_eq!(version["gitVersion"], "v1.36.0+hactl-0.1.0");

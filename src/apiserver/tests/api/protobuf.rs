@@ -1,17 +1,17 @@
-//! JSON to protobuf and back: what holds for every field of every kind that is served.
+//! Every field of every served kind must survive the round trip from JSON to protobuf and back.
 
 use std::collections::BTreeSet;
 
-use apiserver::protobuf::{List, decode, encode};
+use apiserver::codec::protobuf::{ProtobufListEncoder, decode, encode};
 use k8s_pb::api::core::v1 as core;
 use objects::kinds::reviews::TOKEN_REQUEST;
-use objects::schemas::{Of, schemas};
+use objects::schemas::{OpenApiType, schemas};
 use objects::{Kinds, meta};
 use prost::Message as _;
 use serde_json::{Map, Value, json};
 
-/// What has no place on the wire: the kind of an object within another, and alpha fields that are newer than the table of messages,
-/// which nothing here sets.
+/// Fields that protobuf does not carry: the type metadata of embedded objects, and alpha fields that are newer than the
+/// message table and that hactl never sets.
 const ABSENT: &[&str] = &[
     "volumeClaimTemplates.apiVersion",
     "volumeClaimTemplates.kind",
@@ -21,7 +21,7 @@ const ABSENT: &[&str] = &[
     "Statuses.volumeMounts.volumeStatus",
 ];
 
-/// A value with every field that the schema knows.
+/// Builds a sample value in which every field of the schema is set.
 fn sample(definitions: &Map<String, Value>, schema: &Value) -> Value {
     let wrapped = schema.pointer("/allOf/0/$ref").or_else(|| schema.get("$ref")).and_then(Value::as_str);
     let name = wrapped.and_then(|reference| reference.rsplit('/').next()).unwrap_or_default();
@@ -53,14 +53,15 @@ fn sample(definitions: &Map<String, Value>, schema: &Value) -> Value {
 }
 
 #[test]
-fn every_field_of_every_kind_comes_back() {
+fn every_field_of_every_kind_round_trips() {
     let kinds = Kinds::builtin();
-    let stored = kinds.all().map(Of::Kind).chain(kinds.views().map(Of::View));
-    let all: Vec<Of> = stored.chain(kinds.reviews().chain([&TOKEN_REQUEST]).map(Of::Review)).collect();
+    let stored = kinds.all().map(OpenApiType::Kind).chain(kinds.served_versions().map(OpenApiType::View));
+    let all: Vec<OpenApiType> =
+        stored.chain(kinds.reviews().chain([&TOKEN_REQUEST]).map(OpenApiType::Review)).collect();
     let definitions = schemas(all.iter().copied());
     let mut lost = Vec::new();
     for of in all {
-        let (group, version, kind) = of.place();
+        let (group, version, kind) = of.gvk();
         let place = json!([{ "group": group, "version": version, "kind": kind }]);
         let schema = definitions.values().find(|schema| schema["x-kubernetes-group-version-kind"] == place);
         let mut object = sample(&definitions, schema.expect("a schema"));
@@ -75,7 +76,7 @@ fn every_field_of_every_kind_comes_back() {
     assert!(lost.is_empty(), "{}", lost.join("\n"));
 }
 
-/// The paths at which two values differ.
+/// Collects the paths at which two values differ.
 fn differences(path: &str, sent: &Value, back: &Value, out: &mut Vec<String>) {
     match (sent, back) {
         (Value::Object(sent), Value::Object(back)) => {
@@ -96,7 +97,7 @@ fn differences(path: &str, sent: &Value, back: &Value, out: &mut Vec<String>) {
 #[test]
 fn other_decoders_read_lists_written_item_by_item() {
     let head = json!({"kind": "PodList", "apiVersion": "v1", "metadata": {"resourceVersion": "7"}, "items": []});
-    let list = List::new(head.to_string().into_bytes()).expect("a list");
+    let list = ProtobufListEncoder::new(head.to_string().into_bytes()).expect("a list");
     let pod = |name: &str| {
         json!({
             "kind": "Pod", "apiVersion": "v1",
@@ -132,7 +133,7 @@ fn other_decoders_read_lists_written_item_by_item() {
 }
 
 #[test]
-fn what_does_not_fit_is_an_error() {
+fn json_that_does_not_match_the_schema_is_an_error() {
     for wrong in [
         json!({"kind": "Table", "apiVersion": "meta.k8s.io/v1"}),
         json!({"kind": "Pod", "apiVersion": "v1", "metadata": {"name": 7}}),
@@ -146,7 +147,8 @@ fn what_does_not_fit_is_an_error() {
 
 #[test]
 fn a_malformed_status_that_was_stored_earlier_does_not_fail_a_list() {
-    let list = List::new(json!({"kind": "PodList", "apiVersion": "v1"}).to_string().into_bytes()).expect("a list");
+    let list = ProtobufListEncoder::new(json!({"kind": "PodList", "apiVersion": "v1"}).to_string().into_bytes())
+        .expect("a list");
     let pod = json!({"kind": "Pod", "apiVersion": "v1", "metadata": {"name": "a", "resourceVersion": "7"}});
     let mut malformed = pod.clone();
     malformed["status"] = json!({"phase": "Running", "containerStatuses": 5});

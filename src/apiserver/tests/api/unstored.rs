@@ -1,17 +1,17 @@
-//! What is served and never stored: bindings, and how the parts of the control plane are.
+//! Resources that are served but never stored: `bindings` and `componentstatuses`.
 
-use control::authz::User;
+use control::auth::authorizer::UserIdentity;
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use super::{Api, PODS};
+use super::{PODS, TestApiServer};
 
 const TABLE: (&str, &str) = ("accept", "application/json;as=Table;v=v1;g=meta.k8s.io,application/json");
 
 #[tokio::test]
-async fn schedulers_of_others_bind_pods() {
+async fn external_schedulers_can_bind_pods() {
     const BINDINGS: &str = "/api/v1/namespaces/default/bindings";
-    let mut api = Api::new().await;
+    let mut api = TestApiServer::new().await;
     assert_eq!(api.post("/api/v1/nodes", json!({"metadata": {"name": "n"}})).await.status, StatusCode::CREATED);
     for name in ["a", "b"] {
         assert_eq!(api.pod(name).await.status, StatusCode::CREATED);
@@ -19,7 +19,7 @@ async fn schedulers_of_others_bind_pods() {
     let of_b = format!("{PODS}/b/binding");
     let binding = |metadata: Value, kind: &str| json!({"apiVersion": "v1", "kind": "Binding", "metadata": metadata, "target": {"kind": kind, "name": "n"}});
     let noted = json!({"name": "b", "annotations": {"example.com/score": "7"}});
-    for (path, body, code, said) in [
+    for (path, body, code, message) in [
         (BINDINGS, binding(json!({"name": "a"}), "Node"), 201, "Success"),
         (
             BINDINGS,
@@ -33,9 +33,9 @@ async fn schedulers_of_others_bind_pods() {
         (of_b.as_str(), binding(json!({"name": "b", "uid": "another"}), "Node"), 409, "UID in precondition: another"),
         (of_b.as_str(), binding(noted, "Node"), 201, "Success"),
     ] {
-        let answer = api.post(path, body).await;
-        assert_eq!(answer.status.as_u16(), code, "{path}: {}", answer.text);
-        assert!(answer.text.replace('\\', "").contains(said), "{path}: {}", answer.text);
+        let response = api.post(path, body).await;
+        assert_eq!(response.status.as_u16(), code, "{path}: {}", response.text);
+        assert!(response.text.replace('\\', "").contains(message), "{path}: {}", response.text);
     }
     let pod = api.get(&format!("{PODS}/b")).await.body;
     assert_eq!(
@@ -43,16 +43,16 @@ async fn schedulers_of_others_bind_pods() {
         (&json!("n"), &json!("7"))
     );
     assert_eq!(api.get(BINDINGS).await.status, StatusCode::METHOD_NOT_ALLOWED);
-    api.user = Some(User::authenticated("jane", vec![]));
-    let refused = api.post(BINDINGS, binding(json!({"name": "a"}), "Node")).await;
-    assert!(refused.text.contains("cannot create resource \\\"bindings\\\""), "{}", refused.text);
+    api.user = Some(UserIdentity::authenticated("jane", vec![]));
+    let rejected = api.post(BINDINGS, binding(json!({"name": "a"}), "Node")).await;
+    assert!(rejected.text.contains("cannot create resource \\\"bindings\\\""), "{}", rejected.text);
 }
 
 #[tokio::test]
-async fn the_parts_of_the_control_plane_tell_how_they_are() {
+async fn component_statuses_reflect_the_readiness_checks() {
     const PARTS: &str = "/api/v1/componentstatuses";
-    let api = Api::new().await;
-    // Nobody leads here, says the health of this server.
+    let api = TestApiServer::new().await;
+    // The test server's readiness check reports that there is no leader.
     let table = api.send("GET", PARTS, &[TABLE], Vec::new()).await;
     let rows: Vec<&Value> = table.body["rows"].as_array().expect("rows").iter().map(|row| &row["cells"]).collect();
     assert_eq!(

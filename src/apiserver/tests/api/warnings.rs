@@ -1,12 +1,12 @@
-//! Warnings come with whatever the answer is.
+//! Warnings are sent with both successful and failed responses.
 
 use serde_json::json;
 
-use super::{Api, MAPS, PODS};
+use super::{MAPS, PODS, TestApiServer};
 
 #[tokio::test]
-async fn a_refusal_carries_the_warnings_that_came_before_it() {
-    let api = Api::new().await;
+async fn error_responses_carry_earlier_warnings() {
+    let api = TestApiServer::new().await;
     api.config_map("a", json!({})).await;
     let odd = "299 - \"unknown field \\\"odd\\\"\"";
     let pod = json!({"metadata": {"name": "p"}, "odd": 1, "spec": {"containers": []}});
@@ -23,10 +23,10 @@ async fn a_refusal_carries_the_warnings_that_came_before_it() {
         ("GET", "/api/v1/namespaces/default/endpoints/x", json!(null), 404, vec![endpoints]),
         ("POST", "/api/v1/namespaces/default/endpoints", json!({"odd": 1}), 422, vec![endpoints, odd]),
     ] {
-        let answer = api.send(method, path, &[], body.to_string().into_bytes()).await;
-        assert_eq!(answer.status.as_u16(), code, "{method} {path}: {}", answer.text);
+        let response = api.send(method, path, &[], body.to_string().into_bytes()).await;
+        assert_eq!(response.status.as_u16(), code, "{method} {path}: {}", response.text);
         let found: Vec<_> =
-            answer.headers.get_all("warning").iter().map(|value| value.to_str().unwrap_or("")).collect();
+            response.headers.get_all("warning").iter().map(|value| value.to_str().unwrap_or("")).collect();
         assert_eq!(found, warnings, "{method} {path}");
     }
 }

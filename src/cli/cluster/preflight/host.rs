@@ -5,15 +5,15 @@ use std::path::Path;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use kubelet::runtime::docker::Docker;
-use proxy::firewall::Firewall;
-use rpc::http_proxy::ProxyRules;
+use kubelet::runtime::docker::DockerRuntime;
+use proxy::firewall::HostFirewall;
+use rpc::http_proxy::HttpProxyRules;
 
-use super::super::super::settings::Settings;
+use super::super::super::settings::ResolvedSettings;
 use super::super::prepare;
-use super::{Check, Findings, Port};
+use super::{PortAndProtocol, PreflightCheck, PreflightFindings};
 
-/// The limit for one program or one request to Docker. It is generous because the machine may still be booting.
+/// Timeout for one external program or one request to Docker. It is generous because the machine may still be booting.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The bit of `CAP_NET_ADMIN` in a capability set.
 const CAP_NET_ADMIN: u64 = 1 << 12;
@@ -25,11 +25,11 @@ const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
 const BRIDGE_NETFILTER: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
 /// Checks that the master can listen on its ports, and returns whether it can.
-pub(super) fn master_ports(settings: &Settings, findings: &mut Findings) -> bool {
+pub(super) fn master_ports(settings: &ResolvedSettings, findings: &mut PreflightFindings) -> bool {
     let mut are_free = true;
     for name in ["listen-api", "listen-peer"] {
         if let Err(error) = prepare::check_port(settings.text(name).unwrap_or_default(), name) {
-            findings.error(Check::Ports, error);
+            findings.error(PreflightCheck::Ports, error);
             are_free = false;
         }
     }
@@ -37,13 +37,13 @@ pub(super) fn master_ports(settings: &Settings, findings: &mut Findings) -> bool
 }
 
 /// Checks everything that a node needs on its machine, whatever the cluster's settings are.
-pub(super) async fn node(settings: &Settings, findings: &mut Findings) {
+pub(super) async fn node(settings: &ResolvedSettings, findings: &mut PreflightFindings) {
     docker(settings.text("docker-host").unwrap_or_default(), findings).await;
     // The kernel's files in /proc do not block.
     let may_configure = std::fs::read_to_string("/proc/self/status").ok().and_then(|status| has_net_admin(&status));
     if may_configure == Some(false) {
         let message = "a node configures the machine's network, which needs root (CAP_NET_ADMIN): run this with sudo";
-        findings.error(Check::Privileges, message);
+        findings.error(PreflightCheck::Privileges, message);
         return;
     }
     nftables(findings).await;
@@ -52,7 +52,7 @@ pub(super) async fn node(settings: &Settings, findings: &mut Findings) {
     } else if !can_load("br_netfilter").await {
         let message = "the kernel module br_netfilter is not loaded and cannot be loaded from here, so pods would not reach \
                        Services: install the kernel's modules and run `modprobe br_netfilter` on the host";
-        findings.error(Check::Kernel, message);
+        findings.error(PreflightCheck::Kernel, message);
     }
     sysctl(IP_FORWARD, findings);
 }
@@ -62,29 +62,29 @@ fn has_net_admin(status: &str) -> Option<bool> {
     Some(u64::from_str_radix(effective.trim(), 16).ok()? & CAP_NET_ADMIN != 0)
 }
 
-async fn docker(host: &str, findings: &mut Findings) {
-    let engine = Docker::new(host, "", "");
+async fn docker(host: &str, findings: &mut PreflightFindings) {
+    let engine = DockerRuntime::new(host, "", "");
     let report = match tokio::time::timeout(TIMEOUT, engine.preflight()).await {
         Ok(Ok(report)) => report,
-        Ok(Err(error)) => return findings.error(Check::Docker, error),
+        Ok(Err(error)) => return findings.error(PreflightCheck::Docker, error),
         Err(_) => {
             let message = format!(
                 "the Docker Engine at {host} does not respond within {} s: see `journalctl -u docker`",
                 TIMEOUT.as_secs()
             );
-            return findings.error(Check::Docker, message);
+            return findings.error(PreflightCheck::Docker, message);
         }
     };
-    report.errors.iter().for_each(|error| findings.error(Check::Docker, error));
-    report.warnings.iter().for_each(|warning| findings.warning(Check::Docker, warning));
-    if !report.has_proxy && matches!(ProxyRules::from_env().https_proxy(), Ok(Some(_))) {
+    report.errors.iter().for_each(|error| findings.error(PreflightCheck::Docker, error));
+    report.warnings.iter().for_each(|warning| findings.warning(PreflightCheck::Docker, warning));
+    if !report.has_proxy && matches!(HttpProxyRules::from_env().https_proxy(), Ok(Some(_))) {
         let message = "HTTPS_PROXY is set here, but the Docker Engine, which pulls the images, has no proxy: if registries need \
                        one, set `proxies` in /etc/docker/daemon.json and restart Docker";
-        findings.warning(Check::Docker, message);
+        findings.warning(PreflightCheck::Docker, message);
     }
 }
 
-async fn nftables(findings: &mut Findings) {
+async fn nftables(findings: &mut PreflightFindings) {
     let message = match run("nft", &["--check", SAMPLE_RULES]).await {
         Ok(output) if output.status.success() => return,
         Ok(output) => format!(
@@ -94,17 +94,17 @@ async fn nftables(findings: &mut Findings) {
         ),
         Err(error) => format!("nft cannot be run ({error}): install the package nftables, and have /usr/sbin in PATH"),
     };
-    findings.error(Check::Nftables, message);
+    findings.error(PreflightCheck::Nftables, message);
 }
 
 /// Checks that a kernel parameter is 1, or that the node will be able to set it.
-fn sysctl(path: &str, findings: &mut Findings) {
+fn sysctl(path: &str, findings: &mut PreflightFindings) {
     if std::fs::read(path).is_ok_and(|value| value.starts_with(b"1")) {
         return;
     }
     if let Err(error) = std::fs::OpenOptions::new().write(true).open(path) {
         findings.error(
-            Check::Kernel,
+            PreflightCheck::Kernel,
             format!("{path} is not 1 and cannot be changed ({error}): run `echo 1 >{path}` on the host"),
         );
     }
@@ -112,33 +112,37 @@ fn sysctl(path: &str, findings: &mut Findings) {
 
 /// Checks the tunnel of this `pod-network`. The findings are warnings: the kernel shares a VXLAN port between tunnels, and a module
 /// that is built in does not always show.
-pub(super) async fn tunnel(pod_network: &str, findings: &mut Findings) {
+pub(super) async fn tunnel(pod_network: &str, findings: &mut PreflightFindings) {
     let Some(port) = proxy::tunnel_port(pod_network) else { return };
     let module = if pod_network == "wireguard" { "wireguard" } else { "vxlan" };
     if !Path::new("/sys/module").join(module).exists() && !can_load(module).await {
         let message = format!(
             "the kernel module {module} was not found, which the tunnel to other nodes needs: install the kernel's modules"
         );
-        findings.warning(Check::Kernel, message);
+        findings.warning(PreflightCheck::Kernel, message);
     }
     if let Err(error) = std::net::UdpSocket::bind(("0.0.0.0", port)) {
         let message = format!(
             "UDP port {port} of the tunnel to other nodes is not free ({error}): unless another hactl node on this machine has it, \
              stop what uses it (`ss -lunp` and `ip -d link show type {module}` show it)"
         );
-        findings.warning(Check::Ports, message);
+        findings.warning(PreflightCheck::Ports, message);
     }
 }
 
 /// Names the commands that open `ports`, which could not be tested from another machine.
-pub(super) fn firewall_advice(firewall: Option<&Firewall>, ports: &[Port], findings: &mut Findings) {
+pub(super) fn firewall_advice(
+    firewall: Option<&HostFirewall>,
+    ports: &[PortAndProtocol],
+    findings: &mut PreflightFindings,
+) {
     let Some(firewall) = firewall.filter(|_| !ports.is_empty()) else { return };
     let commands: String =
         ports.iter().map(|(port, protocol)| format!("\n    {}", firewall.open_port_command(*port, protocol))).collect();
     let message = format!(
         "{firewall} filters incoming connections; unless you have done so, open these ports for other machines:{commands}"
     );
-    findings.warning(Check::Firewall, message);
+    findings.warning(PreflightCheck::Firewall, message);
 }
 
 async fn can_load(module: &str) -> bool {

@@ -11,14 +11,14 @@ pub mod routes;
 use anyhow::{Result, bail};
 use clap::ValueEnum;
 
-use super::super::installation::Installation;
-use super::super::progress::{Progress, note};
-use super::super::settings::Settings;
+use super::super::installation::MachineInstallation;
+use super::super::progress::{ProgressLine, note};
+use super::super::settings::ResolvedSettings;
 use super::prepare;
 
-/// The name of a check, as shown in findings and as given to `--ignore-preflight-errors`.
+/// The name of a preflight check, as shown in findings and as given to `--ignore-preflight-errors`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Check {
+pub enum PreflightCheck {
     All,
     Privileges,
     Docker,
@@ -34,7 +34,7 @@ pub enum Check {
 
 /// The flags of the preflight checks.
 #[derive(Clone, Debug, Default, clap::Args)]
-pub struct Preflight {
+pub struct PreflightFlags {
     /// Checks whose errors are only shown as warnings
     #[arg(
         long,
@@ -44,39 +44,39 @@ pub struct Preflight {
         env = "HACTL_IGNORE_PREFLIGHT_ERRORS",
         hide_env = true
     )]
-    ignore_preflight_errors: Vec<Check>,
+    ignore_preflight_errors: Vec<PreflightCheck>,
 }
 
-/// The findings of all checks. Each message gives the cause and the cure.
+/// The errors and warnings of all preflight checks. Each message gives the cause and the fix.
 #[derive(Debug, Default)]
-struct Findings {
-    ignored: Vec<Check>,
+struct PreflightFindings {
+    ignored: Vec<PreflightCheck>,
     errors: Vec<String>,
     warnings: Vec<String>,
 }
 
-impl Findings {
-    fn error(&mut self, check: Check, message: impl std::fmt::Display) {
-        let is_ignored = self.ignored.iter().any(|ignored| [check, Check::All].contains(ignored));
+impl PreflightFindings {
+    fn error(&mut self, check: PreflightCheck, message: impl std::fmt::Display) {
+        let is_ignored = self.ignored.iter().any(|ignored| [check, PreflightCheck::All].contains(ignored));
         self.add(check, !is_ignored, message);
     }
 
-    fn warning(&mut self, check: Check, message: impl std::fmt::Display) {
+    fn warning(&mut self, check: PreflightCheck, message: impl std::fmt::Display) {
         self.add(check, false, message);
     }
 
-    fn add(&mut self, check: Check, is_error: bool, message: impl std::fmt::Display) {
+    fn add(&mut self, check: PreflightCheck, is_error: bool, message: impl std::fmt::Display) {
         let list = if is_error { &mut self.errors } else { &mut self.warnings };
         list.push(format!("[{}] {message}", format!("{check:?}").to_lowercase()));
     }
 
     /// Records an error that cannot be ignored, because the command would fail on it anyway.
     fn require(&mut self, result: Result<()>) {
-        self.errors.extend(result.err().map(|error| super::super::sentence(&error)));
+        self.errors.extend(result.err().map(|error| super::super::format_error_chain(&error)));
     }
 
     /// Prints the warnings and returns the errors as one.
-    fn finish(self, progress: Progress) -> Result<()> {
+    fn finish(self, progress: ProgressLine) -> Result<()> {
         progress.done(if self.errors.is_empty() { "passed" } else { "failed" });
         for warning in &self.warnings {
             note(format!("warning: {warning}"));
@@ -97,24 +97,24 @@ impl Findings {
     }
 }
 
-impl Preflight {
-    fn findings(&self) -> Findings {
-        Findings { ignored: self.ignore_preflight_errors.clone(), ..Findings::default() }
+impl PreflightFlags {
+    fn findings(&self) -> PreflightFindings {
+        PreflightFindings { ignored: self.ignore_preflight_errors.clone(), ..PreflightFindings::default() }
     }
 
-    /// Checks the machine of the first master.
+    /// Runs the preflight checks for the first master of a new cluster.
     ///
     /// # Errors
-    /// Lists every finding that is an error.
-    pub async fn init(&self, options: &prepare::Init, foreground: bool) -> Result<()> {
-        Installation::reject_existing(&options.data_dir)?;
+    /// Fails with a list of all findings that are errors.
+    pub async fn init(&self, options: &prepare::InitOptions, foreground: bool) -> Result<()> {
+        MachineInstallation::reject_existing(&options.data_dir)?;
         let settings = options.flags.resolve(&Default::default())?;
-        let (progress, mut findings) = (Progress::start("checking this machine"), self.findings());
-        findings.require(super::init::check(&options.data_dir, foreground));
+        let (progress, mut findings) = (ProgressLine::start("checking this machine"), self.findings());
+        findings.require(super::init::check_can_install(&options.data_dir, foreground));
         host::master_ports(&settings, &mut findings);
         findings.require(routes::check_disjoint(&settings));
         for conflict in routes::conflicts_of_new_cluster(&settings)? {
-            findings.error(Check::Ranges, conflict);
+            findings.error(PreflightCheck::Ranges, conflict);
         }
         let mut ports = master_ports(&settings);
         if options.node.is_some() {
@@ -130,12 +130,12 @@ impl Preflight {
     /// Checks a joining machine and its connections to the cluster. The token is verified, but the cluster is not changed.
     ///
     /// # Errors
-    /// Lists every finding that is an error.
-    pub async fn join(&self, options: &prepare::Join, foreground: bool) -> Result<()> {
-        Installation::reject_existing(&options.data_dir)?;
+    /// Fails with a list of all findings that are errors.
+    pub async fn join(&self, options: &prepare::JoinOptions, foreground: bool) -> Result<()> {
+        MachineInstallation::reject_existing(&options.data_dir)?;
         let settings = options.flags.resolve(&Default::default())?;
-        let (progress, mut findings) = (Progress::start("checking this machine"), self.findings());
-        findings.require(super::init::check(&options.data_dir, foreground));
+        let (progress, mut findings) = (ProgressLine::start("checking this machine"), self.findings());
+        findings.require(super::init::check_can_install(&options.data_dir, foreground));
         let ports_are_free = options.master.is_some() && host::master_ports(&settings, &mut findings);
         if options.node.is_some() {
             host::node(&settings, &mut findings).await;
@@ -146,15 +146,15 @@ impl Preflight {
 }
 
 /// A port number and `tcp` or `udp`.
-type Port = (u16, &'static str);
+type PortAndProtocol = (u16, &'static str);
 
 /// Returns the port of the setting `listen-api` or `listen-peer`, if other machines connect to it.
-fn public_port(settings: &Settings, name: &str) -> Option<u16> {
+fn public_port(settings: &ResolvedSettings, name: &str) -> Option<u16> {
     let address: std::net::SocketAddr = settings.parsed(name)?;
     Some(address.port()).filter(|port| *port != 0 && !address.ip().is_loopback())
 }
 
-fn master_ports(settings: &Settings) -> Vec<Port> {
+fn master_ports(settings: &ResolvedSettings) -> Vec<PortAndProtocol> {
     ["listen-api", "listen-peer"].into_iter().filter_map(|name| Some((public_port(settings, name)?, "tcp"))).collect()
 }
 
@@ -162,12 +162,12 @@ fn master_ports(settings: &Settings) -> Vec<Port> {
 mod tests {
     use super::*;
 
-    fn outcome(ignored: &[Check]) -> Result<(), String> {
-        let mut findings = Preflight { ignore_preflight_errors: ignored.to_vec() }.findings();
-        findings.error(Check::Docker, "no engine");
-        findings.error(Check::Tunnel, "closed");
-        findings.warning(Check::Clock, "late");
-        findings.finish(Progress::start("test")).map_err(|error| error.to_string())
+    fn outcome(ignored: &[PreflightCheck]) -> Result<(), String> {
+        let mut findings = PreflightFlags { ignore_preflight_errors: ignored.to_vec() }.findings();
+        findings.error(PreflightCheck::Docker, "no engine");
+        findings.error(PreflightCheck::Tunnel, "closed");
+        findings.warning(PreflightCheck::Clock, "late");
+        findings.finish(ProgressLine::start("test")).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -177,8 +177,8 @@ mod tests {
             error.contains("[docker] no engine") && error.contains("[tunnel] closed") && !error.contains("late"),
             "{error}"
         );
-        let error = outcome(&[Check::Docker]).expect_err("one error");
+        let error = outcome(&[PreflightCheck::Docker]).expect_err("one error");
         assert!(!error.contains("no engine") && error.contains("--ignore-preflight-errors"), "{error}");
-        assert_eq!(outcome(&[Check::All]), Ok(()));
+        assert_eq!(outcome(&[PreflightCheck::All]), Ok(()));
     }
 }

@@ -6,76 +6,79 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use ipnet::Ipv4Net;
-use proxy::firewall::Firewall;
+use proxy::firewall::HostFirewall;
 use rpc::pb;
 use tokio::net::{TcpListener, UdpSocket};
 
-use super::super::super::settings::Settings;
+use super::super::super::settings::ResolvedSettings;
 use super::super::prepare;
-use super::routes::{self, Route};
-use super::{Check, Findings, Port, host, master_ports, public_port};
+use super::routes::{self, HostRoute};
+use super::{PortAndProtocol, PreflightCheck, PreflightFindings, host, master_ports, public_port};
 
-/// A clock that is off by more than this gets a warning.
+/// Clock offset from the master above which the preflight check warns.
 const CLOCK_WARNING: Duration = Duration::from_secs(5);
-/// A master's clock decides when tokens, leases and certificates expire for the whole cluster.
+/// Maximum clock offset of a joining master, whose clock decides when tokens, leases and certificates expire for the
+/// whole cluster.
 const MASTER_CLOCK_LIMIT: Duration = Duration::from_secs(5 * 60);
-/// Certificates are backdated by this much, so a node that is further behind rejects new ones.
+/// Maximum clock offset of a joining node. Certificates are backdated by this much, so a node that is further behind
+/// rejects new ones.
 const NODE_CLOCK_LIMIT: Duration = Duration::from_secs(3600);
-/// The time to wait for a probe after the master has said that it was sent, and how often it is asked for.
+/// Time to wait for a UDP probe after the master has confirmed sending it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_ATTEMPTS: usize = 3;
 /// The pause between the probes that this machine sends.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 const SET_CLOCK: &str = "synchronize the clocks of both (`timedatectl set-ntp true`)";
 
-/// The state that the checks share.
-struct Joiner<'a> {
-    request: master::Join,
-    settings: &'a Settings,
-    firewall: Option<Firewall>,
-    /// The ports that this machine needs open and that no probe has reached or missed.
-    untested: Vec<Port>,
-    findings: &'a mut Findings,
+/// The state shared by the preflight checks that a joining machine runs against a master.
+struct RemotePreflight<'a> {
+    request: master::ClusterJoinOptions,
+    settings: &'a ResolvedSettings,
+    firewall: Option<HostFirewall>,
+    /// The ports that must be open on this machine and that no probe has tested yet.
+    untested: Vec<PortAndProtocol>,
+    findings: &'a mut PreflightFindings,
 }
 
-/// Runs the checks. `ports_are_free` says that this machine joins as a master and can listen on its ports.
+/// Runs the preflight checks that need a master. `ports_are_free` means that this machine joins as a master and can
+/// listen on its ports.
 ///
 /// # Errors
-/// When this machine's routes cannot be read. Everything else is a finding.
+/// Fails if this machine's routes cannot be read. All other problems are recorded in `findings`.
 pub(super) async fn check(
-    options: &prepare::Join,
-    settings: &Settings,
+    options: &prepare::JoinOptions,
+    settings: &ResolvedSettings,
     ports_are_free: bool,
-    findings: &mut Findings,
+    findings: &mut PreflightFindings,
 ) -> Result<()> {
     let untested = if options.master.is_some() { master_ports(settings) } else { Vec::new() };
     let (request, firewall) = (options.request(String::new()), proxy::firewall::detect().await);
-    let mut joiner = Joiner { request, settings, firewall, untested, findings };
-    let Some(cluster) = joiner.describe_cluster(ports_are_free).await else { return Ok(()) };
+    let mut preflight = RemotePreflight { request, settings, firewall, untested, findings };
+    let Some(cluster) = preflight.describe_cluster(ports_are_free).await else { return Ok(()) };
     let fixed: BTreeMap<String, String> = cluster.settings.clone().into_iter().collect();
-    joiner
-        .findings
-        .require(settings.keeps(&fixed).context("this machine cannot run in that cluster; mend this and join again"));
+    preflight.findings.require(
+        settings.check_immutable(&fixed).context("this machine cannot run in that cluster; fix this and join again"),
+    );
     if ports_are_free {
-        joiner.peer_ports().await;
+        preflight.peer_ports().await;
     }
     if options.node.is_some() {
-        joiner.other_masters(&cluster.reachable_members).await;
+        preflight.other_masters(&cluster.reachable_members).await;
         // A master of an earlier version does not send its settings.
         if let Some(pod_network) = fixed.get("pod-network") {
             let (routes, prefix) = (routes::read()?, rpc::link::interface_prefix(&cluster.cluster_id));
-            ranges(&fixed, &routes, &prefix, joiner.findings);
+            ranges(&fixed, &routes, &prefix, preflight.findings);
             if !routes.iter().any(|route| route.interface.starts_with(&prefix)) {
-                host::tunnel(pod_network, joiner.findings).await;
-                joiner.tunnel(pod_network, &cluster, &routes).await;
+                host::tunnel(pod_network, preflight.findings).await;
+                preflight.tunnel(pod_network, &cluster, &routes).await;
             }
         }
     }
-    host::firewall_advice(joiner.firewall.as_ref(), &joiner.untested, joiner.findings);
+    host::firewall_advice(preflight.firewall.as_ref(), &preflight.untested, preflight.findings);
     Ok(())
 }
 
-impl Joiner<'_> {
+impl RemotePreflight<'_> {
     /// Asks the master about the cluster, which also checks the token, the clock and a new master's API port.
     async fn describe_cluster(&mut self, ports_are_free: bool) -> Option<pb::CheckPeerPortResponse> {
         let port = public_port(self.settings, "listen-api").filter(|_| ports_are_free);
@@ -92,7 +95,7 @@ impl Joiner<'_> {
             Ok(cluster) => cluster,
             Err(error) => {
                 let message = match error {
-                    master::Error::Lost(why) => format!(
+                    master::Error::ResponseLost(why) => format!(
                         "the master at {} cannot serve requests now ({why}): see `hactl cluster status` there",
                         self.request.address
                     ),
@@ -118,7 +121,7 @@ impl Joiner<'_> {
                     self.open_command((port, "tcp"))
                 );
                 // Only a node needs this port, so a firewall may be right to keep a plain master out.
-                self.report(Check::Reachability, !cluster.node_address.is_empty(), message);
+                self.report(PreflightCheck::Reachability, !cluster.node_address.is_empty(), message);
             }
         }
         Some(cluster)
@@ -131,14 +134,14 @@ impl Joiner<'_> {
             Ok(master::ClosedPeerPorts { incoming, outgoing }) => {
                 let command = port.map(|port| self.open_command(port)).unwrap_or_default();
                 for message in incoming.map(|message| message + &command).into_iter().chain(outgoing) {
-                    self.findings.error(Check::Reachability, message);
+                    self.findings.error(PreflightCheck::Reachability, message);
                 }
             }
             Err(error) => self.findings.require(Err(error.into())),
         }
     }
 
-    /// Warns of living masters that this node could not fail over to.
+    /// Warns about running masters that this node could not fail over to.
     async fn other_masters(&mut self, members: &[pb::MemberInfo]) {
         // The only master has just responded, under whatever address.
         let others = members.iter().filter(|member| members.len() > 1 && member.api_address != self.request.address);
@@ -150,12 +153,12 @@ impl Joiner<'_> {
             ))
         });
         for message in futures::future::join_all(probes).await.into_iter().flatten() {
-            self.findings.warning(Check::Reachability, message);
+            self.findings.warning(PreflightCheck::Reachability, message);
         }
     }
 
     /// Tests the tunnel's port in both directions, if the master that described `cluster` has a node of its own.
-    async fn tunnel(&mut self, pod_network: &str, cluster: &pb::CheckPeerPortResponse, routes: &[Route]) {
+    async fn tunnel(&mut self, pod_network: &str, cluster: &pb::CheckPeerPortResponse, routes: &[HostRoute]) {
         let Some(port) = proxy::tunnel_port(pod_network) else { return };
         self.untested.push((port, "udp"));
         let peer: Option<Ipv4Addr> = cluster.node_address.parse().ok();
@@ -170,7 +173,9 @@ impl Joiner<'_> {
         let result = match self.exchange_probes(&socket, SocketAddr::from((own, port)), peer).await {
             Ok(result) => result,
             Err(error) => {
-                return self.findings.warning(Check::Tunnel, format!("UDP port {port} could not be tested: {error:#}"));
+                return self
+                    .findings
+                    .warning(PreflightCheck::Tunnel, format!("UDP port {port} could not be tested: {error:#}"));
             }
         };
         self.untested.pop();
@@ -180,19 +185,19 @@ impl Joiner<'_> {
                  allow UDP port {port} between all nodes, also in security groups, or correct --node-ip{}",
                 self.open_command((port, "udp"))
             );
-            self.findings.error(Check::Tunnel, message);
+            self.findings.error(PreflightCheck::Tunnel, message);
         }
         if !result.outgoing {
             let message = format!(
                 "UDP packets from this machine do not arrive at the node at {peer}:{port}, so their pods could not reach each \
                  other: allow UDP port {port} in that machine's firewall (with ufw: `ufw allow {port}/udp`) and in security groups"
             );
-            self.findings.error(Check::Tunnel, message);
+            self.findings.error(PreflightCheck::Tunnel, message);
         }
     }
 
     /// Returns the address that this node will announce, unless that is only known once it runs.
-    async fn own_address(&self, members: &[pb::MemberInfo], routes: &[Route]) -> Option<Ipv4Addr> {
+    async fn own_address(&self, members: &[pb::MemberInfo], routes: &[HostRoute]) -> Option<Ipv4Addr> {
         let address = match self.settings.parsed("node-ip") {
             Some(address) => address,
             None => {
@@ -209,10 +214,10 @@ impl Joiner<'_> {
     }
 
     /// Exchanges probes with the master's node at `peer`. `socket` listens on `own`.
-    async fn exchange_probes(&self, socket: &UdpSocket, own: SocketAddr, peer: Ipv4Addr) -> Result<TunnelResult> {
+    async fn exchange_probes(&self, socket: &UdpSocket, own: SocketAddr, peer: Ipv4Addr) -> Result<TunnelProbeResult> {
         // The tunnel too sends from other ports, so a stateful firewall never takes its packets for responses.
         let sender = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
-        let mut result = TunnelResult::default();
+        let mut result = TunnelProbeResult::default();
         for _ in 0..PROBE_ATTEMPTS {
             let probes = pb::JoinRequest { tunnel_probe_address: own.to_string(), ..Default::default() };
             let response = tokio::select! {
@@ -233,22 +238,23 @@ impl Joiner<'_> {
         Ok(result)
     }
 
-    /// Returns the end of a message about a closed port of this machine.
-    fn open_command(&self, (port, protocol): Port) -> String {
-        let advice = |firewall: &Firewall| {
+    /// Returns the suffix for a message about a closed port: the command that opens it in this machine's firewall, if
+    /// one is active.
+    fn open_command(&self, (port, protocol): PortAndProtocol) -> String {
+        let advice = |firewall: &HostFirewall| {
             format!("; {firewall} is active here, so run `{}`", firewall.open_port_command(port, protocol))
         };
         self.firewall.as_ref().map(advice).unwrap_or_default()
     }
 
-    fn report(&mut self, check: Check, is_error: bool, message: String) {
+    fn report(&mut self, check: PreflightCheck, is_error: bool, message: String) {
         if is_error { self.findings.error(check, message) } else { self.findings.warning(check, message) }
     }
 }
 
 /// Returns the API address of a master on a link of this machine. The node will announce its address on that link, even if it joins
 /// through a public address or a load balancer.
-fn master_on_link<'a>(members: &'a [pb::MemberInfo], routes: &[Route]) -> Option<&'a str> {
+fn master_on_link<'a>(members: &'a [pb::MemberInfo], routes: &[HostRoute]) -> Option<&'a str> {
     let is_on_link = |master: std::net::SocketAddrV4| {
         routes.iter().any(|route| route.is_on_link && route.network.contains(master.ip()))
     };
@@ -258,7 +264,7 @@ fn master_on_link<'a>(members: &'a [pb::MemberInfo], routes: &[Route]) -> Option
 
 /// The directions in which tunnel probes have arrived.
 #[derive(Default)]
-struct TunnelResult {
+struct TunnelProbeResult {
     incoming: bool,
     outgoing: bool,
 }
@@ -298,7 +304,7 @@ fn explain(error: &str) -> String {
 }
 
 /// Compares the clocks. The master read `master_ms` at some point of `request_ms`, so a slow link is never taken for an offset.
-fn clock(master_ms: i64, request_ms: std::ops::Range<i64>, is_master: bool, findings: &mut Findings) {
+fn clock(master_ms: i64, request_ms: std::ops::Range<i64>, is_master: bool, findings: &mut PreflightFindings) {
     let (offset_ms, direction) = match master_ms {
         _ if master_ms < request_ms.start => (request_ms.start.abs_diff(master_ms), "ahead of"),
         _ if master_ms > request_ms.end => (request_ms.end.abs_diff(master_ms), "behind"),
@@ -307,32 +313,33 @@ fn clock(master_ms: i64, request_ms: std::ops::Range<i64>, is_master: bool, find
     let offset = Duration::from_millis(offset_ms);
     let message = format!("this machine's clock is {} s {direction} the master's: {SET_CLOCK}", offset.as_secs());
     if offset > if is_master { MASTER_CLOCK_LIMIT } else { NODE_CLOCK_LIMIT } {
-        findings.error(Check::Clock, message);
+        findings.error(PreflightCheck::Clock, message);
     } else if offset > CLOCK_WARNING {
-        findings.warning(Check::Clock, message);
+        findings.warning(PreflightCheck::Clock, message);
     }
 }
 
 /// Compares the cluster's ranges with the routes of a new node. The names of the cluster's own interfaces start with `prefix`.
-fn ranges(fixed: &BTreeMap<String, String>, routes: &[Route], prefix: &str, findings: &mut Findings) {
-    let is_own = |route: &Route| route.interface.starts_with(prefix);
+fn ranges(fixed: &BTreeMap<String, String>, routes: &[HostRoute], prefix: &str, findings: &mut PreflightFindings) {
+    let is_own = |route: &HostRoute| route.interface.starts_with(prefix);
     // Routes to pods through a gateway are normal where another node of the cluster runs, or where the operator routes.
     let expects_routes =
         routes.iter().any(is_own) || fixed.get("pod-network").is_some_and(|mode| mode == "none" || mode == "cloud");
     for name in routes::RANGES {
         let Some(range) = fixed.get(name).and_then(|range| range.parse::<Ipv4Net>().ok()) else { continue };
         let overlapping = routes.iter().filter(|route| !is_own(route) && routes::overlap(range, route.network));
-        let Some(Route { interface, network, is_on_link }) = overlapping.max_by_key(|route| route.is_on_link) else {
+        let Some(HostRoute { interface, network, is_on_link }) = overlapping.max_by_key(|route| route.is_on_link)
+        else {
             continue;
         };
         let cause =
             format!("the cluster's {name} {range} overlaps {network} of the interface {interface} of this host");
         if *is_on_link {
-            let cure = "remove or renumber that network (`docker network ls` shows Docker's), because a cluster's ranges cannot change";
-            findings.error(Check::Ranges, format!("{cause}: {cure}"));
+            let remedy = "remove or renumber that network (`docker network ls` shows Docker's), because a cluster's ranges cannot change";
+            findings.error(PreflightCheck::Ranges, format!("{cause}: {remedy}"));
         } else if !expects_routes {
             findings.warning(
-                Check::Ranges,
+                PreflightCheck::Ranges,
                 format!("{cause}: this machine will no longer reach other hosts in that range"),
             );
         }
@@ -343,8 +350,8 @@ fn ranges(fixed: &BTreeMap<String, String>, routes: &[Route], prefix: &str, find
 mod tests {
     use super::*;
 
-    fn counts(check: impl FnOnce(&mut Findings)) -> (usize, usize) {
-        let mut findings = Findings::default();
+    fn counts(check: impl FnOnce(&mut PreflightFindings)) -> (usize, usize) {
+        let mut findings = PreflightFindings::default();
         check(&mut findings);
         (findings.errors.len(), findings.warnings.len())
     }
@@ -367,7 +374,7 @@ mod tests {
     #[test]
     fn only_a_foreign_attached_network_in_the_range_is_an_error() {
         let fixed = BTreeMap::from([("cluster-cidr".to_owned(), "10.244.0.0/16".to_owned())]);
-        let route = |interface: &str, network: &str, is_on_link| Route {
+        let route = |interface: &str, network: &str, is_on_link| HostRoute {
             interface: interface.into(),
             network: network.parse().expect(network),
             is_on_link,

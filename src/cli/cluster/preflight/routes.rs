@@ -4,35 +4,35 @@ use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result, bail};
 use ipnet::Ipv4Net;
-use kubelet::interfaces::Interfaces;
+use kubelet::node::interfaces::InterfaceAddresses;
 
-use super::super::super::settings::Settings;
+use super::super::super::settings::ResolvedSettings;
 
 const ROUTE_TABLE: &str = "/proc/net/route";
 /// A route with a shorter prefix is a default route in effect. VPN clients add `0.0.0.0/1` and `128.0.0.0/1`.
 const MIN_PREFIX_LENGTH: u8 = 8;
-/// The settings with the cluster's ranges.
+/// Names of the settings that hold the cluster's CIDR ranges.
 pub const RANGES: [&str; 2] = ["cluster-cidr", "service-cidr"];
 
 /// An IPv4 route of the main table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Route {
+pub struct HostRoute {
     pub interface: String,
     pub network: Ipv4Net,
-    /// The network is that of an address of this machine, and not behind a gateway or a VPN.
+    /// Whether the network is directly attached to this machine, rather than behind a gateway or a VPN.
     pub is_on_link: bool,
 }
 
 /// Returns this machine's routes, without default routes.
 ///
 /// # Errors
-/// When the kernel's table cannot be read.
-pub fn read() -> Result<Vec<Route>> {
+/// Fails if the kernel's routing table cannot be read.
+pub fn read() -> Result<Vec<HostRoute>> {
     let table = std::fs::read_to_string(ROUTE_TABLE).with_context(|| format!("cannot read {ROUTE_TABLE}"))?;
-    Ok(parse(&table, &Interfaces::read().context("failed to read this machine's addresses")?))
+    Ok(parse(&table, &InterfaceAddresses::read().context("failed to read this machine's addresses")?))
 }
 
-fn parse(table: &str, interfaces: &Interfaces) -> Vec<Route> {
+fn parse(table: &str, interfaces: &InterfaceAddresses) -> Vec<HostRoute> {
     let route = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let address =
@@ -40,19 +40,21 @@ fn parse(table: &str, interfaces: &Interfaces) -> Vec<Route> {
         let network = Ipv4Net::with_netmask(address(1)?, address(7)?).ok()?;
         // The routes into a VPN have no gateway either.
         let is_on_link = address(2)?.is_unspecified() && interfaces.0.iter().any(|(_, own)| own.trunc() == network);
-        Some(Route { interface: (*fields.first()?).to_owned(), network, is_on_link })
+        Some(HostRoute { interface: (*fields.first()?).to_owned(), network, is_on_link })
     };
     table.lines().filter_map(route).filter(|route| route.network.prefix_len() >= MIN_PREFIX_LENGTH).collect()
 }
 
-/// Tells whether two ranges have an address in common.
+/// Returns whether two CIDR ranges have an address in common.
 pub fn overlap(one: Ipv4Net, other: Ipv4Net) -> bool {
     one.contains(&other) || other.contains(&one)
 }
 
+/// Checks that the pod and Service CIDRs are disjoint.
+///
 /// # Errors
-/// When the ranges of pods and Services overlap each other.
-pub fn check_disjoint(settings: &Settings) -> Result<()> {
+/// Fails if they overlap.
+pub fn check_disjoint(settings: &ResolvedSettings) -> Result<()> {
     if let [Some(pods), Some(services)] = RANGES.map(|name| settings.parsed::<Ipv4Net>(name))
         && overlap(pods, services)
     {
@@ -67,12 +69,12 @@ pub fn check_disjoint(settings: &Settings) -> Result<()> {
 /// Returns a message for each range of a new cluster that overlaps a route of this machine.
 ///
 /// # Errors
-/// When the routes cannot be read.
-pub fn conflicts_of_new_cluster(settings: &Settings) -> Result<Vec<String>> {
+/// Fails if the routes cannot be read.
+pub fn conflicts_of_new_cluster(settings: &ResolvedSettings) -> Result<Vec<String>> {
     let routes = read()?;
     let conflict = |name: &str| {
         let range: Ipv4Net = settings.parsed(name)?;
-        let Route { interface, network, .. } = routes.iter().find(|route| overlap(range, route.network))?;
+        let HostRoute { interface, network, .. } = routes.iter().find(|route| overlap(range, route.network))?;
         Some(format!(
             "{range} overlaps {network} of the interface {interface} of this host; choose another range with --{name}, such as \
              10.200.0.0/16"
@@ -94,7 +96,7 @@ mod tests {
                      tun0 0000000A 0100080A 0003 0 0 0 000000FF\n\
                      wg0 0000F40A 00000000 0001 0 0 0 0000FFFF\n\
                      eth0 0000A8C0 00000000 0001 0 0 0 00FFFFFF\n";
-        let interfaces = Interfaces(vec![("eth0".to_owned(), "192.168.0.5/24".parse().expect("an address"))]);
+        let interfaces = InterfaceAddresses(vec![("eth0".to_owned(), "192.168.0.5/24".parse().expect("an address"))]);
         let found: Vec<String> =
             parse(table, &interfaces).iter().map(|route| format!("{} {}", route.network, route.is_on_link)).collect();
         assert_eq!(found, ["10.0.0.0/8 false", "10.244.0.0/16 false", "192.168.0.0/24 true"]);

@@ -1,17 +1,18 @@
-//! `hactl rollout history` and `undo`: the templates that a workload had, as its replica sets or controller revisions keep them.
+//! `hactl rollout history` and `undo`: list and restore a workload's earlier pod templates, from its ReplicaSets or
+//! ControllerRevisions.
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Map, Value, json};
 
-use super::{Found, Target, is_paused};
-use crate::cli::workload::discovery::Resource;
-use crate::cli::workload::{encoded, read, selector_of};
+use super::{RolloutClient, RolloutTarget, is_paused};
+use crate::cli::workload::discovery::DiscoveredResource;
+use crate::cli::workload::{label_selector, percent_encode, read};
 
 const REVISION: &str = "deployment.kubernetes.io/revision";
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 const HASH: &str = "pod-template-hash";
-/// Annotations that are of the deployment as it is, and not of one of its templates.
-const OWN: [&str; 6] = [
+/// Annotations that belong to the Deployment itself and are not copied from a ReplicaSet on rollback.
+const DEPLOYMENT_ANNOTATIONS: [&str; 6] = [
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
     "deployment.kubernetes.io/revision-history",
@@ -20,42 +21,50 @@ const OWN: [&str; 6] = [
     "deprecated.deployment.rollback.to",
 ];
 
-/// Show the templates that a workload had
+/// Show the revisions of a workload
 #[derive(Debug, clap::Args)]
-pub struct History {
+pub struct RolloutHistoryArgs {
     #[command(flatten)]
-    target: Target,
-    /// Show this one whole
+    target: RolloutTarget,
+    /// Show the pod template of this revision
     #[arg(long, value_name = "N")]
     revision: Option<i64>,
 }
 
-/// Go back to a template that a workload had
+/// Roll back to an earlier revision of a workload
 #[derive(Debug, clap::Args)]
-pub struct Undo {
+pub struct RolloutUndoArgs {
     #[command(flatten)]
-    target: Target,
-    /// To this one [default: the one before]
+    target: RolloutTarget,
+    /// Revision to roll back to [default: the previous one]
     #[arg(long, value_name = "N", default_value_t = 0)]
     to_revision: i64,
 }
 
-/// Of a deployment, or of one of its replica sets.
+/// Returns the revision annotation of a Deployment or a ReplicaSet.
 pub fn revision_of(object: &Value) -> Option<i64> {
     object["metadata"]["annotations"][REVISION].as_str()?.parse().ok()
 }
 
-/// The deployment's own replica sets that stand for a template of it, the oldest first.
-async fn revisions(found: &Found, resource: &Resource, deployment: &Value) -> Result<Vec<(i64, Value)>> {
+/// Returns the workload's ReplicaSets or ControllerRevisions with their revision numbers, oldest first.
+async fn revisions(
+    api: &RolloutClient,
+    resource: &DiscoveredResource,
+    deployment: &Value,
+) -> Result<Vec<(i64, Value)>> {
     let none = Map::new();
     let labels = deployment["spec"]["selector"]["matchLabels"].as_object().unwrap_or(&none);
-    let sets = found.catalog.named(if resource.kind == "Deployment" {
+    let sets = api.catalog.find(if resource.kind == "Deployment" {
         "replicasets.apps"
     } else {
         "controllerrevisions.apps"
     })?;
-    let path = format!("{}?labelSelector={}", sets.collection(Some(&found.namespace)), encoded(&selector_of(labels)));
-    let mut list = read(&found.client, &path).await?;
+    let path = format!(
+        "{}?labelSelector={}",
+        sets.collection_path(Some(&api.namespace)),
+        percent_encode(&label_selector(labels))
+    );
+    let mut list = read(&api.client, &path).await?;
     let uid = &deployment["metadata"]["uid"];
     let owned = |set: &Value| {
         let owners = set["metadata"]["ownerReferences"].as_array().map_or(&[][..], Vec::as_slice);
@@ -64,7 +73,7 @@ async fn revisions(found: &Found, resource: &Resource, deployment: &Value) -> Re
     let sets = list["items"].as_array_mut().map(std::mem::take).unwrap_or_default();
     let numbered = sets.into_iter().filter(owned).filter_map(|mut set| {
         let Some(revision) = set["revision"].as_i64() else { return Some((revision_of(&set)?, set)) };
-        // A ControllerRevision, which is given the form of a replica set.
+        // Convert a ControllerRevision to the shape of a ReplicaSet.
         set["spec"] = set.pointer_mut("/data/spec")?.take();
         objects::meta::remove(&mut set, &["spec", "template", "$patch"]);
         Some((revision, set))
@@ -74,13 +83,14 @@ async fn revisions(found: &Found, resource: &Resource, deployment: &Value) -> Re
     Ok(all)
 }
 
-impl History {
+impl RolloutHistoryArgs {
+    /// Prints the workload's revisions, or the pod template of `--revision`.
     pub async fn run(self) -> Result<()> {
-        let found = self.target.find().await?;
-        let (resource, name) = found.workload(&self.target.what)?;
-        let label = resource.label(name);
-        let deployment = found.get(resource, name).await.with_context(|| format!("cannot show {label}"))?;
-        let all = revisions(&found, resource, &deployment).await?;
+        let api = self.target.connect().await?;
+        let (resource, name) = api.workload(&self.target.what)?;
+        let label = resource.display_name(name);
+        let deployment = api.get(resource, name).await.with_context(|| format!("cannot show {label}"))?;
+        let all = revisions(&api, resource, &deployment).await?;
         if let Some(wanted) = self.revision {
             let set = all.iter().find(|(revision, _)| *revision == wanted);
             let (_, set) = set.with_context(|| format!("{label} has no revision {wanted}"))?;
@@ -102,7 +112,7 @@ fn table(all: &[(i64, Value)]) -> String {
     text + "\n"
 }
 
-/// The template in a few lines, as kubectl shows it: what runs, and with what.
+/// Formats a summary of a pod template, as `kubectl rollout history --revision` does.
 fn template(template: &Value) -> String {
     let spec = &template["spec"];
     let mut lines = vec!["Pod Template:".to_owned()];
@@ -115,7 +125,7 @@ fn template(template: &Value) -> String {
         let containers = items(&spec[list]);
         if !containers.is_empty() {
             lines.push(format!("  {title}:"));
-            containers.iter().for_each(|container| lines.extend(of_container(container)));
+            containers.iter().for_each(|container| lines.extend(container_lines(container)));
         }
     }
     let named = |value: &Value, field: &str| {
@@ -128,7 +138,7 @@ fn template(template: &Value) -> String {
     lines.join("\n") + "\n\n"
 }
 
-fn of_container(container: &Value) -> Vec<String> {
+fn container_lines(container: &Value) -> Vec<String> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let mut lines =
         vec![format!("   {}:", text(&container["name"])), format!("    Image:\t{}", text(&container["image"]))];
@@ -176,41 +186,43 @@ fn or_none(parts: &[String], between: &str) -> String {
     if parts.is_empty() { "<none>".to_owned() } else { parts.join(between) }
 }
 
-impl Undo {
+impl RolloutUndoArgs {
+    /// Rolls the workload back to the selected revision.
     pub async fn run(self) -> Result<()> {
-        let found = self.target.find().await?;
-        let (resource, name) = found.workload(&self.target.what)?;
-        let label = resource.label(name);
-        let done = self.back(&found, resource, name).await;
+        let api = self.target.connect().await?;
+        let (resource, name) = api.workload(&self.target.what)?;
+        let label = resource.display_name(name);
+        let done = self.roll_back(&api, resource, name).await;
         println!("{label} {}", done.with_context(|| format!("{label} is not rolled back"))?);
         Ok(())
     }
 
-    async fn back(&self, found: &Found, resource: &Resource, name: &str) -> Result<String> {
-        let deployment = found.get(resource, name).await?;
+    async fn roll_back(&self, api: &RolloutClient, resource: &DiscoveredResource, name: &str) -> Result<String> {
+        let deployment = api.get(resource, name).await?;
         anyhow::ensure!(!is_paused(&deployment), "it is paused; `hactl rollout resume` it first");
-        let all = revisions(found, resource, &deployment).await?;
-        let (revision, set) = chosen(&all, self.to_revision)?;
+        let all = revisions(api, resource, &deployment).await?;
+        let (revision, set) = select_revision(&all, self.to_revision)?;
         let Some(patch) = patch(&deployment, set) else {
             return Ok(format!("skipped rollback (current template already matches revision {revision})"));
         };
-        found.patch(resource, name, "json-patch+json", &patch).await?;
+        api.patch(resource, name, "json-patch+json", &patch).await?;
         Ok("rolled back".to_owned())
     }
 }
 
-/// The revision that is meant; 0: the one before the last.
-fn chosen(all: &[(i64, Value)], wanted: i64) -> Result<(i64, &Value)> {
-    let found = match wanted {
+/// Returns the revision with the given number, or the previous revision if the number is 0.
+fn select_revision(all: &[(i64, Value)], wanted: i64) -> Result<(i64, &Value)> {
+    let api = match wanted {
         0 if all.len() < 2 => bail!("it has had no template before this one"),
         0 => all.iter().rev().nth(1),
         wanted => all.iter().find(|(revision, _)| *revision == wanted),
     };
-    let (revision, set) = found.with_context(|| format!("it has no revision {wanted}"))?;
+    let (revision, set) = api.with_context(|| format!("it has no revision {wanted}"))?;
     Ok((*revision, set))
 }
 
-/// Template and annotations as they were; `None` where the template is that already.
+/// Returns the JSON patch that restores the template and annotations of a revision, or `None` if the workload already
+/// has that template.
 fn patch(deployment: &Value, set: &Value) -> Option<Value> {
     let mut template = set["spec"]["template"].clone();
     if let Some(labels) = template["metadata"]["labels"].as_object_mut() {
@@ -220,11 +232,14 @@ fn patch(deployment: &Value, set: &Value) -> Option<Value> {
         return None;
     }
     let annotations = |object: &Value| object["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
-    let own = |key: &String| {
-        OWN.contains(&key.as_str()) || key.starts_with("hactl.io/") || (set["revision"].is_i64() && key != CHANGE_CAUSE)
+    let belongs_to_workload = |key: &String| {
+        DEPLOYMENT_ANNOTATIONS.contains(&key.as_str())
+            || key.starts_with("hactl.io/")
+            || (set["revision"].is_i64() && key != CHANGE_CAUSE)
     };
-    let mut wanted: Map<String, Value> = annotations(deployment).into_iter().filter(|(key, _)| own(key)).collect();
-    wanted.extend(annotations(set).into_iter().filter(|(key, _)| !own(key)));
+    let mut wanted: Map<String, Value> =
+        annotations(deployment).into_iter().filter(|(key, _)| belongs_to_workload(key)).collect();
+    wanted.extend(annotations(set).into_iter().filter(|(key, _)| !belongs_to_workload(key)));
     let uid = &deployment["metadata"]["uid"];
     Some(json!([
         {"op": "test", "path": "/metadata/uid", "value": uid},
@@ -253,12 +268,13 @@ mod tests {
     }
 
     #[test]
-    fn the_one_before_is_the_default() {
+    fn the_previous_revision_is_the_default() {
         let all = [set(1, "i:1", None), set(3, "i:3", Some("by hand")), set(4, "i:4", None)];
-        let of = |wanted| chosen(&all, wanted).map(|(revision, _)| revision).map_err(|error| error.to_string());
+        let of =
+            |wanted| select_revision(&all, wanted).map(|(revision, _)| revision).map_err(|error| error.to_string());
         assert_eq!((of(0), of(1)), (Ok(3), Ok(1)));
         assert_eq!(of(2), Err("it has no revision 2".to_owned()));
-        assert!(chosen(&all[..1], 0).is_err());
+        assert!(select_revision(&all[..1], 0).is_err());
         assert_eq!(table(&all[..2]), "REVISION  CHANGE-CAUSE\n1         <none>\n3         by hand\n\n");
         assert_eq!(
             template(&all[0].1["spec"]["template"]),
@@ -269,13 +285,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_taken_back() {
+    fn undo_restores_the_template_and_the_change_cause() {
         let (_, old) = set(1, "i:1", Some("first"));
-        let mut present = old["spec"]["template"].clone();
-        present["metadata"]["labels"] = json!({"app": "web"});
+        let mut current = old["spec"]["template"].clone();
+        current["metadata"]["labels"] = json!({"app": "web"});
         let mut deployment = json!({
             "metadata": {"uid": "u", "annotations": {REVISION: "4", CHANGE_CAUSE: "fourth"}},
-            "spec": {"template": present},
+            "spec": {"template": current},
         });
         assert_eq!(patch(&deployment, &old), None);
         deployment["spec"]["template"]["spec"]["containers"][0]["image"] = json!("i:4");

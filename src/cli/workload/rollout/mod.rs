@@ -1,9 +1,7 @@
-//! `hactl rollout …`: a workload from one template to the next, and back.
+//! `hactl rollout …`: manages the rollout of a workload's pod template.
 //!
-//! ```text
-//!   status   follow it to its end          history, undo   (history)   the replica sets that earlier templates left
-//!   restart, pause, resume   one field each
-//! ```
+//! `status` watches a rollout until it completes. `history` and `undo` use the ReplicaSets or ControllerRevisions of
+//! earlier templates. `restart`, `pause` and `resume` each patch one field.
 
 mod history;
 mod status;
@@ -11,96 +9,99 @@ mod status;
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
-use super::discovery::{Catalog, Resource};
-use super::{Scope, read, send};
+use super::discovery::{DiscoveredResource, ResourceCatalog};
+use super::{NamespaceFlags, read, send};
 
 const RESTARTED: &str = "kubectl.kubernetes.io/restartedAt";
 
+/// The subcommands of `hactl rollout`.
 #[derive(Debug, clap::Subcommand)]
-pub enum Rollout {
-    Status(status::Status),
-    History(history::History),
-    Undo(history::Undo),
-    /// Replace all pods by new ones of the same template
-    Restart(Plain),
-    /// Let changes of the template wait
-    Pause(Plain),
-    /// Let changes of the template take effect again
-    Resume(Plain),
+pub enum RolloutCommand {
+    Status(status::RolloutStatusArgs),
+    History(history::RolloutHistoryArgs),
+    Undo(history::RolloutUndoArgs),
+    /// Replace all pods with new ones of the same template
+    Restart(RolloutPatchArgs),
+    /// Pause the rollout of template changes
+    Pause(RolloutPatchArgs),
+    /// Resume a paused rollout
+    Resume(RolloutPatchArgs),
 }
 
-/// What a step is of.
+/// The arguments that name the workload of a `hactl rollout` subcommand.
 #[derive(Debug, clap::Args)]
-pub struct Target {
-    /// `deployment/web`, `deployment web`
+pub struct RolloutTarget {
+    /// The workload: `deployment/web`, `deployment web`
     #[arg(required = true, value_name = "RESOURCE NAME")]
     what: Vec<String>,
     #[command(flatten)]
-    scope: Scope,
+    scope: NamespaceFlags,
 }
 
+/// Arguments of `hactl rollout restart`, `pause` and `resume`.
 #[derive(Debug, clap::Args)]
-pub struct Plain {
+pub struct RolloutPatchArgs {
     #[command(flatten)]
-    target: Target,
+    target: RolloutTarget,
 }
 
-/// Objects on the server.
-struct Found {
+/// An API client with the namespace and discovery data for the `hactl rollout` subcommands.
+struct RolloutClient {
     client: kube::Client,
     namespace: String,
-    catalog: Catalog,
+    catalog: ResourceCatalog,
 }
 
-impl Rollout {
+impl RolloutCommand {
+    /// Runs the selected `hactl rollout` subcommand.
     pub async fn run(self) -> Result<()> {
         match self {
-            Self::Status(verb) => verb.run().await,
-            Self::History(verb) => verb.run().await,
-            Self::Undo(verb) => verb.run().await,
-            Self::Restart(plain) => plain.each("restarted", restart).await,
-            Self::Pause(plain) => plain.each("paused", |object| pause(object, true)).await,
-            Self::Resume(plain) => plain.each("resumed", |object| pause(object, false)).await,
+            Self::Status(command) => command.run().await,
+            Self::History(command) => command.run().await,
+            Self::Undo(command) => command.run().await,
+            Self::Restart(args) => args.patch_each("restarted", restart).await,
+            Self::Pause(args) => args.patch_each("paused", |object| pause(object, true)).await,
+            Self::Resume(args) => args.patch_each("resumed", |object| pause(object, false)).await,
         }
     }
 }
 
-impl Target {
-    async fn find(&self) -> Result<Found> {
+impl RolloutTarget {
+    async fn connect(&self) -> Result<RolloutClient> {
         let client = self.scope.client().await?;
-        let catalog = Catalog::load(&client).await?;
+        let catalog = ResourceCatalog::load(&client).await?;
         let namespace = self.scope.namespace(&client).to_owned();
-        Ok(Found { client, namespace, catalog })
+        Ok(RolloutClient { client, namespace, catalog })
     }
 }
 
-impl Found {
-    fn workload<'a>(&self, what: &'a [String]) -> Result<(&Resource, &'a str)> {
-        let (resource, name) = self.catalog.object(what)?;
-        check_rolls(resource, name)?;
+impl RolloutClient {
+    fn workload<'a>(&self, what: &'a [String]) -> Result<(&DiscoveredResource, &'a str)> {
+        let (resource, name) = self.catalog.resolve_object(what)?;
+        check_supports_rollout(resource, name)?;
         Ok((resource, name))
     }
 
-    async fn get(&self, resource: &Resource, name: &str) -> Result<Value> {
-        read(&self.client, &resource.object(&self.namespace, name)).await
+    async fn get(&self, resource: &DiscoveredResource, name: &str) -> Result<Value> {
+        read(&self.client, &resource.object_path(&self.namespace, name)).await
     }
 
-    async fn patch(&self, resource: &Resource, name: &str, kind: &str, patch: &Value) -> Result<Value> {
-        let path = format!("{}?fieldManager=hactl-rollout", resource.object(&self.namespace, name));
+    async fn patch(&self, resource: &DiscoveredResource, name: &str, kind: &str, patch: &Value) -> Result<Value> {
+        let path = format!("{}?fieldManager=hactl-rollout", resource.object_path(&self.namespace, name));
         send(&self.client, "PATCH", &path, &format!("application/{kind}"), patch).await
     }
 }
 
-impl Plain {
-    /// Changes each object by the patch that fits it.
-    async fn each(self, done: &str, patch: impl Fn(&Value) -> Result<Value>) -> Result<()> {
-        let found = self.target.find().await?;
-        for (resource, name) in found.catalog.objects(&self.target.what)? {
-            let label = resource.label(name);
-            check_rolls(resource, name)?;
+impl RolloutPatchArgs {
+    /// Patches each named workload with the patch that `patch` computes from it.
+    async fn patch_each(self, done: &str, patch: impl Fn(&Value) -> Result<Value>) -> Result<()> {
+        let api = self.target.connect().await?;
+        for (resource, name) in api.catalog.resolve_objects(&self.target.what)? {
+            let label = resource.display_name(name);
+            check_supports_rollout(resource, name)?;
             let changed = async {
-                let patch = patch(&found.get(resource, name).await?)?;
-                found.patch(resource, name, "strategic-merge-patch+json", &patch).await
+                let patch = patch(&api.get(resource, name).await?)?;
+                api.patch(resource, name, "strategic-merge-patch+json", &patch).await
             };
             changed.await.with_context(|| format!("{label} is not {done}"))?;
             println!("{label} {done}");
@@ -109,9 +110,9 @@ impl Plain {
     }
 }
 
-fn check_rolls(resource: &Resource, name: &str) -> Result<()> {
+fn check_supports_rollout(resource: &DiscoveredResource, name: &str) -> Result<()> {
     if !["deployments", "daemonsets", "statefulsets"].contains(&resource.plural.as_str()) {
-        bail!("{} has no rollout", resource.label(name));
+        bail!("{} has no rollout", resource.display_name(name));
     }
     Ok(())
 }
@@ -137,13 +138,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_is_said() {
+    fn invalid_pause_resume_and_restart_are_rejected() {
         let paused = json!({"kind": "Deployment", "spec": {"paused": true}});
         let running = json!({"kind": "Deployment", "spec": {}});
-        let said = |result: Result<Value>| result.map_err(|error| error.to_string());
-        assert_eq!(said(pause(&paused, true)), Err("it is paused already".to_owned()));
-        assert_eq!(said(pause(&running, false)), Err("it is not paused".to_owned()));
-        assert_eq!(said(pause(&running, true)), Ok(json!({"spec": {"paused": true}})));
+        let message = |result: Result<Value>| result.map_err(|error| error.to_string());
+        assert_eq!(message(pause(&paused, true)), Err("it is paused already".to_owned()));
+        assert_eq!(message(pause(&running, false)), Err("it is not paused".to_owned()));
+        assert_eq!(message(pause(&running, true)), Ok(json!({"spec": {"paused": true}})));
         assert!(restart(&paused).is_err());
         let time =
             restart(&running).expect("a patch")["spec"]["template"]["metadata"]["annotations"][RESTARTED].clone();

@@ -1,4 +1,4 @@
-//! `hactl rollout status`: follows a workload until all its pods are of its template and available.
+//! `hactl rollout status`: watches a workload until all its pods are updated and available.
 
 use std::time::Duration;
 
@@ -7,118 +7,124 @@ use futures::{AsyncBufReadExt, TryStreamExt};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::super::{answered, explain, request};
-use super::{Found, Target};
-use crate::cli::workload::discovery::Resource;
+use super::super::{request, user_error, with_retries};
+use super::{RolloutClient, RolloutTarget};
+use crate::cli::workload::discovery::DiscoveredResource;
 
-/// Follow a rollout to its end
+/// Watch a rollout until it completes
 #[derive(Debug, clap::Args)]
-pub struct Status {
+pub struct RolloutStatusArgs {
     #[command(flatten)]
-    target: Target,
-    /// Only say how it is
+    target: RolloutTarget,
+    /// Wait for completion; with --watch=false, only print the current status
     #[arg(long, value_name = "BOOL", default_value_t = true, num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set)]
     watch: bool,
-    /// The longest wait, as 30s or 5m [default: for ever]
+    /// Maximum time to wait, such as 30s or 5m [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = crate::cli::settings::units::duration)]
     timeout: Option<Duration>,
-    /// Fail where another revision was begun meanwhile
+    /// Fail if the current revision is not this one
     #[arg(long, value_name = "N")]
     revision: Option<i64>,
 }
 
-/// Where a rollout stands.
+/// The progress of a rollout, with the message that kubectl would print.
 #[derive(Debug, PartialEq, Eq)]
-enum Stand {
+enum RolloutStatus {
     Done(String),
     Waiting(String),
     Failed(String),
 }
 
-impl Status {
+impl RolloutStatusArgs {
+    /// Prints the progress of the rollout until it completes.
+    ///
+    /// # Errors
+    /// Fails if the rollout fails or times out, or the workload is deleted.
     pub async fn run(self) -> Result<()> {
-        let found = self.target.find().await?;
-        let (resource, name) = found.workload(&self.target.what)?;
-        let followed = self.follow(&found, resource, name);
+        let api = self.target.connect().await?;
+        let (resource, name) = api.workload(&self.target.what)?;
+        let watch_rollout = self.follow(&api, resource, name);
         match self.timeout {
-            None => followed.await,
-            Some(limit) => tokio::time::timeout_at(Instant::now() + limit, followed)
+            None => watch_rollout.await,
+            Some(limit) => tokio::time::timeout_at(Instant::now() + limit, watch_rollout)
                 .await
-                .unwrap_or_else(|_| bail!("{} was not rolled out within {limit:?}", resource.label(name))),
+                .unwrap_or_else(|_| bail!("{} was not rolled out within {limit:?}", resource.display_name(name))),
         }
     }
 
-    async fn follow(&self, found: &Found, resource: &Resource, name: &str) -> Result<()> {
-        let mut said = String::new();
+    async fn follow(&self, api: &RolloutClient, resource: &DiscoveredResource, name: &str) -> Result<()> {
+        let mut last_message = String::new();
         loop {
-            let object =
-                found.get(resource, name).await.with_context(|| format!("cannot follow {}", resource.label(name)))?;
-            if self.says(&object, &mut said)? {
+            let object = api
+                .get(resource, name)
+                .await
+                .with_context(|| format!("cannot follow {}", resource.display_name(name)))?;
+            if self.print_status(&object, &mut last_message)? {
                 return Ok(());
             }
             let revision = object["metadata"]["resourceVersion"].as_str().unwrap_or("0");
             let path = format!(
                 "{}?watch=true&resourceVersion={revision}&fieldSelector=metadata.name%3D{name}",
-                resource.collection(Some(&found.namespace))
+                resource.collection_path(Some(&api.namespace))
             );
             let request = request("GET", &path, "application/json", None)?;
             let stream =
-                answered(async || found.client.request_stream(request.clone()).await).await?.map_err(explain)?;
+                with_retries(async || api.client.request_stream(request.clone()).await).await?.map_err(user_error)?;
             let mut lines = stream.lines();
-            // A watch that ends is opened again, after a fresh look.
+            // If the watch ends, the object is read again and a new watch is opened.
             while let Ok(Some(line)) = lines.try_next().await {
                 let event: Value = serde_json::from_str(&line)?;
                 match event["type"].as_str() {
-                    Some("DELETED") => bail!("{} was deleted", resource.label(name)),
+                    Some("DELETED") => bail!("{} was deleted", resource.display_name(name)),
                     Some("ERROR") => break,
                     _ => {}
                 }
-                if self.says(&event["object"], &mut said)? {
+                if self.print_status(&event["object"], &mut last_message)? {
                     return Ok(());
                 }
             }
         }
     }
 
-    /// Says what is new; whether that is all.
-    fn says(&self, object: &Value, said: &mut String) -> Result<bool> {
-        let (text, over) = match stand(object, self.revision) {
-            Stand::Failed(why) => bail!(why),
-            Stand::Done(text) => (text, true),
-            Stand::Waiting(text) => (text, !self.watch),
+    /// Prints the rollout status if it has changed. Returns whether the command is finished.
+    fn print_status(&self, object: &Value, last_message: &mut String) -> Result<bool> {
+        let (text, is_finished) = match rollout_status(object, self.revision) {
+            RolloutStatus::Failed(why) => bail!(why),
+            RolloutStatus::Done(text) => (text, true),
+            RolloutStatus::Waiting(text) => (text, !self.watch),
         };
-        if *said != text {
+        if *last_message != text {
             println!("{text}");
-            *said = text;
+            *last_message = text;
         }
-        Ok(over)
+        Ok(is_finished)
     }
 }
 
-/// By what the controller last noted in the object.
-fn stand(object: &Value, revision: Option<i64>) -> Stand {
+/// Derives the status of a rollout from the status that the controller wrote to the workload.
+fn rollout_status(object: &Value, revision: Option<i64>) -> RolloutStatus {
     let name = object["metadata"]["name"].as_str().unwrap_or_default();
     let number = |pointer: &str| object.pointer(pointer).and_then(Value::as_i64).unwrap_or(0);
     let kind = object["kind"].as_str().unwrap_or("Deployment").to_lowercase();
     if object["spec"]["updateStrategy"]["type"] == "OnDelete" {
-        return Stand::Failed("with the strategy OnDelete there is no rollout to follow".into());
+        return RolloutStatus::Failed("with the strategy OnDelete there is no rollout to follow".into());
     }
-    if let Some(wanted) = revision {
-        let present = super::history::revision_of(object).unwrap_or(0);
-        if wanted != present {
-            return Stand::Failed(format!(
-                "desired revision ({wanted}) is different from the running revision ({present})"
+    if let Some(desired) = revision {
+        let current = super::history::revision_of(object).unwrap_or(0);
+        if desired != current {
+            return RolloutStatus::Failed(format!(
+                "desired revision ({desired}) is different from the running revision ({current})"
             ));
         }
     }
     if number("/metadata/generation") > number("/status/observedGeneration") {
-        return Stand::Waiting(format!("Waiting for {kind} spec update to be observed..."));
+        return RolloutStatus::Waiting(format!("Waiting for {kind} spec update to be observed..."));
     }
     let conditions = object["status"]["conditions"].as_array().map_or(&[][..], Vec::as_slice);
     if conditions.iter().any(|c| c["type"] == "Progressing" && c["reason"] == "ProgressDeadlineExceeded") {
-        return Stand::Failed(format!("deployment {name:?} exceeded its progress deadline"));
+        return RolloutStatus::Failed(format!("deployment {name:?} exceeded its progress deadline"));
     }
-    let (wanted, counts) = match kind.as_str() {
+    let (desired, counts) = match kind.as_str() {
         "daemonset" => (
             number("/status/desiredNumberScheduled"),
             ["updatedNumberScheduled", "currentNumberScheduled", "numberAvailable"],
@@ -126,19 +132,20 @@ fn stand(object: &Value, revision: Option<i64>) -> Stand {
         _ => (object["spec"]["replicas"].as_i64().unwrap_or(1), ["updatedReplicas", "replicas", "availableReplicas"]),
     };
     let [updated, all, available] = counts.map(|field| number(&format!("/status/{field}")));
-    let waiting = |what: String| Stand::Waiting(format!("Waiting for {kind} {name:?} rollout to finish: {what}..."));
-    let rolled = wanted - number("/spec/updateStrategy/rollingUpdate/partition");
+    let waiting =
+        |what: String| RolloutStatus::Waiting(format!("Waiting for {kind} {name:?} rollout to finish: {what}..."));
+    let rolled = desired - number("/spec/updateStrategy/rollingUpdate/partition");
     if updated < rolled {
         return waiting(format!("{updated} out of {rolled} new replicas have been updated"));
     }
-    let updated = updated.max(wanted);
+    let updated = updated.max(desired);
     if all > updated {
         return waiting(format!("{} old replicas are pending termination", all - updated));
     }
     if available < updated {
         return waiting(format!("{available} of {updated} updated replicas are available"));
     }
-    Stand::Done(format!("{kind} {name:?} successfully rolled out"))
+    RolloutStatus::Done(format!("{kind} {name:?} successfully rolled out"))
 }
 
 #[cfg(test)]
@@ -148,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_words_are_kubectls() {
+    fn messages_match_kubectl() {
         let object = |generation: i64, updated: i64, all: i64, available: i64| {
             json!({
                 "metadata": {"name": "web", "generation": generation, "annotations": {"deployment.kubernetes.io/revision": "3"}},
@@ -156,20 +163,27 @@ mod tests {
                 "status": {"observedGeneration": 2, "updatedReplicas": updated, "replicas": all, "availableReplicas": available},
             })
         };
-        let wait = |text: &str| Stand::Waiting(format!("Waiting for deployment \"web\" rollout to finish: {text}..."));
+        let wait =
+            |text: &str| RolloutStatus::Waiting(format!("Waiting for deployment \"web\" rollout to finish: {text}..."));
         for (object, want) in [
-            (object(3, 3, 3, 3), Stand::Waiting("Waiting for deployment spec update to be observed...".to_owned())),
+            (
+                object(3, 3, 3, 3),
+                RolloutStatus::Waiting("Waiting for deployment spec update to be observed...".to_owned()),
+            ),
             (object(2, 1, 3, 3), wait("1 out of 3 new replicas have been updated")),
             (object(2, 3, 4, 3), wait("1 old replicas are pending termination")),
             (object(2, 3, 3, 1), wait("1 of 3 updated replicas are available")),
-            (object(2, 3, 3, 3), Stand::Done("deployment \"web\" successfully rolled out".to_owned())),
+            (object(2, 3, 3, 3), RolloutStatus::Done("deployment \"web\" successfully rolled out".to_owned())),
         ] {
-            assert_eq!(stand(&object, None), want);
+            assert_eq!(rollout_status(&object, None), want);
         }
         let mut late = object(2, 1, 1, 1);
         late["status"]["conditions"] = json!([{"type": "Progressing", "reason": "ProgressDeadlineExceeded"}]);
-        assert_eq!(stand(&late, None), Stand::Failed("deployment \"web\" exceeded its progress deadline".to_owned()));
-        assert_eq!(stand(&object(2, 3, 3, 3), Some(3)), stand(&object(2, 3, 3, 3), None));
-        assert!(matches!(stand(&object(2, 3, 3, 3), Some(2)), Stand::Failed(_)));
+        assert_eq!(
+            rollout_status(&late, None),
+            RolloutStatus::Failed("deployment \"web\" exceeded its progress deadline".to_owned())
+        );
+        assert_eq!(rollout_status(&object(2, 3, 3, 3), Some(3)), rollout_status(&object(2, 3, 3, 3), None));
+        assert!(matches!(rollout_status(&object(2, 3, 3, 3), Some(2)), RolloutStatus::Failed(_)));
     }
 }

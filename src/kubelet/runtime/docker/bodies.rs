@@ -1,4 +1,4 @@
-//! What a container is to be, in the words of Docker's API. Pure.
+//! Builds the Docker API request bodies for creating and updating containers. Does no IO.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -9,16 +9,19 @@ use bollard::models::{
     PortBinding, ResourcesUlimits,
 };
 
-use crate::runtime::{Mount, Network, Port, Processes, Profile, Resources, Spec, Volume};
+use crate::runtime::{
+    CgroupResources, ContainerConfig, ContainerHostPort, ContainerMount, ContainerNetworkMode, PidNamespaceMode,
+    RuntimeVolume, SecurityProfile,
+};
 
 /// Docker rotates a container's log at this size and keeps this many files.
-const LOG_SIZE_MAX: &str = "10m";
-const LOG_FILES_MAX: &str = "2";
-/// Docker's default. Only `docker stop` and a shutdown of the engine use it.
+const MAX_LOG_SIZE: &str = "10m";
+const MAX_LOG_FILES: &str = "2";
+/// Docker's default stop timeout. Only `docker stop` and a shutdown of Docker use it.
 const STOP_TIMEOUT_SECONDS: i64 = 10;
 const CPU_PERIOD_MICROS: i64 = 100_000;
-/// Docker rejects a lower memory limit, which Kubernetes accepts.
-const MEMORY_BYTES_MIN: i64 = 6 << 20;
+/// Minimum memory limit in bytes. Docker rejects lower limits, which Kubernetes accepts.
+const MIN_MEMORY_BYTES: i64 = 6 << 20;
 /// The size of a pod's `/dev/shm` with containerd.
 const SHM_BYTES: i64 = 64 << 20;
 
@@ -30,13 +33,14 @@ const CAPABILITIES: &str = "AUDIT_CONTROL AUDIT_READ AUDIT_WRITE BLOCK_SUSPEND B
 
 /// The properties of the node that a container's options depend on.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct NodeProperties {
-    /// The soft and hard limit of open files; `None` leaves the engine's default.
+pub struct DockerHostProperties {
+    /// The soft and hard limit of open files. `None` keeps Docker's default.
     pub open_files: Option<i64>,
+    /// Whether the node uses cgroup v2 exclusively.
     pub cgroup_v2: bool,
 }
 
-fn mount(mount: &Mount) -> DockerMount {
+fn mount(mount: &ContainerMount) -> DockerMount {
     DockerMount {
         target: Some(mount.target.clone()),
         source: Some(mount.source.clone()),
@@ -56,7 +60,7 @@ fn mount(mount: &Mount) -> DockerMount {
     }
 }
 
-fn volume((number, volume): (usize, &Volume)) -> DockerMount {
+fn volume((number, volume): (usize, &RuntimeVolume)) -> DockerMount {
     let driver = MountVolumeOptionsDriverConfig {
         name: volume.driver.clone(),
         options: Some(volume.options.clone().into_iter().collect()),
@@ -74,9 +78,10 @@ fn volume((number, volume): (usize, &Volume)) -> DockerMount {
     }
 }
 
-pub fn update(Resources { cpu_shares, cpu_quota, memory }: Resources) -> ContainerUpdateBody {
+/// Returns the request that changes a running container's CPU and memory settings.
+pub fn update(CgroupResources { cpu_shares, cpu_quota, memory }: CgroupResources) -> ContainerUpdateBody {
     let cpu_period = cpu_quota.map(|_| CPU_PERIOD_MICROS);
-    let memory = memory.map(|bytes| bytes.max(MEMORY_BYTES_MIN));
+    let memory = memory.map(|bytes| bytes.max(MIN_MEMORY_BYTES));
     ContainerUpdateBody { cpu_shares, cpu_period, cpu_quota, memory, memory_swap: memory, ..Default::default() }
 }
 
@@ -102,14 +107,14 @@ fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
     (add, drop)
 }
 
-fn security_options(spec: &Spec) -> Vec<String> {
+fn security_options(spec: &ContainerConfig) -> Vec<String> {
     let mut options: Vec<String> = spec.selinux.iter().map(|option| format!("label={option}")).collect();
     options.push(format!("no-new-privileges={}", spec.no_new_privileges));
     for (name, profile) in [("seccomp", &spec.seccomp), ("apparmor", &spec.apparmor)] {
         match profile {
-            Profile::Engine => {}
-            Profile::Unconfined => options.push(format!("{name}=unconfined")),
-            Profile::Own(own) => options.push(format!("{name}={own}")),
+            SecurityProfile::RuntimeDefault => {}
+            SecurityProfile::Unconfined => options.push(format!("{name}=unconfined")),
+            SecurityProfile::Localhost(own) => options.push(format!("{name}={own}")),
         }
     }
     options
@@ -117,8 +122,8 @@ fn security_options(spec: &Spec) -> Vec<String> {
 
 /// Returns the request that creates the container. It sets the options for which the image or `daemon.json` could otherwise supply
 /// a value that a Kubernetes node does not have.
-pub fn create(spec: &Spec, node: NodeProperties) -> ContainerCreateBody {
-    let memory = spec.resources.memory.map(|bytes| bytes.max(MEMORY_BYTES_MIN));
+pub fn create(spec: &ContainerConfig, node: DockerHostProperties) -> ContainerCreateBody {
+    let memory = spec.resources.memory.map(|bytes| bytes.max(MIN_MEMORY_BYTES));
     let open_files =
         |limit| vec![ResourcesUlimits { name: Some("nofile".to_owned()), soft: Some(limit), hard: Some(limit) }];
     // containerd gives a container its own cgroup namespace under the same condition.
@@ -127,9 +132,9 @@ pub fn create(spec: &Spec, node: NodeProperties) -> ContainerCreateBody {
         false => HostConfigCgroupnsModeEnum::HOST,
     };
     let (cap_add, cap_drop) = capabilities(&spec.cap_add, &spec.cap_drop);
-    let sandbox = !matches!(spec.network, Network::Of(_));
+    let sandbox = !matches!(spec.network, ContainerNetworkMode::Container(_));
     let (network_mode, ipc_mode, endpoints) = match &spec.network {
-        Network::Bridge { name, address } => (
+        ContainerNetworkMode::Bridge { name, address } => (
             name.clone(),
             "shareable".to_owned(),
             Some(HashMap::from([(
@@ -143,16 +148,16 @@ pub fn create(spec: &Spec, node: NodeProperties) -> ContainerCreateBody {
                 },
             )])),
         ),
-        Network::Host => ("host".to_owned(), "shareable".to_owned(), None),
-        Network::Of(id) => (format!("container:{id}"), format!("container:{id}"), None),
+        ContainerNetworkMode::Host => ("host".to_owned(), "shareable".to_owned(), None),
+        ContainerNetworkMode::Container(id) => (format!("container:{id}"), format!("container:{id}"), None),
     };
     let ipc_mode = if spec.host_ipc { "host".to_owned() } else { ipc_mode };
     let pid_mode = match &spec.processes {
-        Processes::Own => None,
-        Processes::Host => Some("host".to_owned()),
-        Processes::Of(id) => Some(format!("container:{id}")),
+        PidNamespaceMode::Private => None,
+        PidNamespaceMode::Host => Some("host".to_owned()),
+        PidNamespaceMode::Container(id) => Some(format!("container:{id}")),
     };
-    let ports: BTreeMap<String, &Port> =
+    let ports: BTreeMap<String, &ContainerHostPort> =
         spec.ports.iter().map(|p| (format!("{}/{}", p.container, p.protocol), p)).collect();
     let mut bindings: HashMap<String, Option<Vec<PortBinding>>> = HashMap::new();
     for port in &spec.ports {
@@ -209,8 +214,8 @@ pub fn create(spec: &Spec, node: NodeProperties) -> ContainerCreateBody {
                 typ: Some("local".to_owned()),
                 config: Some(HashMap::from([
                     ("compress".to_owned(), "false".to_owned()),
-                    ("max-size".to_owned(), LOG_SIZE_MAX.to_owned()),
-                    ("max-file".to_owned(), LOG_FILES_MAX.to_owned()),
+                    ("max-size".to_owned(), MAX_LOG_SIZE.to_owned()),
+                    ("max-file".to_owned(), MAX_LOG_FILES.to_owned()),
                 ])),
             }),
             ..Default::default()
@@ -244,17 +249,17 @@ mod tests {
 
     #[test]
     fn daemon_defaults_do_not_reach_a_container() {
-        let mount = Mount { source: "/a:b,c".into(), target: "/d".into(), read_only: true, propagation: None };
-        let resources = Resources { memory: Some(4 << 20), ..Resources::default() };
-        let spec = Spec { mounts: vec![mount], resources, host_uts: true, ..Spec::default() };
-        let body = json!(create(&spec, NodeProperties { open_files: Some(4096), cgroup_v2: true }));
+        let mount = ContainerMount { source: "/a:b,c".into(), target: "/d".into(), read_only: true, propagation: None };
+        let resources = CgroupResources { memory: Some(4 << 20), ..CgroupResources::default() };
+        let spec = ContainerConfig { mounts: vec![mount], resources, host_uts: true, ..ContainerConfig::default() };
+        let body = json!(create(&spec, DockerHostProperties { open_files: Some(4096), cgroup_v2: true }));
         for (option, expected) in [
             ("/Init", json!(false)),
             ("/UTSMode", json!("host")),
             ("/CgroupnsMode", json!("private")),
             ("/SecurityOpt", json!(["no-new-privileges=false"])),
             ("/Ulimits/0/Soft", json!(4096)),
-            ("/Memory", json!(MEMORY_BYTES_MIN)),
+            ("/Memory", json!(MIN_MEMORY_BYTES)),
             ("/Mounts/0/BindOptions", json!({"ReadOnlyNonRecursive": true})),
         ] {
             assert_eq!(body["HostConfig"].pointer(option), Some(&expected), "{option}");

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use bollard::models::SystemInfo;
 
-use crate::runtime::orphans::is_of;
+use crate::runtime::processes::is_in_container;
 
 /// The soft and hard limit of open files in a container, as with containerd 1.x on Kubernetes nodes.
 const OPEN_FILES: i64 = 1 << 20;
@@ -14,7 +14,7 @@ const CAP_SYS_RESOURCE: u64 = 1 << 24;
 const CONTAINERD_CONFIG: &str = "/etc/containerd/config.toml";
 const CONTAINERD_ROOT: &str = "/var/lib/containerd";
 
-/// Returns why pods do not work correctly on this engine, and the cure.
+/// Returns the cause and the fix if pods cannot work correctly on this Docker Engine.
 pub fn unsupported(info: &SystemInfo) -> Option<String> {
     let has = |name: &str| info.security_options.iter().flatten().any(|option| option.split(',').next() == Some(name));
     let text = if has("name=rootless") {
@@ -29,7 +29,7 @@ pub fn unsupported(info: &SystemInfo) -> Option<String> {
     Some(text.to_owned())
 }
 
-/// Returns the directory of the engine's images and writable layers. Blocking.
+/// Returns the directory that holds Docker's images and writable layers. Blocks.
 ///
 /// With the containerd image store, the default of Docker 29, they belong to the system's containerd and may be on another disk.
 pub fn storage_dir(info: &SystemInfo) -> String {
@@ -63,7 +63,7 @@ fn containerd_root(config: &str) -> &str {
 /// A container does not start with a higher limit than the runtime may set. The runtime inherits its own limit and capabilities from
 /// the same source as the shim, which is the parent of that process. `None` means that the kubelet cannot see the shim.
 pub fn open_files_limit(pid: i32, container_id: &str) -> Option<i64> {
-    if !is_of(pid, container_id) {
+    if !is_in_container(pid, container_id) {
         return None;
     }
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;

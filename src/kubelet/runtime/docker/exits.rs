@@ -9,7 +9,7 @@ use bollard::query_parameters::EventsOptions;
 use futures::stream::StreamExt;
 use jiff::Timestamp;
 
-/// The response ends at once unless the clock is set back during the request.
+/// Timeout for reading past events. The response ends at once unless the clock is set back during the request.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the exit code and the time of the container's last `die` event.

@@ -10,31 +10,33 @@ use nix::sys::signal::Signal;
 use tokio::net::UnixStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{CALL_SECONDS_MAX, Docker};
-use crate::runtime::{Error, Image, Result, Runtime, Spec, label};
+use super::{DockerRuntime, REQUEST_TIMEOUT_SECONDS};
+use crate::runtime::{ContainerConfig, ContainerRuntime, Error, Result, RuntimeImage, label};
 
-/// An image's configuration, as JSON. Docker sets no limit.
-const CONFIG_BYTES_MAX: usize = 4 << 20;
-/// The names of an image's labels together. Every list of containers repeats them for each container.
-const LABEL_NAME_BYTES_MAX: usize = 64 << 10;
-/// An image's `VOLUME` paths. Docker creates and fills a volume for each.
-const VOLUMES_MAX: usize = 256;
-/// An image's `VOLUME` paths together. Every list of containers repeats them for each container.
-const VOLUME_BYTES_MAX: usize = 16 << 10;
-/// An image's `ENV` variables. Docker compares each with every variable of the container.
-const VARIABLES_MAX: usize = 1024;
-/// An image's `ENV` variables together. Docker keeps a copy for each container.
-const VARIABLE_BYTES_MAX: usize = 256 << 10;
-/// An image's `ENTRYPOINT` and `CMD`. Every list of containers repeats them for each container.
-const COMMAND_BYTES_MAX: usize = 64 << 10;
+/// Maximum size of an image's configuration as JSON, in bytes. Docker sets no limit.
+const MAX_CONFIG_BYTES: usize = 4 << 20;
+/// Maximum total size of an image's label names, in bytes. Every container list repeats them for each container.
+const MAX_LABEL_NAME_BYTES: usize = 64 << 10;
+/// Maximum number of an image's `VOLUME` paths. Docker creates and fills a volume for each.
+const MAX_VOLUMES: usize = 256;
+/// Maximum total size of an image's `VOLUME` paths, in bytes. Every container list repeats them for each container.
+const MAX_VOLUME_PATH_BYTES: usize = 16 << 10;
+/// Maximum number of an image's `ENV` variables. Docker compares each with every variable of the container.
+const MAX_ENV_VARIABLES: usize = 1024;
+/// Maximum total size of an image's `ENV` variables, in bytes. Docker keeps a copy for each container.
+const MAX_ENV_BYTES: usize = 256 << 10;
+/// Maximum total size of an image's `ENTRYPOINT` and `CMD`, in bytes. Every container list repeats them for each
+/// container.
+const MAX_COMMAND_BYTES: usize = 64 << 10;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-impl Docker {
+impl DockerRuntime {
     /// Inspects an image by name or id.
     ///
     /// # Errors
-    /// `NotFound` if there is none, and `Refused` for an invalid name or a configuration above [`CONFIG_BYTES_MAX`].
+    /// `NotFound` if the image does not exist, and `Rejected` for an invalid name or a configuration above
+    /// `MAX_CONFIG_BYTES`.
     pub(super) async fn inspect_image(&self, name: &str) -> Result<ImageInspect> {
         self.inspect_within_limit(name).await?.ok_or_else(oversized)
     }
@@ -48,17 +50,17 @@ impl Docker {
         Err(oversized())
     }
 
-    /// Returns `None` if the response is too large. bollard would read all of it into memory.
+    /// Inspects an image, or returns `None` if the response is too large. bollard would read all of it into memory.
     async fn inspect_within_limit(&self, name: &str) -> Result<Option<ImageInspect>> {
         let version = self.client_for(name).await?.client_version();
         let request = get(self.host.trim_start_matches("unix://"), format!("/v{version}/images/{name}/json"));
-        let response = tokio::time::timeout(Duration::from_secs(CALL_SECONDS_MAX), request).await;
-        let (status, body) = match response.map_err(|elapsed| self.down(&elapsed))? {
+        let response = tokio::time::timeout(Duration::from_secs(REQUEST_TIMEOUT_SECONDS), request).await;
+        let (status, body) = match response.map_err(|elapsed| self.unavailable(&elapsed))? {
             Err(error) if error.is::<LengthLimitError>() => return Ok(None),
-            response => response.map_err(|error| self.down(&error))?,
+            response => response.map_err(|error| self.unavailable(&error))?,
         };
         if status.is_success() {
-            return serde_json::from_slice(&body).map(Some).map_err(|error| Error::Refused(error.to_string()));
+            return serde_json::from_slice(&body).map(Some).map_err(|error| Error::Rejected(error.to_string()));
         }
         let error = serde_json::from_slice::<serde_json::Value>(&body).ok();
         let message = error.as_ref().and_then(|error| error["message"].as_str()).unwrap_or(status.as_str()).to_owned();
@@ -73,18 +75,18 @@ async fn get(socket: &str, path: String) -> std::result::Result<(http::StatusCod
     let _driver = AbortOnDropHandle::new(tokio::spawn(connection));
     let request = http::Request::get(path).header("Host", "docker").body(Empty::<Bytes>::new())?;
     let (head, body) = sender.send_request(request).await?.into_parts();
-    Ok((head.status, Limited::new(body, CONFIG_BYTES_MAX).collect().await?.to_bytes()))
+    Ok((head.status, Limited::new(body, MAX_CONFIG_BYTES).collect().await?.to_bytes()))
 }
 
 fn oversized() -> Error {
-    Error::Refused(format!("the image's configuration exceeds the limit of {CONFIG_BYTES_MAX} bytes"))
+    Error::Rejected(format!("the image's configuration exceeds the limit of {MAX_CONFIG_BYTES} bytes"))
 }
 
-pub(super) fn summary(image: ImageInspect) -> Image {
+pub(super) fn summary(image: ImageInspect) -> RuntimeImage {
     let config = image.config.unwrap_or_default();
     let mut volumes = config.volumes.unwrap_or_default();
     volumes.sort_unstable();
-    Image {
+    RuntimeImage {
         id: image.id.unwrap_or_default(),
         tags: image.repo_tags.unwrap_or_default(),
         digest: image.repo_digests.and_then(|digests| digests.into_iter().next()),
@@ -99,30 +101,32 @@ pub(super) fn summary(image: ImageInspect) -> Image {
 ///
 /// # Errors
 /// When the image has too many labels, volumes or variables, or too long a command.
-pub(super) fn pin(spec: &mut Spec, image: ImageInspect) -> Result<()> {
+pub(super) fn pin(spec: &mut ContainerConfig, image: ImageInspect) -> Result<()> {
     let config = image.config.unwrap_or_default();
     let labels = config.labels.unwrap_or_default();
-    if labels.keys().map(String::len).sum::<usize>() > LABEL_NAME_BYTES_MAX {
-        let limit = LABEL_NAME_BYTES_MAX;
-        return Err(Error::Refused(format!("the names of the image's labels exceed the limit of {limit} bytes")));
+    if labels.keys().map(String::len).sum::<usize>() > MAX_LABEL_NAME_BYTES {
+        let limit = MAX_LABEL_NAME_BYTES;
+        return Err(Error::Rejected(format!("the names of the image's labels exceed the limit of {limit} bytes")));
     }
-    if config.volumes.as_ref().is_some_and(|volumes| volumes.len() > VOLUMES_MAX) {
-        return Err(Error::Refused(format!("the image has more than the limit of {VOLUMES_MAX} VOLUME paths")));
+    if config.volumes.as_ref().is_some_and(|volumes| volumes.len() > MAX_VOLUMES) {
+        return Err(Error::Rejected(format!("the image has more than the limit of {MAX_VOLUMES} VOLUME paths")));
     }
     // Each word also takes a separator.
     let bytes = |words: &Option<Vec<String>>| words.iter().flatten().map(|word| word.len() + 1).sum::<usize>();
-    if bytes(&config.entrypoint) + bytes(&config.cmd) > COMMAND_BYTES_MAX {
-        let limit = COMMAND_BYTES_MAX;
-        return Err(Error::Refused(format!("the image's ENTRYPOINT and CMD exceed the limit of {limit} bytes")));
+    if bytes(&config.entrypoint) + bytes(&config.cmd) > MAX_COMMAND_BYTES {
+        let limit = MAX_COMMAND_BYTES;
+        return Err(Error::Rejected(format!("the image's ENTRYPOINT and CMD exceed the limit of {limit} bytes")));
     }
-    if bytes(&config.volumes) > VOLUME_BYTES_MAX {
-        return Err(Error::Refused(format!("the image's VOLUME paths exceed the limit of {VOLUME_BYTES_MAX} bytes")));
+    if bytes(&config.volumes) > MAX_VOLUME_PATH_BYTES {
+        return Err(Error::Rejected(format!(
+            "the image's VOLUME paths exceed the limit of {MAX_VOLUME_PATH_BYTES} bytes"
+        )));
     }
-    if bytes(&config.env) > VARIABLE_BYTES_MAX {
-        return Err(Error::Refused(format!("the image's ENV exceeds the limit of {VARIABLE_BYTES_MAX} bytes")));
+    if bytes(&config.env) > MAX_ENV_BYTES {
+        return Err(Error::Rejected(format!("the image's ENV exceeds the limit of {MAX_ENV_BYTES} bytes")));
     }
-    if config.env.is_some_and(|variables| variables.len() > VARIABLES_MAX) {
-        return Err(Error::Refused(format!("the image has more than the limit of {VARIABLES_MAX} ENV variables")));
+    if config.env.is_some_and(|variables| variables.len() > MAX_ENV_VARIABLES) {
+        return Err(Error::Rejected(format!("the image has more than the limit of {MAX_ENV_VARIABLES} ENV variables")));
     }
     spec.image_id = image.id;
     spec.labels.insert(label::IMAGE.to_owned(), spec.image.clone());
@@ -156,8 +160,8 @@ mod tests {
 
     use super::*;
 
-    fn pinned(config: Value) -> Result<Spec> {
-        let mut spec = Spec { image: "app:1".to_owned(), ..Spec::default() };
+    fn pinned(config: Value) -> Result<ContainerConfig> {
+        let mut spec = ContainerConfig { image: "app:1".to_owned(), ..ContainerConfig::default() };
         let image = serde_json::from_value(json!({"Id": "sha256:1", "Config": config})).expect("an image");
         pin(&mut spec, image).map(|()| spec)
     }
@@ -171,19 +175,19 @@ mod tests {
         for signal in ["SIGQUIT", "int", "15", "SIGRTMIN+3"] {
             assert_eq!(pinned(json!({"StopSignal": signal})).expect("a spec").stop_signal, None, "{signal}");
         }
-        let volumes = Value::from_iter((0..=VOLUMES_MAX).map(|number| (format!("/{number}"), json!({}))));
-        assert!(pinned(json!({"Env": vec!["A=1"; VARIABLES_MAX + 1]})).is_err());
-        assert!(pinned(json!({"Env": ["a".repeat(VARIABLE_BYTES_MAX)]})).is_err());
-        assert!(pinned(json!({"Cmd": ["a".repeat(COMMAND_BYTES_MAX)]})).is_err());
+        let volumes = Value::from_iter((0..=MAX_VOLUMES).map(|number| (format!("/{number}"), json!({}))));
+        assert!(pinned(json!({"Env": vec!["A=1"; MAX_ENV_VARIABLES + 1]})).is_err());
+        assert!(pinned(json!({"Env": ["a".repeat(MAX_ENV_BYTES)]})).is_err());
+        assert!(pinned(json!({"Cmd": ["a".repeat(MAX_COMMAND_BYTES)]})).is_err());
         assert!(pinned(json!({"Volumes": volumes})).is_err());
-        assert!(pinned(json!({"Volumes": {"/a".repeat(VOLUME_BYTES_MAX): {}}})).is_err());
-        assert!(pinned(json!({"Labels": {"a".repeat(LABEL_NAME_BYTES_MAX + 1): ""}})).is_err());
+        assert!(pinned(json!({"Volumes": {"/a".repeat(MAX_VOLUME_PATH_BYTES): {}}})).is_err());
+        assert!(pinned(json!({"Labels": {"a".repeat(MAX_LABEL_NAME_BYTES + 1): ""}})).is_err());
     }
 
     #[tokio::test]
     async fn a_name_never_selects_another_path_of_the_api() {
-        // Any call that reached for this socket would fail with `Down`.
-        let docker = Docker::new("unix:///nonexistent/docker.sock", "c", "n");
+        // Any call that tried to use this socket would fail with `Unavailable`.
+        let docker = DockerRuntime::new("unix:///nonexistent/docker.sock", "c", "n");
         for name in ["../containers/a/logs?stdout=1#", "../version", "a?b", "a#", "%2e%2e/a", "", "/a", "a b"] {
             let errors = [
                 docker.image(name).await.err(),
@@ -194,7 +198,7 @@ mod tests {
                 docker.signal(name, "SIGKILL").await.err(),
                 docker.logs(name, &Default::default()).await.err(),
             ];
-            assert!(errors.iter().all(|error| matches!(error, Some(Error::Refused(_)))), "{name}: {errors:?}");
+            assert!(errors.iter().all(|error| matches!(error, Some(Error::Rejected(_)))), "{name}: {errors:?}");
         }
     }
 

@@ -2,31 +2,31 @@
 
 use bollard::models::SystemInfo;
 
-use super::{Docker, engine};
+use super::{DockerRuntime, engine};
 use crate::runtime::Result;
 
-/// The findings about an engine. Each message gives the cause and the cure.
+/// The result of checking whether a Docker Engine can run pods. Each message gives the cause and the fix.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct EngineReport {
+pub struct DockerPreflightReport {
     /// Reasons why pods cannot run.
     pub errors: Vec<String>,
     /// Features that will not work.
     pub warnings: Vec<String>,
-    /// The engine pulls images through a proxy or a mirror.
+    /// Whether Docker pulls images through a proxy or a registry mirror.
     pub has_proxy: bool,
 }
 
-impl Docker {
-    /// Examines the engine without changing it.
+impl DockerRuntime {
+    /// Checks whether the Docker Engine can run pods, without changing it.
     ///
     /// # Errors
-    /// When the engine cannot be reached.
-    pub async fn preflight(&self) -> Result<EngineReport> {
+    /// Fails if Docker cannot be reached.
+    pub async fn preflight(&self) -> Result<DockerPreflightReport> {
         Ok(report(&self.client().await?.info().await.map_err(|error| self.error(error))?))
     }
 }
 
-fn report(info: &SystemInfo) -> EngineReport {
+fn report(info: &SystemInfo) -> DockerPreflightReport {
     let mut errors = Vec::from_iter(engine::unsupported(info));
     if info.operating_system.as_deref().is_some_and(|name| name.contains("Docker Desktop")) {
         errors.push(
@@ -45,7 +45,7 @@ fn report(info: &SystemInfo) -> EngineReport {
     }
     let has_mirror =
         info.registry_config.as_ref().and_then(|config| config.mirrors.as_ref()).is_some_and(|all| !all.is_empty());
-    EngineReport {
+    DockerPreflightReport {
         errors,
         warnings,
         has_proxy: has_mirror || info.https_proxy.as_ref().is_some_and(|url| !url.is_empty()),
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn only_an_engine_that_cannot_run_pods_is_an_error() {
-        assert_eq!(report(&SystemInfo::default()), EngineReport::default());
+        assert_eq!(report(&SystemInfo::default()), DockerPreflightReport::default());
         let info = SystemInfo {
             operating_system: Some("Docker Desktop".into()),
             memory_limit: Some(false),

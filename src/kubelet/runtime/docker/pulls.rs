@@ -14,52 +14,52 @@ use bollard::query_parameters::CreateImageOptions;
 use futures::StreamExt;
 use tokio::time::Instant;
 
-use super::Docker;
-use crate::runtime::{Credentials, Error, Progress, Result};
+use super::DockerRuntime;
+use crate::runtime::{Error, PullProgressCallback, RegistryCredentials, Result};
 
-/// A pull that reports nothing for so long has hung.
-const SILENCE_MAX: Duration = Duration::from_secs(300);
-const DURATION_MAX: Duration = Duration::from_secs(4 * 3600);
+/// A pull is aborted if Docker reports no progress for this long.
+const PULL_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+const PULL_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 /// A download has stalled if it takes longer than [`STALL_TIMEOUT`] for this many bytes.
-const PROGRESS_BYTES_MIN: u64 = 256 << 10;
+const MIN_PROGRESS_BYTES: u64 = 256 << 10;
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// A later download counts as blocked after this long without progress.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Docker cannot run an image with more than 125 layers.
-const LAYERS_MAX: usize = 256;
+/// Maximum number of layers in a pulled image. Docker cannot run an image with more than 125 anyway.
+const MAX_LAYERS: usize = 256;
 
-/// The pulls that are downloading layers.
+/// Tracks the progress of the image pulls that are downloading layers, to detect one that blocks the others.
 #[derive(Default)]
-pub struct Downloads {
+pub struct ImageDownloadTracker {
     /// The time of each download's last progress, in the order in which they began.
     last_progress: Mutex<BTreeMap<u64, Instant>>,
     next_id: AtomicU64,
 }
 
-/// One entry of [`Downloads`], which is removed on drop.
-struct Download<'a> {
-    downloads: &'a Downloads,
+/// The registration of one pull in the `ImageDownloadTracker`, removed on drop.
+struct ImageDownloadHandle<'a> {
+    downloads: &'a ImageDownloadTracker,
     id: u64,
     /// The bytes received at the last progress.
     bytes: u64,
 }
 
-impl Downloads {
+impl ImageDownloadTracker {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Instant>> {
         self.last_progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn begin(&self) -> Download<'_> {
+    fn begin(&self) -> ImageDownloadHandle<'_> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         self.lock().insert(id, Instant::now());
-        Download { downloads: self, id, bytes: 0 }
+        ImageDownloadHandle { downloads: self, id, bytes: 0 }
     }
 }
 
-impl Download<'_> {
+impl ImageDownloadHandle<'_> {
     fn record(&mut self, bytes: u64) {
-        if bytes.saturating_sub(self.bytes) >= PROGRESS_BYTES_MIN {
+        if bytes.saturating_sub(self.bytes) >= MIN_PROGRESS_BYTES {
             self.bytes = bytes;
             self.downloads.lock().insert(self.id, Instant::now());
         }
@@ -78,21 +78,21 @@ impl Download<'_> {
     }
 }
 
-impl Drop for Download<'_> {
+impl Drop for ImageDownloadHandle<'_> {
     fn drop(&mut self) {
         self.downloads.lock().remove(&self.id);
     }
 }
 
-/// The sizes are in bytes, as the registry states them.
+/// The download progress of one image layer, in bytes as the registry reports them.
 #[derive(Default)]
-struct Layer {
+struct LayerDownloadProgress {
     received: u64,
     size: u64,
     is_downloading: bool,
 }
 
-impl Layer {
+impl LayerDownloadProgress {
     fn update(&mut self, step: &CreateImageInfo) {
         let status = step.status.as_deref().unwrap_or_default();
         self.is_downloading =
@@ -105,13 +105,13 @@ impl Layer {
     }
 }
 
-impl Docker {
+impl DockerRuntime {
     /// Pulls `name`. Docker ends the pull when this future is dropped, because that closes the connection.
     pub(super) async fn download(
         &self,
         name: &str,
-        credentials: Option<Credentials>,
-        tell: Progress<'_>,
+        credentials: Option<RegistryCredentials>,
+        on_progress: PullProgressCallback<'_>,
     ) -> Result<()> {
         let client = self.client_for(name).await?;
         // A digest or tag in the name goes through; without either Docker would pull every tag.
@@ -128,8 +128,8 @@ impl Docker {
             ..Default::default()
         });
         let mut steps = Box::pin(client.create_image(Some(options), None, credentials));
-        let mut layers: BTreeMap<String, Layer> = BTreeMap::new();
-        let mut download: Option<Download<'_>> = None;
+        let mut layers: BTreeMap<String, LayerDownloadProgress> = BTreeMap::new();
+        let mut download: Option<ImageDownloadHandle<'_>> = None;
         let (began, mut last_step) = (Instant::now(), Instant::now());
         loop {
             if let Ok(step) = tokio::time::timeout(CHECK_INTERVAL, steps.next()).await {
@@ -137,41 +137,42 @@ impl Docker {
                 let step = step.map_err(|error| explain(name, self.error(error)))?;
                 last_step = Instant::now();
                 layers.entry(step.id.clone().unwrap_or_default()).or_default().update(&step);
-                let total = |bytes: fn(&Layer) -> u64| layers.values().map(bytes).fold(0, u64::saturating_add);
+                let total =
+                    |bytes: fn(&LayerDownloadProgress) -> u64| layers.values().map(bytes).fold(0, u64::saturating_add);
                 let received = total(|layer| layer.received);
-                tell(received, total(|layer| layer.size));
+                on_progress(received, total(|layer| layer.size));
                 if layers.values().any(|layer| layer.is_downloading) {
                     download.get_or_insert_with(|| self.downloads.begin()).record(received);
                 } else {
                     download = None;
                 }
             }
-            let reason = if layers.len() > LAYERS_MAX {
-                format!("the image has more than the limit of {LAYERS_MAX} layers")
-            } else if last_step.elapsed() > SILENCE_MAX {
-                format!("the pull made no progress for {} s and was given up", SILENCE_MAX.as_secs())
-            } else if began.elapsed() > DURATION_MAX {
-                format!("the pull took longer than the limit of {} s", DURATION_MAX.as_secs())
-            } else if download.as_ref().is_some_and(Download::must_yield) {
+            let reason = if layers.len() > MAX_LAYERS {
+                format!("the image has more than the limit of {MAX_LAYERS} layers")
+            } else if last_step.elapsed() > PULL_IDLE_TIMEOUT {
+                format!("the pull made no progress for {} s and was aborted", PULL_IDLE_TIMEOUT.as_secs())
+            } else if began.elapsed() > PULL_TIMEOUT {
+                format!("the pull took longer than the limit of {} s", PULL_TIMEOUT.as_secs())
+            } else if download.as_ref().is_some_and(ImageDownloadHandle::must_yield) {
                 format!("the download stalled for {} s while other pulls were waiting", STALL_TIMEOUT.as_secs())
             } else {
                 continue;
             };
-            return Err(Error::Refused(reason));
+            return Err(Error::Rejected(reason));
         }
     }
 }
 
-/// Prepares a pull error for the pod's owner: removes a quoted response, and adds the cure if Docker's configuration is
-/// the cause.
+/// Prepares a pull error for the pod's owner: removes a quoted response body, and adds advice if Docker's configuration
+/// is the cause.
 fn explain(image: &str, error: Error) -> Error {
-    let (Error::Refused(message) | Error::NotFound(message)) = &error else { return error };
-    let repository = crate::registry::repository(image);
+    let (Error::Rejected(message) | Error::NotFound(message)) = &error else { return error };
+    let repository = crate::image::registry::repository(image);
     let registry = repository.split('/').next().unwrap_or_default();
     // A registry's redirect or token realm makes Docker request any URL from the node's network, and quote the
     // response.
     if let Some((start, _)) = message.split_once(" response body") {
-        return Error::Refused(format!("{start} response body"));
+        return Error::Rejected(format!("{start} response body"));
     }
     let advice = if message.contains("certificate signed by unknown authority") {
         format!("put the registry's CA certificate at /etc/docker/certs.d/{registry}/ca.crt on every node")
@@ -183,7 +184,7 @@ fn explain(image: &str, error: Error) -> Error {
     } else {
         return error;
     };
-    Error::Refused(format!("{message}: {advice}"))
+    Error::Rejected(format!("{message}: {advice}"))
 }
 
 #[cfg(test)]
@@ -194,16 +195,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stalled_download_yields_only_when_it_blocks_another() {
-        let downloads = Downloads::default();
+        let downloads = ImageDownloadTracker::default();
         let mut slow = downloads.begin();
         advance(STALL_TIMEOUT).await;
         assert!(!slow.must_yield(), "nobody waits");
         let (mut second, third) = (downloads.begin(), downloads.begin());
         advance(STALL_TIMEOUT).await;
-        second.record(PROGRESS_BYTES_MIN);
+        second.record(MIN_PROGRESS_BYTES);
         assert!(!slow.must_yield(), "another download has a slot");
         advance(STALL_TIMEOUT).await;
-        slow.record(PROGRESS_BYTES_MIN - 1);
+        slow.record(MIN_PROGRESS_BYTES - 1);
         assert!(!second.must_yield() && !third.must_yield() && slow.must_yield());
         drop(slow);
         assert!(!second.must_yield(), "it has not had its turn yet");
@@ -211,7 +212,7 @@ mod tests {
 
     #[test]
     fn a_response_body_is_not_shown() {
-        let error = Error::Refused("error parsing HTTP 404 response body: invalid character: \"private\"".to_owned());
+        let error = Error::Rejected("error parsing HTTP 404 response body: invalid character: \"private\"".to_owned());
         assert_eq!(explain("a", error).to_string(), "error parsing HTTP 404 response body");
     }
 }

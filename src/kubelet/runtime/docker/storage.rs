@@ -12,15 +12,15 @@ use bollard::errors::Error;
 use bollard::models::ContainerInspectResponse;
 use bollard::query_parameters::{InspectContainerOptions, KillContainerOptions};
 
-use crate::blocking;
-use crate::runtime::orphans::is_of;
+use crate::runtime::processes::is_in_container;
 use crate::runtime::{ContainerStorage, cgroup};
-use crate::tree::{self, Walk, WalkError};
+use crate::util::blocking;
+use crate::util::tree::{self, DirWalkError, DirWalker};
 
-/// A deeper tree is not left to Docker for removal.
-const DOCKER_DEPTH_MAX: usize = 256;
+/// Maximum directory depth that Docker is left to remove. The kubelet empties deeper trees itself.
+const MAX_DOCKER_DEPTH: usize = 256;
 
-/// Returns the storage of a container.
+/// Returns the host paths of a container's writable layer, anonymous volumes and log.
 pub async fn locate(client: &Client, id: &str) -> Result<ContainerStorage, Error> {
     let inspect = client.inspect_container(id, None).await?;
     Ok(blocking::call(move || storage_of(&inspect)).await.map_err(io::Error::other)?)
@@ -58,26 +58,28 @@ pub async fn prepare_removal(client: &Client, id: &str) -> Result<(), Error> {
 }
 
 fn empty_if_deep(root: &Path) -> io::Result<()> {
-    for entry in Walk::new(root) {
+    for entry in DirWalker::new(root) {
         match entry {
-            Ok(entry) if entry.depth <= DOCKER_DEPTH_MAX => {}
-            Ok(_) | Err(WalkError::Obstructed) => return tree::remove_contents(root),
-            Err(WalkError::Io(error)) => return Err(error),
+            Ok(entry) if entry.depth <= MAX_DOCKER_DEPTH => {}
+            Ok(_) | Err(DirWalkError::Obstructed) => return tree::remove_contents(root),
+            Err(DirWalkError::Io(error)) => return Err(error),
         }
     }
     Ok(())
 }
 
-/// Blocking.
+/// Derives a container's storage paths from its inspection result. Blocks.
 fn storage_of(inspect: &ContainerInspectResponse) -> ContainerStorage {
     let id = inspect.id.as_deref().unwrap_or_default();
-    let pid = inspect.state.as_ref().and_then(|state| i32::try_from(state.pid?).ok()).filter(|pid| is_of(*pid, id));
+    let pid =
+        inspect.state.as_ref().and_then(|state| i32::try_from(state.pid?).ok()).filter(|pid| is_in_container(*pid, id));
     let layer = inspect.graph_driver.as_ref().and_then(|driver| driver.data.get("UpperDir")).map(PathBuf::from);
     // With the containerd image store, only the mount of a running container reveals its layer.
     let layer = layer.or_else(|| upper_directory(pid?)).filter(|layer| layer.is_dir());
     // A container shares these files with its sandbox, and they count for the sandbox.
     let shared_files = [&inspect.hostname_path, &inspect.hosts_path, &inspect.resolv_conf_path];
-    // For a file that the pod mounts itself, Docker reports the source of that mount. The layer then shows the way.
+    // For a file that the pod mounts itself, Docker reports the source of that mount. The directory is then found from
+    // the layer's path.
     let mut parents = shared_files.into_iter().flatten().filter_map(|file| Path::new(file).parent()?.parent());
     let directory = parents.find(|parent| parent.ends_with("containers")).map(|parent| parent.join(id)).or_else(|| {
         layer.as_ref()?.ancestors().skip(1).map(|root| root.join("containers").join(id)).find(|path| path.is_dir())
@@ -151,7 +153,7 @@ mod tests {
 
     #[test]
     fn only_a_deep_tree_is_emptied() {
-        for (depth, is_kept) in [(10, true), (DOCKER_DEPTH_MAX, false)] {
+        for (depth, is_kept) in [(10, true), (MAX_DOCKER_DEPTH, false)] {
             let dir = tempfile::tempdir().expect("a directory");
             tree::tests::nest(dir.path(), depth, b"");
             empty_if_deep(dir.path()).expect("checked");

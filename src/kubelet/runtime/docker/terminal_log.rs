@@ -19,8 +19,8 @@ use tokio_util::io::StreamReader;
 use super::logs::first_terminal_record_length;
 
 /// An unfinished line of this size is passed on record by record.
-const BUFFER_BYTES_MAX: usize = 64 << 10;
-const ERROR_BYTES_MAX: usize = 64 << 10;
+const MAX_BUFFER_BYTES: usize = 64 << 10;
+const MAX_ERROR_BYTES: usize = 64 << 10;
 
 /// Returns the frames of the log at `path` of the API. Each is a line, or one record of a long line.
 pub fn read(
@@ -44,29 +44,29 @@ pub fn read(
         let response = sender.send_request(request.map_err(io::Error::other)?).await.map_err(io::Error::other)?;
         let (status, body) = (response.status(), response.into_body());
         if !status.is_success() {
-            let text = Limited::new(body, ERROR_BYTES_MAX).collect().await.map_err(io::Error::other)?.to_bytes();
+            let text = Limited::new(body, MAX_ERROR_BYTES).collect().await.map_err(io::Error::other)?.to_bytes();
             let message = String::from_utf8_lossy(&text).into_owned();
             return Err(Error::DockerResponseServerError { status_code: status.as_u16(), message });
         }
         let reader = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
-        Ok(FramedRead::new(reader, TerminalDecoder { repair }).map_err(Error::from))
+        Ok(FramedRead::new(reader, TerminalLogDecoder { repair }).map_err(Error::from))
     };
     stream::once(frames).try_flatten().boxed()
 }
 
-struct TerminalDecoder {
-    /// Whether the engine may omit the newline of a split line.
+struct TerminalLogDecoder {
+    /// Whether Docker may omit the newline of a split line.
     repair: bool,
 }
 
-impl Decoder for TerminalDecoder {
+impl Decoder for TerminalLogDecoder {
     type Item = LogOutput;
     type Error = io::Error;
 
     fn decode(&mut self, buffer: &mut BytesMut) -> io::Result<Option<LogOutput>> {
         let length = match buffer.iter().position(|byte| *byte == b'\n') {
             Some(newline) => newline + 1,
-            None if buffer.len() >= BUFFER_BYTES_MAX => first_terminal_record_length(buffer, self.repair),
+            None if buffer.len() >= MAX_BUFFER_BYTES => first_terminal_record_length(buffer, self.repair),
             None => return Ok(None),
         };
         Ok(Some(LogOutput::Console { message: buffer.split_to(length).freeze() }))
@@ -85,13 +85,13 @@ mod tests {
     #[test]
     fn an_endless_line_is_passed_on_in_whole_records() {
         let record = format!("2026-01-01T00:00:00.000000000Z {}", "x".repeat(16 << 10));
-        let (mut decoder, mut buffer) = (TerminalDecoder { repair: false }, BytesMut::new());
+        let (mut decoder, mut buffer) = (TerminalLogDecoder { repair: false }, BytesMut::new());
         for _ in 0..20 {
             buffer.extend_from_slice(record.as_bytes());
             while let Some(frame) = decoder.decode(&mut buffer).expect("a frame") {
                 assert!(frame.into_bytes() == record);
             }
-            assert!(buffer.len() < BUFFER_BYTES_MAX);
+            assert!(buffer.len() < MAX_BUFFER_BYTES);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One tenant's objects do not keep a node from its master or from other tenants' pods.
+//! Tests that one tenant's objects cannot cut a node off from its master or from other tenants' pods.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ const MEGABYTE: usize = 1_000_000;
 /// Stores a ConfigMap of `tenant`. It is padded with spaces, which is much faster than serializing a long string.
 fn config_map(name: &str, bytes: usize) -> Command {
     let mut command = put("configmaps", &json!({"metadata": {"name": name, "namespace": "tenant", "uid": name}}));
-    if let Some(state::op::Kind::Put(put)) = &mut command.ops[0].kind {
+    if let Some(state::op::OpKind::Put(put)) = &mut command.ops[0].kind {
         put.body = [&put.body[..], &vec![b' '; bytes]].concat().into();
     }
     command
@@ -23,23 +23,23 @@ fn pod_with_maps(name: &str, phase: &str, maps: std::ops::Range<usize>) -> Value
     pod
 }
 
-/// A node that follows its assignments.
-struct Node {
-    sessions: Sessions,
-    _senders: Senders,
+/// A fake kubelet that tracks the objects in its assignments.
+struct AssignmentTestKubelet {
+    sessions: NodeSessionManager,
+    _senders: SessionWatchSenders,
     up: mpsc::Sender<Result<pb::NodeMessage, Status>>,
-    down: MasterMessages,
-    /// As `resource/name`.
+    down: MasterMessageStream,
+    /// The currently assigned objects, as `resource/name`.
     objects: BTreeSet<String>,
     received_bytes: usize,
     largest_message_bytes: usize,
 }
 
-impl Node {
+impl AssignmentTestKubelet {
     async fn connect(commands: impl IntoIterator<Item = Command>, accepts_parts: bool) -> Self {
         let (sessions, _senders) = sessions(cluster());
         for command in commands {
-            assert_eq!(sessions.replica().propose(command).await.expect("a leader").refusal, None);
+            assert_eq!(sessions.replica().propose(command).await.expect("a leader").rejection, None);
         }
         let (up, messages) = mpsc::channel(8);
         let node_json = json!({"status": node_status("192.0.2.1", "n1")}).to_string().into();
@@ -50,7 +50,7 @@ impl Node {
     }
 
     async fn write(&self, command: Command) {
-        assert_eq!(self.sessions.replica().propose(command).await.expect("a leader").refusal, None);
+        assert_eq!(self.sessions.replica().propose(command).await.expect("a leader").rejection, None);
     }
 
     async fn send_heartbeat(&self) {
@@ -72,8 +72,7 @@ impl Node {
         message.message.expect("a message")
     }
 
-    /// Follows whole assignments until `is_done`. The session fails the test by ending after its time without
-    /// heartbeats.
+    /// Receives complete assignments until `is_done` holds. If it never does, the session times out and fails the test.
     async fn until(&mut self, is_done: impl Fn(&Self) -> bool) {
         self.send_heartbeat().await;
         while !(matches!(self.receive().await, Down::Assignment(part) if !part.is_partial) && is_done(self)) {}
@@ -100,7 +99,7 @@ async fn pods_beyond_a_budget_wait_alone_and_start_when_they_fit() {
         pod_with_maps("many", "Pending", 100..4200),
         pod("other", "bystander", "Pending"),
     ];
-    let mut node = Node::connect(maps.chain(pods.iter().map(|pod| put("pods", pod))), true).await;
+    let mut node = AssignmentTestKubelet::connect(maps.chain(pods.iter().map(|pod| put("pods", pod))), true).await;
     node.until(|_| true).await;
     assert_eq!((node.count("pods/"), node.count("configmaps/")), (7, 30));
     let waiting = Vec::from_iter(node.objects.iter().filter_map(|object| object.strip_prefix("overbudgetpods/")));
@@ -119,7 +118,7 @@ async fn pods_beyond_a_budget_wait_alone_and_start_when_they_fit() {
 async fn a_running_pod_whose_config_maps_grow_stays_assigned() {
     let maps = (0..21).map(|at| config_map(&format!("m{at}"), 10));
     let pod = put("pods", &pod_with_maps("growing", "Running", 0..21));
-    let mut node = Node::connect(maps.chain([pod]), false).await;
+    let mut node = AssignmentTestKubelet::connect(maps.chain([pod]), false).await;
     assert!(matches!(node.receive().await, Down::Welcome(_)));
     node.until(|_| true).await;
     for at in 0..20 {
@@ -132,7 +131,8 @@ async fn a_running_pod_whose_config_maps_grow_stays_assigned() {
 #[tokio::test(start_paused = true)]
 async fn heartbeats_overtake_an_assignment() {
     let maps = (0..8).map(|at| config_map(&format!("m{at}"), MEGABYTE));
-    let mut node = Node::connect(maps.chain([put("pods", &pod_with_maps("a", "Running", 0..8))]), true).await;
+    let mut node =
+        AssignmentTestKubelet::connect(maps.chain([put("pods", &pod_with_maps("a", "Running", 0..8))]), true).await;
     while !matches!(node.receive().await, Down::Assignment(_)) {}
     node.send_heartbeat().await;
     // In virtual time this returns when all other tasks are idle.
@@ -142,7 +142,7 @@ async fn heartbeats_overtake_an_assignment() {
 
 #[tokio::test(start_paused = true)]
 async fn a_config_map_that_changes_constantly_delays_only_its_namespace() {
-    let mut node = Node::connect([put("pods", &pod_with_maps("a", "Running", 0..1))], true).await;
+    let mut node = AssignmentTestKubelet::connect([put("pods", &pod_with_maps("a", "Running", 0..1))], true).await;
     let start = tokio::time::Instant::now();
     for round in 0..40 {
         node.write(config_map("m0", MEGABYTE + round)).await;
@@ -160,31 +160,32 @@ async fn a_config_map_that_changes_constantly_delays_only_its_namespace() {
 async fn pods_beyond_the_budget_of_their_namespace_are_withheld_with_an_event() {
     let padded = |name: String, phase: &str| {
         let mut command = put("pods", &pod("tenant", &name, phase));
-        if let Some(state::op::Kind::Put(put)) = &mut command.ops[0].kind {
+        if let Some(state::op::OpKind::Put(put)) = &mut command.ops[0].kind {
             put.body = [&put.body[..], &vec![b' '; MEGABYTE]].concat().into();
         }
         command
     };
     let running = (0..26).map(|at| padded(format!("running-{at}"), "Running"));
     let waiting = [pod("tenant", "waiting", "Pending"), pod("other", "bystander", "Pending")];
-    let mut root = cluster();
+    let mut state = cluster();
     for command in waiting.iter().map(|pod| put("pods", pod)).chain(running) {
-        root.apply(EntryId { term: 1, index: root.revision() + 1 }, &command);
+        state.apply(RaftEntryId { term: 1, index: state.revision() + 1 }, &command);
     }
-    let (sessions, _senders) = sessions(root);
+    let (sessions, _senders) = sessions(state);
     let (down, mut parts) = mpsc::channel(100);
-    let assigned = Assigned::default();
-    let feed = AssignmentFeed { sessions: sessions.clone(), node: "n1".into(), assigned, accepts_parts: false, down };
-    let _feed = AbortOnDropHandle::new(tokio::spawn(feed.run(sessions.root())));
+    let assigned = NodeAssignmentTracker::default();
+    let feed =
+        AssignmentFeed { sessions: sessions.clone(), node: "n1".into(), tracker: assigned, accepts_parts: false, down };
+    let _feed = AbortOnDropHandle::new(tokio::spawn(feed.run(sessions.state())));
     let full = parts.recv().await.expect("an assignment");
     let names = Vec::from_iter(full.objects.iter().filter_map(|object| Some(object.name.as_ref()?.name.as_str())));
     assert_eq!((names.len(), names.contains(&"waiting")), (27, false));
-    let mut events = sessions.replica().watch(Filter::resource("", "events"), full.revision);
+    let mut events = sessions.replica().watch(WatchFilter::resource("", "events"), full.revision);
     let batch = tokio::time::timeout(Duration::from_secs(60), events.next()).await.expect("an Event").expect("a batch");
     assert!(batch.events[0].key.name.starts_with("waiting."));
 }
 
 #[test]
 fn a_panic_fails_one_item() {
-    assert_eq!(contain(&"item", || -> u8 { panic!("a bug") }), None);
+    assert_eq!(catch_panic(&"item", || -> u8 { panic!("a bug") }), None);
 }

@@ -1,24 +1,24 @@
-//! A compromised node stores nothing that the API would reject, and nothing beyond its own Node and pods.
+//! Tests that a compromised node can store nothing that the API would reject, and nothing beyond its own Node and pods.
 
-use control::admission::nodes::{ALLOW_STATIC_POD_LABELS, WIREGUARD_KEY};
+use control::admission::node_restriction::{ALLOW_STATIC_POD_LABELS, WIREGUARD_KEY};
 use pb::write::Write;
 
 use super::*;
 
-/// A cluster with the pods `web` and `host` (`hostNetwork`) on `n1`, and `foreign` on `n2`, all in `tenant`.
-fn start(change: impl FnOnce(&mut State)) -> Sessions {
-    let mut root = cluster();
+/// Starts a cluster with the pods `web` and `host` (`hostNetwork`) on `n1`, and `foreign` on `n2`, all in `tenant`.
+fn start(change: impl FnOnce(&mut State)) -> NodeSessionManager {
+    let mut state = cluster();
     let [web, mut host, mut foreign] = ["web", "host", "foreign"].map(|name| pod("tenant", name, "Pending"));
     host["spec"]["hostNetwork"] = true.into();
     foreign["spec"]["nodeName"] = "n2".into();
     for pod in [web, host, foreign] {
-        store(&mut root, "pods", &pod);
+        store(&mut state, "pods", &pod);
     }
-    change(&mut root);
-    sessions(root).0
+    change(&mut state);
+    sessions(state).0
 }
 
-async fn write(sessions: &Sessions, write: Write) -> u32 {
+async fn write(sessions: &NodeSessionManager, write: Write) -> u32 {
     sessions.write("n1", "n1", pb::Write { id: 1, write: Some(write) }).await.code
 }
 
@@ -31,8 +31,8 @@ fn node(node: &Value) -> Write {
     Write::NodeStatus(node.to_string().into())
 }
 
-fn stored(sessions: &Sessions, resource: &str, namespace: &str, name: &str) -> Value {
-    control::record::parse(sessions.root().get(&Key::new("", resource, namespace, name)).expect("an object"))
+fn stored(sessions: &NodeSessionManager, resource: &str, namespace: &str, name: &str) -> Value {
+    control::object::record::parse(sessions.state().get(&Key::new("", resource, namespace, name)).expect("an object"))
 }
 
 #[tokio::test(start_paused = true)]
@@ -70,12 +70,12 @@ async fn a_host_network_pod_has_only_the_address_of_its_node() {
 
 #[tokio::test(start_paused = true)]
 async fn a_malformed_status_that_was_stored_earlier_is_replaced() {
-    let sessions = start(|root| {
+    let sessions = start(|state| {
         let mut pod = pod("tenant", "web", "Running");
         pod["status"] = json!({"podIP": 5, "qosClass": [], "conditions": [7, {"type": "Gate", "status": "True"}]});
-        store(root, "pods", &pod);
+        store(state, "pods", &pod);
         let status = json!({"capacity": 5, "addresses": "none", "conditions": [{"type": "Old", "status": 1}]});
-        store(root, "nodes", &json!({"metadata": {"name": "n1", "uid": "n1"}, "status": status}));
+        store(state, "nodes", &json!({"metadata": {"name": "n1", "uid": "n1"}, "status": status}));
     });
     assert_eq!(write(&sessions, pod_status("tenant", "web", &json!({"phase": "Running"}))).await, 200);
     let expected = json!({"phase": "Running", "conditions": [{"type": "Gate", "status": "True"}]});
@@ -91,7 +91,7 @@ async fn a_node_status_is_validated_and_takes_nothing_of_another_node() {
         json!({"status": {"capacity": 5, "addresses": "none"}}),
         json!({"status": {"capacity": {"cpu": "-1"}}}),
         json!({"metadata": {"labels": {"a": "no spaces"}}}),
-        json!({"metadata": {"annotations": {CERTIFICATE: {}}}}),
+        json!({"metadata": {"annotations": {CERTIFICATE_ANNOTATION: {}}}}),
     ] {
         assert_eq!(write(&sessions, node(&report)).await, 422, "{report}");
     }
@@ -104,7 +104,7 @@ async fn a_node_status_is_validated_and_takes_nothing_of_another_node() {
         ("192.0.2.2", "n2", true),
     ] {
         let code = write(&sessions, node(&json!({"status": node_status(address, boot_id)}))).await;
-        let has_it = control::network::address_of(&stored(&sessions, "nodes", "", "n1")) == address;
+        let has_it = control::network::internal_ip(&stored(&sessions, "nodes", "", "n1")) == address;
         assert_eq!((code, has_it), (if is_stored { 200 } else { 409 }, is_stored), "{address}");
     }
     let labels = json!({"kubernetes.io/hostname": "n2", "hactl.io/pool": "a", "disk": "ssd"});
@@ -154,11 +154,11 @@ async fn events_are_about_the_node_or_its_pods_and_expire() {
 
 #[tokio::test(start_paused = true)]
 async fn a_mirror_pod_joins_nothing_of_a_tenant() {
-    let sessions = start(|root| {
+    let sessions = start(|state| {
         let metadata = json!({"name": "other", "uid": "other", "annotations": {ALLOW_STATIC_POD_LABELS: "true"}});
-        store(root, "namespaces", &json!({"metadata": metadata}));
+        store(state, "namespaces", &json!({"metadata": metadata}));
         let metadata = json!({"name": "kube-system", "uid": "ks", "annotations": {ALLOW_STATIC_POD_LABELS: "false"}});
-        store(root, "namespaces", &json!({"metadata": metadata}));
+        store(state, "namespaces", &json!({"metadata": metadata}));
     });
     let mirror = |namespace: &str, uid: &str, mut spec: Value| {
         spec["containers"] = json!([{"name": "c", "image": "i"}]);
@@ -178,7 +178,7 @@ async fn a_mirror_pod_joins_nothing_of_a_tenant() {
 
 #[tokio::test(start_paused = true)]
 async fn a_namespace_that_exceeds_its_write_rate_delays_only_itself() {
-    let sessions = start(|root| store(root, "pods", &pod("other", "bystander", "Pending")));
+    let sessions = start(|state| store(state, "pods", &pod("other", "bystander", "Pending")));
     let running = json!({"phase": "Running"});
     let mut accepted = 0;
     while write(&sessions, pod_status("tenant", "absent", &running)).await != 429 {
@@ -195,7 +195,7 @@ async fn a_namespace_that_exceeds_its_write_rate_delays_only_itself() {
 #[tokio::test(start_paused = true)]
 async fn only_plausible_usage_and_traffic_reach_autoscalers() {
     let service = json!({"metadata": {"name": "web", "namespace": "tenant", "uid": "service"}});
-    let sessions = start(|root| store(root, "services", &service));
+    let sessions = start(|state| store(state, "services", &service));
     let usage = |name: &str, uid: &str, cpu_nanos| pb::PodUsage {
         namespace: "tenant".into(),
         name: name.into(),
@@ -204,7 +204,7 @@ async fn only_plausible_usage_and_traffic_reach_autoscalers() {
     };
     let own = usage("web", "web", 1);
     let pods = vec![own.clone(), usage("foreign", "foreign", 1), usage("web", "foreign", 1), usage("host", "host", !0)];
-    sessions.keep_usage("n1", "n1", pb::NodeUsage { pods, ..Default::default() });
+    sessions.record_usage("n1", "n1", pb::NodeUsage { pods, ..Default::default() });
     let kept = sessions.usages(&pb::UsagesRequest { pods: true, ..Default::default() });
     assert_eq!(kept[0].usage.as_ref().expect("usage").pods, [own]);
 
@@ -215,7 +215,7 @@ async fn only_plausible_usage_and_traffic_reach_autoscalers() {
         ..Default::default()
     };
     let flows = vec![flow("web", 300), flow("web", !0), flow("absent", 300)];
-    sessions.keep_traffic("n1", "n1", pb::Traffic { window_ms: 3000, flows });
+    sessions.record_traffic("n1", "n1", pb::Traffic { window_ms: 3000, flows });
     let kept = sessions.usages(&pb::UsagesRequest { traffic: true, ..Default::default() });
     assert_eq!(kept[0].traffic.as_ref().expect("traffic").flows, [flow("web", 300)]);
 }

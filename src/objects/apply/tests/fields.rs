@@ -1,8 +1,8 @@
-//! The set of paths and its JSON form.
+//! Tests of `FieldSet` and its `FieldsV1` encoding.
 
 use super::*;
 
-/// Kubernetes' own golden data of the format.
+/// `FieldsV1` golden data from Kubernetes' own tests.
 const GOLDEN: &[&str] = &[
     r#"{"f:aaa":{},"f:aab":{},"f:aac":{},"f:aad":{},"f:aae":{},"f:aaf":{},"k:{\"name\":\"first\"}":{},"k:{\"name\":\"second\"}":{},"k:{\"port\":443,\"protocol\":\"tcp\"}":{},"k:{\"port\":443,\"protocol\":\"udp\"}":{},"v:1":{},"v:2":{},"v:3":{},"v:\"aa\"":{},"v:\"ab\"":{},"v:true":{},"i:1":{},"i:2":{},"i:3":{},"i:4":{}}"#,
     r#"{"f:aaa":{"k:{\"name\":\"second\"}":{"v:3":{"f:aab":{}}},"v:3":{},"v:true":{}},"i:4":{"v:\"aa\"":{"f:aab":{}}}}"#,
@@ -13,12 +13,12 @@ fn set(json: &str) -> FieldSet {
     FieldSet::from_json(&serde_json::from_str(json).unwrap()).unwrap()
 }
 
-fn path(text: &[&str]) -> Vec<Element> {
-    text.iter().map(|step| Element::parse(step).unwrap().unwrap()).collect()
+fn path(text: &[&str]) -> Vec<PathElement> {
+    text.iter().map(|step| PathElement::parse(step).unwrap().unwrap()).collect()
 }
 
 #[test]
-fn golden_data_survives() {
+fn golden_data_round_trips() {
     for golden in GOLDEN {
         assert_eq!(set(golden).to_json().to_string(), *golden);
     }
@@ -34,7 +34,7 @@ fn order_and_form_are_canonical() {
 }
 
 #[test]
-fn unknown_steps_are_left_out_and_broken_ones_refused() {
+fn unknown_elements_are_skipped_and_malformed_ones_rejected() {
     assert_eq!(set(r#"{"f:aaa":{},"r:aab":{}}"#).to_json().to_string(), r#"{"f:aaa":{}}"#);
     for broken in [
         r#"{"f":{}}"#,
@@ -51,7 +51,7 @@ fn unknown_steps_are_left_out_and_broken_ones_refused() {
 }
 
 #[test]
-fn algebra() {
+fn set_operations() {
     // left, right, union, intersection, difference, outside, inside
     let cases = [
         (r#"{"f:a":{}}"#, r#"{"f:b":{}}"#, r#"{"f:a":{},"f:b":{}}"#, "{}", r#"{"f:a":{}}"#, r#"{"f:a":{}}"#, "{}"),

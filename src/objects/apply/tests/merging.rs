@@ -1,4 +1,4 @@
-//! What an apply makes of lists and maps.
+//! Tests of how server-side apply merges lists and maps.
 
 use super::*;
 
@@ -82,7 +82,7 @@ fn an_atomic_map_has_one_owner() {
 }
 
 #[test]
-fn lists_without_keys_or_with_one_twice_are_refused() {
+fn missing_or_duplicate_list_keys_are_rejected() {
     let env = |env: Value| containers(json!([{"name": "c", "env": env}]));
     let port = |ports: Value| json!({"spec": {"ports": ports}});
     let cases = [
@@ -124,21 +124,21 @@ fn lists_without_keys_or_with_one_twice_are_refused() {
         (service("m"), json!({"metadata": {"managedFields": []}}), "metadata.managedFields must be nil"),
     ];
     for (by, config, message) in cases {
-        assert_eq!(by.tries(None, config), Err(ApplyError::Malformed(message.to_owned())));
+        assert_eq!(by.try_apply(None, config), Err(ServerSideApplyError::Malformed(message.to_owned())));
     }
-    assert!(matches!(apply(None, &json!([]), &service("m").write(), false), Err(ApplyError::Malformed(_))));
+    assert!(matches!(apply(None, &json!([]), &service("m").write(), false), Err(ServerSideApplyError::Malformed(_))));
 }
 
-/// Two variables of one name are valid in a Pod, so a live object may have them.
+/// A Pod may have two environment variables with the same name, so a live list may have duplicate keys.
 #[test]
-fn live_duplicates_have_one_owner_and_give_way() {
+fn live_duplicates_share_an_owner_and_are_replaced_by_an_apply() {
     let env = |env: Value| containers(json!([{"name": "c", "env": env}]));
     let live = deployment("one")
         .creates(env(json!([{"name": "A", "value": "1"}, {"name": "A", "value": "2"}, {"name": "B"}])));
     let fields = &owned(&live)[0].1;
     assert!(fields.contains(r#""k:{\"name\":\"A\"}":{},"k:{\"name\":\"B\"}":{".":{}"#), "{fields}");
     let two = deployment("two");
-    assert!(two.tries(Some(&live), env(json!([{"name": "B"}]))).is_ok());
+    assert!(two.try_apply(Some(&live), env(json!([{"name": "B"}]))).is_ok());
     let config = env(json!([{"name": "A", "value": "3"}]));
     assert_eq!(
         two.conflicts(&live, config.clone()),
@@ -150,9 +150,9 @@ fn live_duplicates_have_one_owner_and_give_way() {
 }
 
 #[test]
-fn nulls_own_and_empty() {
+fn applied_null_owns_and_clears_the_field() {
     let live = deployment("one").applies(None, json!({"spec": {"replicas": 3, "paused": true}}));
-    // A null is another value.
+    // An applied null counts as a different value.
     assert_eq!(
         deployment("two").conflicts(&live, json!({"spec": {"replicas": null}})),
         [r#"conflict with "one": .spec.replicas"#]
@@ -163,7 +163,7 @@ fn nulls_own_and_empty() {
         &new,
         &[("one/Apply", json!({"f:spec": {"f:paused": {}}})), ("two/Apply", json!({"f:spec": {"f:replicas": {}}}))],
     );
-    // It says nothing about what is in a map.
+    // A null does not clear a non-empty map.
     let live = config_map("one").applies(None, json!({"metadata": {"labels": {"a": "1"}}}));
     let new = config_map("two").applies(live, json!({"metadata": {"labels": null}}));
     assert_eq!(new["metadata"]["labels"], json!({"a": "1"}));

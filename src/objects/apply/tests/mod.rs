@@ -1,4 +1,5 @@
-//! What Kubernetes documents of server-side apply, as tables, and the laws as properties.
+//! Tests of server-side apply: table tests of the behaviour that Kubernetes documents, and property tests of its
+//! invariants.
 
 mod fields;
 mod merging;
@@ -10,17 +11,17 @@ mod updates;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::managers::UPDATERS_MAX;
+use super::managers::MAX_UPDATE_MANAGERS;
 use super::*;
 
-/// A second of the tests' time.
+/// Returns the timestamp `second` seconds after a fixed start time.
 fn at(second: i64) -> Timestamp {
     Timestamp::from_second(1_700_000_000 + second).unwrap()
 }
 
-/// Writes of one kind by one manager.
+/// A test client that writes objects of one kind as one field manager.
 #[derive(Clone, Copy)]
-struct By {
+struct TestFieldManager {
     api_version: &'static str,
     kind: &'static str,
     manager: &'static str,
@@ -28,10 +29,10 @@ struct By {
     second: i64,
 }
 
-impl By {
-    fn write(&self) -> Write<'static> {
-        Write {
-            of: Schema::kind(self.api_version, self.kind),
+impl TestFieldManager {
+    fn write(&self) -> FieldManagerContext<'static> {
+        FieldManagerContext {
+            schema: ApplySchema::kind(self.api_version, self.kind),
             api_version: self.api_version.to_owned(),
             has_status: !matches!(self.kind, "ConfigMap" | "Secret" | "ServiceAccount"),
             manager: self.manager,
@@ -40,40 +41,40 @@ impl By {
         }
     }
 
-    fn of(self, subresource: &'static str) -> By {
-        By { subresource, ..self }
+    fn on_subresource(self, subresource: &'static str) -> TestFieldManager {
+        TestFieldManager { subresource, ..self }
     }
 
-    fn at(self, second: i64) -> By {
-        By { second, ..self }
+    fn at(self, second: i64) -> TestFieldManager {
+        TestFieldManager { second, ..self }
     }
 
-    /// The configuration with the version, kind and name it needs.
-    fn whole(&self, rest: &Value) -> Value {
+    /// Completes a partial configuration with `apiVersion`, `kind` and a name.
+    fn complete(&self, rest: &Value) -> Value {
         let mut object = json!({"apiVersion": self.api_version, "kind": self.kind, "metadata": {"name": "x"}});
         merge_into(&mut object, rest);
         object
     }
 
-    fn tries(&self, live: Option<&Value>, rest: Value) -> Result<Value, ApplyError> {
-        apply(live, &self.whole(&rest), &self.write(), false)
+    fn try_apply(&self, live: Option<&Value>, rest: Value) -> Result<Value, ServerSideApplyError> {
+        apply(live, &self.complete(&rest), &self.write(), false)
     }
 
     #[track_caller]
     fn applies(&self, live: impl Into<Option<Value>>, rest: Value) -> Value {
-        self.tries(live.into().as_ref(), rest).unwrap()
+        self.try_apply(live.into().as_ref(), rest).unwrap()
     }
 
     #[track_caller]
     fn forces(&self, live: &Value, rest: Value) -> Value {
-        apply(Some(live), &self.whole(&rest), &self.write(), true).unwrap()
+        apply(Some(live), &self.complete(&rest), &self.write(), true).unwrap()
     }
 
-    /// The conflicts of an apply, as messages name them.
+    /// Returns the conflicts of an apply, formatted as in error messages.
     #[track_caller]
     fn conflicts(&self, live: &Value, rest: Value) -> Vec<String> {
-        match self.tries(Some(live), rest) {
-            Err(ApplyError::Conflicts(list)) => {
+        match self.try_apply(Some(live), rest) {
+            Err(ServerSideApplyError::Conflicts(list)) => {
                 list.iter().map(|c| format!("{}: {}", c.message(), c.field())).collect()
             }
             other => panic!("no conflicts: {other:?}"),
@@ -81,17 +82,17 @@ impl By {
     }
 
     fn creates(&self, rest: Value) -> Value {
-        let mut new = self.whole(&rest);
+        let mut new = self.complete(&rest);
         meta::set(&mut new, &["metadata", "uid"], "u".into());
-        updated(None, &mut new, &self.write());
+        track_update(None, &mut new, &self.write());
         new
     }
 
-    /// An update by a merge patch.
+    /// Updates the object with a merge patch.
     fn patches(&self, live: &Value, patch: Value) -> Value {
         let mut new = live.clone();
         crate::patch::merge(&mut new, &patch).unwrap();
-        updated(Some(live), &mut new, &self.write());
+        track_update(Some(live), &mut new, &self.write());
         new
     }
 }
@@ -107,24 +108,24 @@ fn merge_into(object: &mut Value, rest: &Value) {
     }
 }
 
-fn config_map(manager: &'static str) -> By {
-    By { api_version: "v1", kind: "ConfigMap", manager, subresource: "", second: 0 }
+fn config_map(manager: &'static str) -> TestFieldManager {
+    TestFieldManager { api_version: "v1", kind: "ConfigMap", manager, subresource: "", second: 0 }
 }
 
-fn deployment(manager: &'static str) -> By {
-    By { api_version: "apps/v1", kind: "Deployment", ..config_map(manager) }
+fn deployment(manager: &'static str) -> TestFieldManager {
+    TestFieldManager { api_version: "apps/v1", kind: "Deployment", ..config_map(manager) }
 }
 
-fn service(manager: &'static str) -> By {
-    By { kind: "Service", ..config_map(manager) }
+fn service(manager: &'static str) -> TestFieldManager {
+    TestFieldManager { kind: "Service", ..config_map(manager) }
 }
 
-/// A Deployment's pod template with these containers.
+/// Builds a Deployment's pod template with these containers.
 fn containers(containers: Value) -> Value {
     json!({"spec": {"template": {"spec": {"containers": containers}}}})
 }
 
-/// The owners of an object: `manager/operation[/subresource]` and the fields as JSON text.
+/// Returns an object's `managedFields` as pairs of `manager/operation[/subresource]` and the fields as JSON text.
 fn owned(object: &Value) -> Vec<(String, String)> {
     let entries = object.pointer("/metadata/managedFields").and_then(Value::as_array).cloned().unwrap_or_default();
     entries

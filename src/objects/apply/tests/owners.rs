@@ -1,4 +1,4 @@
-//! Who owns what after applies: sharing, conflicts, force, giving up, pruning; and what kubectl sends.
+//! Tests of field ownership after applies: sharing, conflicts, force, release, pruning and kubectl's migration.
 
 use super::*;
 
@@ -8,9 +8,9 @@ fn data(value: &str) -> Value {
     json!({"data": {(KEY): value}})
 }
 
-/// The example of the documentation.
+/// The example from the Kubernetes documentation of server-side apply.
 #[test]
-fn the_first_apply_owns_what_it_holds() {
+fn first_apply_owns_the_applied_fields() {
     let config = json!({"metadata": {"labels": {"test-label": "test"}}, "data": {"key": "some value"}});
     let new = config_map("kubectl").applies(None, config);
     let entries = json!([{
@@ -28,33 +28,33 @@ fn the_first_apply_owns_what_it_holds() {
 #[test]
 fn conflicts_are_worded_as_kubernetes_words_them() {
     let live = deployment("kubectl-client-side-apply").creates(json!({"spec": {"replicas": 3, "paused": true}}));
-    let live = deployment("hpa").of("scale").patches(&live, json!({"spec": {"replicas": 5}}));
+    let live = deployment("hpa").on_subresource("scale").patches(&live, json!({"spec": {"replicas": 5}}));
     let live = deployment("flux").applies(live, json!({"spec": {"minReadySeconds": 1}}));
-    let one = deployment("me").tries(Some(&live), json!({"spec": {"paused": false}})).unwrap_err();
+    let one = deployment("me").try_apply(Some(&live), json!({"spec": {"paused": false}})).unwrap_err();
     assert_eq!(
         one.to_string(),
         r#"Apply failed with 1 conflict: conflict with "kubectl-client-side-apply" using apps/v1: .spec.paused"#
     );
     let all = json!({"spec": {"paused": false, "replicas": 1, "minReadySeconds": 2, "progressDeadlineSeconds": 9}});
-    let all = deployment("me").tries(Some(&live), all).unwrap_err();
+    let all = deployment("me").try_apply(Some(&live), all).unwrap_err();
     assert_eq!(
         all.to_string(),
         "Apply failed with 3 conflicts: conflicts with \"flux\":\n- .spec.minReadySeconds\nconflicts with \"hpa\" with \
          subresource \"scale\" using apps/v1:\n- .spec.replicas\nconflicts with \"kubectl-client-side-apply\" using \
          apps/v1:\n- .spec.paused"
     );
-    let ApplyError::Conflicts(conflicts) = all else { panic!("{all}") };
+    let ServerSideApplyError::Conflicts(conflicts) = all else { panic!("{all}") };
     assert_eq!(conflicts[0].message(), r#"conflict with "flux""#);
     assert_eq!(conflicts[0].field(), ".spec.minReadySeconds");
 }
 
 #[test]
-fn equal_values_are_shared_and_force_takes_away() {
+fn equal_values_share_ownership_and_force_takes_it() {
     let live = config_map("one").applies(None, data("1"));
     let shared = config_map("two").at(1).applies(live.clone(), data("1"));
     let field = json!({"f:data": {"f:some-key": {}}});
     check_owned(&shared, &[("one/Apply", field.clone()), ("two/Apply", field.clone())]);
-    // Neither may change it alone.
+    // Neither manager may change the shared field without a conflict.
     assert_eq!(config_map("two").conflicts(&shared, data("2")), [r#"conflict with "one": .data.some-key"#]);
     let taken = config_map("two").at(2).forces(&shared, data("2"));
     check_owned(&taken, &[("two/Apply", field)]);
@@ -62,7 +62,7 @@ fn equal_values_are_shared_and_force_takes_away() {
 }
 
 #[test]
-fn who_gives_up_a_shared_field_leaves_it_and_the_last_one_removes_it() {
+fn shared_field_is_removed_when_its_last_owner_drops_it() {
     let live = config_map("one").applies(None, json!({"data": {"a": "1", "b": "1"}}));
     let live = config_map("two").applies(live, json!({"data": {"a": "1"}}));
     let live = config_map("one").applies(live, json!({"data": {"b": "1"}}));
@@ -73,7 +73,7 @@ fn who_gives_up_a_shared_field_leaves_it_and_the_last_one_removes_it() {
     assert_eq!((live.get("data"), meta::at(&live, MANAGED_FIELDS)), (None, None));
 }
 
-/// The documented way to hand replicas over to an autoscaler.
+/// The documented way to transfer ownership of `spec.replicas` to an autoscaler.
 #[test]
 fn ownership_is_transferred() {
     let config = |replicas: Value| {
@@ -83,12 +83,12 @@ fn ownership_is_transferred() {
     };
     let user = deployment("user");
     let live = user.applies(None, config(json!({"replicas": 3})));
-    // Giving it up without an heir removes it.
+    // Dropping the field removes it if no other manager owns it.
     assert_eq!(user.applies(live.clone(), config(json!({}))).pointer("/spec/replicas"), None);
     let live = deployment("handover-to-hpa").at(1).applies(live, json!({"spec": {"replicas": 3}}));
     let live = user.at(2).applies(live, config(json!({})));
     assert_eq!(live["spec"]["replicas"], json!(3));
-    let live = deployment("hpa").of("scale").at(3).patches(&live, json!({"spec": {"replicas": 5}}));
+    let live = deployment("hpa").on_subresource("scale").at(3).patches(&live, json!({"spec": {"replicas": 5}}));
     check_owned(
         &live,
         &[
@@ -99,7 +99,7 @@ fn ownership_is_transferred() {
 }
 
 #[test]
-fn an_update_takes_from_appliers_and_the_applier_conflicts() {
+fn update_takes_ownership_and_the_next_apply_conflicts() {
     let live = config_map("kubectl").applies(None, data("1"));
     let live = config_map("controller").at(1).patches(&live, data("2"));
     check_owned(&live, &[("controller/Update", json!({"f:data": {"f:some-key": {}}}))]);
@@ -107,12 +107,12 @@ fn an_update_takes_from_appliers_and_the_applier_conflicts() {
         config_map("kubectl").conflicts(&live, data("1")),
         [r#"conflict with "controller" using v1: .data.some-key"#]
     );
-    // Having lost it, the applier's dropping it leaves it.
+    // The applier no longer owns the field, so dropping it does not remove it.
     assert_eq!(config_map("kubectl").applies(live, json!({}))["data"], json!({(KEY): "2"}));
 }
 
 #[test]
-fn a_dropped_item_goes_but_for_what_others_own() {
+fn dropped_item_is_pruned_except_for_fields_that_others_own() {
     let one = deployment("one");
     let item = |rest: Value| {
         let mut item = json!({"name": "c"});
@@ -124,7 +124,7 @@ fn a_dropped_item_goes_but_for_what_others_own() {
     let rest = |object: &Value| object.pointer("/spec/template/spec/containers/1").cloned();
     assert_eq!(rest(&one.applies(base.clone(), dropped.clone())), None);
 
-    // Another applier owns the item: what only the first owned goes.
+    // Another applier also owns the item, so only the first applier's own fields are removed.
     let live = deployment("two").applies(base.clone(), containers(json!([{"name": "c", "args": ["a"]}])));
     let live = one.applies(live, dropped.clone());
     assert_eq!(rest(&live), Some(json!({"name": "c", "args": ["a"]})));
@@ -132,22 +132,23 @@ fn a_dropped_item_goes_but_for_what_others_own() {
         {"k:{\"name\":\"c\"}": {".": {}, "f:args": {}, "f:name": {}}}}}}});
     assert_eq!(owned(&live)[1], ("two/Apply".to_owned(), fields.to_string()));
 
-    // Somebody updated a field of it, and does not own the item: all of it goes, and with it that owner.
+    // An updater owns a field of the item but not the item itself, so the whole item and that updater's entry are
+    // removed.
     let mut new = base.clone();
     new["spec"]["template"]["spec"]["containers"][1]["workingDir"] = json!("/");
-    updated(Some(&base), &mut new, &deployment("updater").at(1).write());
+    track_update(Some(&base), &mut new, &deployment("updater").at(1).write());
     let live = one.applies(new, dropped);
     assert_eq!((rest(&live), owned(&live).len()), (None, 1));
 }
 
 #[test]
-fn dropping_a_map_keeps_the_entries_of_others_and_of_nobody() {
+fn dropping_a_map_keeps_foreign_and_unowned_entries() {
     let one = config_map("one");
     let live = one.applies(None, json!({"data": {"a": "1", "b": "1"}}));
     let live = config_map("two").at(1).patches(&live, json!({"data": {"c": "1"}}));
     assert_eq!(one.applies(live, json!({}))["data"], json!({"c": "1"}));
 
-    // Defaults have no owner; they go with the struct that holds them, and stay beside one's own field.
+    // Defaults have no owner. They are removed with their struct, and kept while it has an owned field.
     let one = deployment("one");
     let mut live = one.applies(None, json!({"spec": {"strategy": {"rollingUpdate": {"maxSurge": 1}}, "replicas": 1}}));
     live["spec"]["strategy"]["type"] = json!("RollingUpdate");
@@ -155,7 +156,7 @@ fn dropping_a_map_keeps_the_entries_of_others_and_of_nobody() {
     assert_eq!(one.applies(live, json!({"spec": {"replicas": 1}}))["spec"], json!({"replicas": 1, "paused": false}));
 }
 
-/// An applier drops a struct of which another has written something since.
+/// An applier drops a struct in which another manager has since written a field.
 #[test]
 fn a_dropped_struct_keeps_what_others_wrote() {
     let one = deployment("one");
@@ -163,7 +164,7 @@ fn a_dropped_struct_keeps_what_others_wrote() {
     let without = json!({"spec": {"replicas": 1}});
     let written = json!({"type": "a", "rollingUpdate": {"maxSurge": 1}});
     let rest = json!({"rollingUpdate": {"maxSurge": 1}});
-    // what the other wrote, what is applied then, what is left
+    // Each case: the other manager's update, the next applied configuration, the expected result.
     let cases = [
         (json!({}), without.clone(), None),
         (json!({}), applied(json!({})), Some(json!({}))),
@@ -181,10 +182,10 @@ fn a_dropped_struct_keeps_what_others_wrote() {
     }
 }
 
-/// Of a kind whose types nobody knows, every entry of a map has owners of its own.
+/// For a kind without a schema, every map entry is owned separately.
 #[test]
-fn entries_of_unknown_kinds_are_kept_by_whoever_owns_them() {
-    let by = |manager| By { api_version: "example.com/v1", kind: "Anything", ..config_map(manager) };
+fn unknown_kinds_keep_map_entries_that_have_an_owner() {
+    let by = |manager| TestFieldManager { api_version: "example.com/v1", kind: "Anything", ..config_map(manager) };
     let spec = |spec: Value| json!({"spec": spec});
     let one = by("apply-one");
     let live = one.applies(None, spec(json!({"a": {"b": {}}, "c": {"d": {}}})));
@@ -227,7 +228,7 @@ fn an_apply_that_changes_nothing_keeps_its_time() {
     assert_eq!(changed["metadata"]["managedFields"][0]["time"], json!("2023-11-14T22:13:29Z"));
 }
 
-/// Defaults and what the server owns come back after the apply; then nothing has changed either.
+/// Defaults and server-owned fields are restored after the apply, which makes the write a no-op.
 #[test]
 fn a_write_that_changes_nothing_in_the_end_keeps_its_time() {
     let one = deployment("one");
@@ -238,7 +239,7 @@ fn a_write_that_changes_nothing_in_the_end_keeps_its_time() {
         one.at(9).applies(live.clone(), json!({"metadata": {"creationTimestamp": null}, "spec": {"replicas": 1}}));
     assert_ne!(new, live);
     meta::copy(&mut new, &live, &["metadata", "creationTimestamp"]);
-    keep_times(Some(&live), &mut new);
+    preserve_timestamps_if_unchanged(Some(&live), &mut new);
     assert_eq!(new, live);
 }
 
@@ -248,16 +249,16 @@ fn server_owned_metadata_has_no_owner() {
         "creationTimestamp": null, "deletionTimestamp": null, "selfLink": "/x", "annotations": {"a": "b"}}});
     let new = config_map("m").applies(None, config);
     check_owned(&new, &[("m/Apply", json!({"f:metadata": {"f:annotations": {"f:a": {}}}}))]);
-    // Nothing but these: no entry.
+    // Applying only server-owned fields creates no entry.
     assert_eq!(meta::at(&config_map("m").applies(None, json!({})), MANAGED_FIELDS), None);
 }
 
 #[test]
-fn status_is_owned_by_writes_of_status_alone() {
+fn status_is_owned_only_through_the_status_subresource() {
     let both = json!({"metadata": {"labels": {"a": "1"}}, "spec": {"replicas": 1}, "status": {"replicas": 1}});
     let live = deployment("m").applies(None, both.clone());
     check_owned(&live, &[("m/Apply", json!({"f:metadata": {"f:labels": {"f:a": {}}}, "f:spec": {"f:replicas": {}}}))]);
-    let new = deployment("m").of("status").applies(live, both.clone());
+    let new = deployment("m").on_subresource("status").applies(live, both.clone());
     assert_eq!(
         owned(&new)[1],
         (
@@ -265,16 +266,16 @@ fn status_is_owned_by_writes_of_status_alone() {
             json!({"f:metadata": {"f:labels": {"f:a": {}}}, "f:status": {"f:replicas": {}}}).to_string()
         )
     );
-    let new = deployment("m").of("scale").applies(None, both);
+    let new = deployment("m").on_subresource("scale").applies(None, both);
     check_owned(&new, &[("m/Apply/scale", json!({"f:spec": {"f:replicas": {}}}))]);
-    // Of a kind without the subresource, status is a field like others.
+    // For a kind without the subresource, `status` is an ordinary field.
     let new = config_map("m").applies(None, json!({"status": {"a": 1}}));
     check_owned(&new, &[("m/Apply", json!({"f:status": {"f:a": {}}}))]);
 }
 
 #[test]
-fn an_object_without_owners_belongs_to_those_before() {
-    let live = deployment("x").whole(
+fn untracked_fields_go_to_before_first_apply() {
+    let live = deployment("x").complete(
         &json!({"metadata": {"uid": "u", "labels": {"a": "1"}}, "spec": {"replicas": 3}, "status": {"replicas": 3}}),
     );
     let by = deployment("me");
@@ -304,11 +305,11 @@ fn a_new_version_of_a_kind_is_the_same_applier() {
     check_owned(&new, &[("one/Apply", json!({"f:data": {"f:other": {}}}))]);
 }
 
-/// A Deployment that `kubectl apply` made, with its annotation.
+/// Builds a Deployment as client-side `kubectl apply` creates it, with the last-applied annotation.
 fn client_side(config: &Value) -> Value {
     let by = deployment("kubectl-client-side-apply");
     let mut object = config.clone();
-    let annotation = format!("{}\n", by.whole(config));
+    let annotation = format!("{}\n", by.complete(config));
     meta::set(&mut object, &["metadata", "annotations", LAST_APPLIED], annotation.into());
     by.creates(object)
 }
@@ -317,7 +318,7 @@ fn client_side(config: &Value) -> Value {
 fn kubectl_takes_over_what_it_applied_client_side() {
     let live = client_side(&json!({"spec": {"replicas": 3, "paused": true}}));
     let config = json!({"spec": {"replicas": 2, "paused": true}});
-    // Others conflict, and so does kubectl over what has changed since.
+    // Other managers conflict, and so does kubectl on fields that have changed since its last apply.
     assert_eq!(
         deployment("me").conflicts(&live, config.clone()),
         [r#"conflict with "kubectl-client-side-apply" using apps/v1: .spec.replicas"#]
@@ -335,33 +336,34 @@ fn kubectl_takes_over_what_it_applied_client_side() {
         ("kubectl/Apply".to_owned(), json!({"f:spec": {"f:paused": {}, "f:replicas": {}}}).to_string())
     );
     assert!(!rest.1.contains("replicas") && rest.1.contains("paused"), "{rest:?}");
-    // The annotation follows, for the client that goes back.
+    // The annotation is updated, in case the user returns to client-side apply.
     let kept: Value = serde_json::from_str(meta::annotation(&new, LAST_APPLIED)).unwrap();
     assert_eq!(kept["spec"], config["spec"]);
 }
 
-/// The three requests of `kubectl apply --server-side` to an object of client-side apply, and the apply after them.
+/// Replays the three requests with which `kubectl apply --server-side` migrates an object from client-side apply, and a
+/// later apply.
 #[test]
 fn kubectl_migrates_an_object() {
     let config = json!({"spec": {"replicas": 3, "paused": true}});
     let kubectl = deployment("kubectl").at(1);
     let live = kubectl.applies(client_side(&config), config.clone());
-    // It saves the annotation for itself.
+    // kubectl takes ownership of the last-applied annotation to preserve it.
     let annotation = json!({"metadata": {"annotations": {(LAST_APPLIED): meta::annotation(&live, LAST_APPLIED)}}});
     let live = deployment("kubectl-last-applied").at(1).applies(live, annotation);
-    // It moves the fields of client-side apply to its own entry with a JSON patch.
+    // kubectl moves the fields of client-side apply to its own entry with a JSON patch.
     let mut entries: Vec<Value> = live["metadata"]["managedFields"].as_array().unwrap().clone();
     assert_eq!(entries.len(), 3);
     entries.retain(|entry| entry["operation"] == "Apply");
     let ops = json!([{"op": "replace", "path": "/metadata/managedFields", "value": entries}]);
     let mut new = live.clone();
     crate::patch::json_patch(&mut new, &ops).unwrap();
-    updated(Some(&live), &mut new, &kubectl.write());
+    track_update(Some(&live), &mut new, &kubectl.write());
     assert_eq!(
         owned(&new).iter().map(|(who, _)| who.as_str()).collect::<Vec<_>>(),
         ["kubectl/Apply", "kubectl-last-applied/Apply"]
     );
-    // From now on a dropped field goes.
+    // From now on, a dropped field is pruned.
     let new = kubectl.at(2).applies(new, json!({"spec": {"replicas": 3}}));
     assert_eq!(new["spec"], json!({"replicas": 3}));
     assert!(meta::annotation(&new, LAST_APPLIED).contains("replicas"));

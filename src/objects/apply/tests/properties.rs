@@ -1,28 +1,28 @@
-//! Laws.
+//! Property tests of field sets and server-side apply.
 
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
 
 use super::*;
 
-fn scalar() -> impl Strategy<Value = Scalar> {
+fn scalar() -> impl Strategy<Value = JsonScalar> {
     prop_oneof![
-        any::<i64>().prop_map(|number| Scalar::Integer(number.into())),
-        any::<String>().prop_map(Scalar::Text),
-        any::<bool>().prop_map(Scalar::Bool),
-        Just(Scalar::Null),
-        Just(Scalar::Float("1.5".to_owned())),
+        any::<i64>().prop_map(|number| JsonScalar::Integer(number.into())),
+        any::<String>().prop_map(JsonScalar::Text),
+        any::<bool>().prop_map(JsonScalar::Bool),
+        Just(JsonScalar::Null),
+        Just(JsonScalar::Float("1.5".to_owned())),
     ]
 }
 
-fn element() -> impl Strategy<Value = Element> {
+fn element() -> impl Strategy<Value = PathElement> {
     prop_oneof![
-        any::<String>().prop_map(Element::Field),
-        "[ab.]".prop_map(Element::Field),
-        scalar().prop_map(Element::Value),
-        any::<i64>().prop_map(Element::Index),
+        any::<String>().prop_map(PathElement::Field),
+        "[ab.]".prop_map(PathElement::Field),
+        scalar().prop_map(PathElement::Value),
+        any::<i64>().prop_map(PathElement::Index),
         proptest::collection::btree_map(any::<String>(), scalar(), 1..3)
-            .prop_map(|keys| Element::Key(keys.into_iter().collect())),
+            .prop_map(|keys| PathElement::Key(keys.into_iter().collect())),
     ]
 }
 
@@ -38,7 +38,7 @@ fn names() -> impl Strategy<Value = Vec<String>> {
     btree_set("[a-d]", 0..4).prop_flat_map(|names| Just(names.into_iter().collect::<Vec<_>>()).prop_shuffle())
 }
 
-/// A configuration of a Deployment with lists and maps of every type.
+/// Generates a Deployment configuration with lists and maps of every type.
 fn config() -> impl Strategy<Value = Value> {
     let container = (names(), names(), 0..3, "[a-d]").prop_map(|(env, args, image, value)| {
         let env: Vec<Value> = env.iter().map(|name| json!({"name": name, "value": value})).collect();
@@ -73,13 +73,13 @@ const MANAGERS: [&str; 3] = ["one", "two", "three"];
 
 proptest! {
     #[test]
-    fn what_is_printed_is_read_again(set in set()) {
+    fn field_sets_round_trip_through_json(set in set()) {
         let json = set.to_json();
         prop_assert_eq!(FieldSet::from_json(&json), Ok(set));
     }
 
     #[test]
-    fn sets_are_made_of_what_they_share_and_what_they_do_not(a in set(), b in set()) {
+    fn set_operations_are_consistent(a in set(), b in set()) {
         prop_assert_eq!(a.intersection(&b).union(&a.difference(&b)), a.clone());
         prop_assert_eq!(a.union(&b).difference(&b).union(&b), a.union(&b));
         prop_assert!(a.difference(&b).intersection(&b).is_empty());
@@ -100,8 +100,8 @@ proptest! {
             if !update {
                 let again = by.at(100).applies(new.clone(), config.clone());
                 prop_assert_eq!(&again, &new);
-                let whole = by.whole(&config);
-                prop_assert_eq!(merge::merge(by.write().of, &new, &whole), new.clone(), "what is applied is there");
+                let whole = by.complete(&config);
+                prop_assert_eq!(merge::merge(by.write().schema, &new, &whole), new.clone(), "what is applied is there");
             }
             check_entries(&new)?;
             live = Some(new);
@@ -111,27 +111,27 @@ proptest! {
     #[test]
     fn nothing_panics(live in any_json(), applied in any_json(), force in any::<bool>()) {
         let by = deployment("m");
-        let (live, applied) = (by.whole(&live), by.whole(&applied));
+        let (live, applied) = (by.complete(&live), by.complete(&applied));
         let _ = apply(Some(&live), &applied, &by.write(), force);
         let mut new = applied;
-        updated(Some(&live), &mut new, &by.write());
+        track_update(Some(&live), &mut new, &by.write());
     }
 }
 
-/// No empty entry, no two of one manager, and nobody owns an item that is not there.
+/// Checks that no entry is empty, no manager has two entries, and no entry owns a missing item.
 fn check_entries(object: &Value) -> Result<(), TestCaseError> {
     let owned = owned(object);
     let mut who: Vec<&String> = owned.iter().map(|(who, _)| who).collect();
     who.dedup();
     prop_assert_eq!(who.len(), owned.len());
-    let there = compare::fields(deployment("").write().of, object);
-    for entry in owners(object).entries() {
+    let there = compare::fields(deployment("").write().schema, object);
+    for entry in parse_managers(object).entries() {
         prop_assert!(!entry.fields.is_empty());
         let items = entry
             .fields
             .paths()
             .into_iter()
-            .filter(|path| matches!(path.last(), Some(Element::Key(_) | Element::Value(_))));
+            .filter(|path| matches!(path.last(), Some(PathElement::Key(_) | PathElement::Value(_))));
         for path in items {
             prop_assert!(there.has(&path), "{} owns {}", entry.manager, path::display(&path));
         }
@@ -139,7 +139,7 @@ fn check_entries(object: &Value) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// Values of any shape below names that mean something.
+/// Generates arbitrary JSON values whose keys are real field names.
 fn any_json() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![
         Just(Value::Null),

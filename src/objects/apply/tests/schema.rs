@@ -1,23 +1,23 @@
-//! Which lists and maps have which owners: the table against what Kubernetes documents.
+//! Checks the list and map types of the apply schema against the Kubernetes documentation.
 
 use super::*;
 
-/// The type at a path: `[]` are the items of a list.
-fn at_path(api_version: &str, kind: &str, path: &str) -> Type<'static> {
-    path.split('.').fold(Schema::kind(api_version, kind), |of, step| match step.strip_suffix("[]") {
+/// Returns the schema type at a field path, in which `[]` selects the items of a list.
+fn at_path(api_version: &str, kind: &str, path: &str) -> ApplySchemaType<'static> {
+    path.split('.').fold(ApplySchema::kind(api_version, kind), |of, step| match step.strip_suffix("[]") {
         Some(list) => of.descend(list).item_type().unwrap_or_else(|| panic!("{path}: {list} has no items")),
         None => of.descend(step),
     })
 }
 
-fn form(of: Type<'_>) -> String {
+fn form(of: ApplySchemaType<'_>) -> String {
     let (map, list) = (json!({"a": 1}), json!([]));
     match of.list_keys() {
         Some(keys) if keys.is_empty() => "set".to_owned(),
         Some(keys) => keys.join("+"),
         None => {
-            assert!(matches!(of.shape([Some(&list)]), super::super::schema::Shape::Leaf));
-            if matches!(of.shape([Some(&map)]), super::super::schema::Shape::Map) {
+            assert!(matches!(of.shape([Some(&list)]), super::super::schema::ValueShape::Leaf));
+            if matches!(of.shape([Some(&map)]), super::super::schema::ValueShape::Map) {
                 "map or atomic list"
             } else {
                 "atomic"
@@ -117,12 +117,12 @@ fn lists_and_maps_are_as_documented() {
     }
 }
 
-/// A kind whose row the table lacks would take every list for atomic.
+/// A kind that is missing from `types.txt` would have all its lists treated as atomic.
 #[test]
 fn every_served_kind_has_its_types() {
-    let unknown = format!("{:?}", Schema::kind("", "").descend("spec"));
+    let unknown = format!("{:?}", ApplySchema::kind("", "").descend("spec"));
     for kind in crate::Kinds::builtin().all() {
-        let of = Type::of(kind);
+        let of = ApplySchemaType::for_kind(kind);
         assert_eq!(of.descend("metadata").descend("finalizers").list_keys(), Some(vec![]), "{kind:?}");
         if kind.status && kind.kind != "Namespace" {
             assert!(of.descend("spec").is_struct(), "{kind:?}: {unknown}");

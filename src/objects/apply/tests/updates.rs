@@ -1,8 +1,9 @@
-//! Who owns what after all other writes.
+//! Tests of field ownership after writes other than server-side apply.
 
 use super::*;
 
-/// What `kubectl apply` of the documented nginx Deployment leaves.
+/// Checks the `managedFields` that client-side `kubectl apply` leaves on the nginx Deployment of the Kubernetes
+/// documentation.
 #[test]
 fn a_creation_owns_what_was_sent_and_defaulted() {
     let new = deployment("kubectl-client-side-apply").creates(json!({
@@ -49,7 +50,7 @@ fn a_creation_owns_what_was_sent_and_defaulted() {
 }
 
 #[test]
-fn who_writes_owns_and_others_lose() {
+fn update_takes_ownership_of_changed_fields() {
     let live = config_map("one").creates(json!({"data": {"a": "1", "b": "1", "c": "1"}}));
     let new = config_map("two").at(1).patches(&live, json!({"data": {"a": "2", "b": null, "d": "1"}}));
     check_owned(
@@ -59,13 +60,13 @@ fn who_writes_owns_and_others_lose() {
             ("two/Update", json!({"f:data": {"f:a": {}, "f:d": {}}})),
         ],
     );
-    // More of the same manager is added to what it has.
+    // Further updates by the same manager add to its entry.
     let new = config_map("two").at(2).patches(&new, json!({"data": {"c": "2"}}));
     check_owned(
         &new,
         &[("one/Update", json!({"f:data": {}})), ("two/Update", json!({"f:data": {"f:a": {}, "f:c": {}, "f:d": {}}}))],
     );
-    // Who has nothing left is gone.
+    // A manager with no fields left is removed.
     let new = config_map("two").at(3).patches(&new, json!({"data": null}));
     check_owned(&new, &[]);
 }
@@ -75,7 +76,7 @@ fn entries_differ_by_operation_version_and_subresource() {
     let by = deployment("m");
     let live = by.applies(None, json!({"spec": {"replicas": 1}}));
     let live = by.at(1).patches(&live, json!({"spec": {"paused": true}}));
-    let live = by.of("status").at(2).patches(&live, json!({"status": {"replicas": 1}}));
+    let live = by.on_subresource("status").at(2).patches(&live, json!({"status": {"replicas": 1}}));
     check_owned(
         &live,
         &[
@@ -89,13 +90,13 @@ fn entries_differ_by_operation_version_and_subresource() {
 }
 
 #[test]
-fn a_write_of_nothing_new_is_none() {
+fn no_op_update_adds_no_entry() {
     let live = config_map("one").creates(json!({"data": {"a": "1"}}));
     assert_eq!(config_map("two").at(5).patches(&live, json!({"data": {"a": "1"}})), live);
 }
 
 #[test]
-fn status_is_not_of_the_object_nor_the_object_of_status() {
+fn status_and_main_resource_are_tracked_separately() {
     let live = deployment("m").creates(json!({"spec": {"replicas": 1}}));
     let both = json!({"spec": {"replicas": 2}, "status": {"replicas": 2}, "metadata": {"labels": {"a": "1"}}});
     let main = deployment("other").at(1).patches(&live, both.clone());
@@ -103,7 +104,7 @@ fn status_is_not_of_the_object_nor_the_object_of_status() {
         owned(&main)[0].1,
         json!({"f:metadata": {"f:labels": {".": {}, "f:a": {}}}, "f:spec": {"f:replicas": {}}}).to_string()
     );
-    let status = deployment("other").of("status").at(1).patches(&live, both);
+    let status = deployment("other").on_subresource("status").at(1).patches(&live, both);
     assert_eq!(
         owned(&status)[1].1,
         json!({"f:metadata": {"f:labels": {".": {}, "f:a": {}}}, "f:status": {"f:replicas": {}}}).to_string()
@@ -131,7 +132,7 @@ fn clients_may_write_the_entries() {
     let was: &[(&str, Value)] = &[("one/Apply", json!({"f:data": {"f:a": {}}}))];
     let other: &[(&str, Value)] = &[("two/Apply", json!({"f:data": {"f:a": {}}}))];
     let cases = [
-        // None, and none that can be read, leave them.
+        // Missing or malformed entries leave the live ones in place.
         (json!(null), was),
         (mine("operation", json!("Create")), was),
         (mine("apiVersion", json!("")), was),
@@ -139,21 +140,22 @@ fn clients_may_write_the_entries() {
         (mine("fieldsV1", json!({"x": {}})), was),
         (json!([{}, {}]), was),
         (mine("manager", json!("two")), other),
-        // A reset.
+        // The client resets `managedFields`.
         (json!([]), &[]),
         (json!([{}]), &[]),
     ];
     for (sent, expect) in cases {
         let new = config_map("writer").patches(&live, json!({"metadata": {"managedFields": sent}}));
         check_owned(&new, expect);
-        // Not with a subresource.
-        let new = config_map("writer").of("status").patches(&live, json!({"metadata": {"managedFields": sent}}));
+        // A subresource write cannot change the entries.
+        let new =
+            config_map("writer").on_subresource("status").patches(&live, json!({"metadata": {"managedFields": sent}}));
         check_owned(&new, was);
     }
 }
 
 #[test]
-fn without_entries_none_are_kept_until_an_apply() {
+fn object_without_entries_is_untracked_until_an_apply() {
     let live = config_map("one").applies(None, json!({"data": {"a": "1"}}));
     let reset = config_map("x").patches(&live, json!({"metadata": {"managedFields": [{}]}, "data": {"b": "1"}}));
     check_owned(&reset, &[]);
@@ -167,14 +169,14 @@ fn without_entries_none_are_kept_until_an_apply() {
 }
 
 #[test]
-fn old_updates_are_put_together() {
+fn oldest_update_entries_are_merged() {
     let mut live = config_map("applier").applies(None, json!({"data": {"a": "1"}}));
     const NAMES: [&str; 13] = ["m0", "m1", "m2", "m3", "m4", "m5", "m6", "m7", "m8", "m9", "m10", "m11", "m12"];
     for (second, name) in NAMES.into_iter().enumerate() {
         live = config_map(name).at(second as i64).patches(&live, json!({"data": {(name): "1"}}));
     }
     let owned = owned(&live);
-    assert_eq!(owned.iter().filter(|(who, _)| who.ends_with("/Update")).count(), UPDATERS_MAX);
+    assert_eq!(owned.iter().filter(|(who, _)| who.ends_with("/Update")).count(), MAX_UPDATE_MANAGERS);
     assert_eq!(owned[0].0, "applier/Apply");
     assert_eq!(
         owned[1],

@@ -1,25 +1,25 @@
-//! How fast an autoscaler may scale up and down.
+//! Defaulting and validation of an autoscaler's `spec.behavior`, which limits how fast it scales up and down.
 
 use serde_json::{Value, json};
 
-use crate::{At, Errors, meta};
+use crate::{FieldErrors, FieldRef, meta};
 
-const WINDOW_SECONDS_MAX: i64 = 3600;
-const PERIOD_SECONDS_MAX: i64 = 1800;
+const MAX_WINDOW_SECONDS: i64 = 3600;
+const MAX_PERIOD_SECONDS: i64 = 1800;
 
-/// Who says something of one direction gets the rest of both.
+/// Fills in the defaults of both scaling directions if `spec.behavior` is set.
 pub(super) fn default(object: &mut Value) {
     let Some(behavior) = object.pointer_mut("/spec/behavior") else { return };
     let percent = json!({"type": "Percent", "value": 100, "periodSeconds": 15});
     let pods = json!({"type": "Pods", "value": 4, "periodSeconds": 15});
-    meta::set_absent(behavior, &["scaleUp", "stabilizationWindowSeconds"], json!(0));
+    meta::set_if_absent(behavior, &["scaleUp", "stabilizationWindowSeconds"], json!(0));
     for (direction, policies) in [("scaleUp", json!([pods, percent])), ("scaleDown", json!([percent]))] {
-        meta::set_empty(behavior, &[direction, "selectPolicy"], json!("Max"));
-        meta::set_absent(behavior, &[direction, "policies"], policies);
+        meta::set_if_empty(behavior, &[direction, "selectPolicy"], json!("Max"));
+        meta::set_if_absent(behavior, &[direction, "policies"], policies);
     }
 }
 
-pub(super) fn validate(behavior: &At<'_>, errors: &mut Errors) {
+pub(super) fn validate(behavior: &FieldRef<'_>, errors: &mut FieldErrors) {
     for direction in ["scaleUp", "scaleDown"] {
         let rules = behavior.field(direction);
         if rules.is_set() {
@@ -28,13 +28,13 @@ pub(super) fn validate(behavior: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn validate_rules(rules: &At<'_>, errors: &mut Errors) {
+fn validate_rules(rules: &FieldRef<'_>, errors: &mut FieldErrors) {
     let window = rules.field("stabilizationWindowSeconds");
     if window.int().is_some_and(|n| n < 0) {
         errors.push(window.invalid("must be greater than or equal to zero"));
     }
-    if window.int().is_some_and(|n| n > WINDOW_SECONDS_MAX) {
-        errors.push(window.invalid(format!("must be less than or equal to {WINDOW_SECONDS_MAX}")));
+    if window.int().is_some_and(|n| n > MAX_WINDOW_SECONDS) {
+        errors.push(window.invalid(format!("must be less than or equal to {MAX_WINDOW_SECONDS}")));
     }
     rules.field("selectPolicy").one_of(&["Disabled", "Max", "Min"], false, errors);
     let policies = rules.field("policies");
@@ -50,8 +50,8 @@ fn validate_rules(rules: &At<'_>, errors: &mut Errors) {
             }
         }
         let period = policy.field("periodSeconds");
-        if period.int().is_some_and(|n| n > PERIOD_SECONDS_MAX) {
-            errors.push(period.invalid(format!("must be less than or equal to {PERIOD_SECONDS_MAX}")));
+        if period.int().is_some_and(|n| n > MAX_PERIOD_SECONDS) {
+            errors.push(period.invalid(format!("must be less than or equal to {MAX_PERIOD_SECONDS}")));
         }
     }
 }

@@ -1,27 +1,27 @@
-//! The printed row of an autoscaler: each metric as what is and what should be.
+//! The Table row of a HorizontalPodAutoscaler, which shows the current and target value of each metric.
 
 use jiff::Timestamp;
 use serde_json::Value;
 
 use super::metrics::SOURCES;
-use crate::kinds::printed;
+use crate::kinds::table;
 use crate::{meta, quantity};
 
-/// So many metrics are printed; of the rest the number.
-const PRINTED_MAX: usize = 2;
+/// Maximum number of metrics printed in the Targets cell. The remaining ones are only counted.
+const MAX_PRINTED_METRICS: usize = 2;
 const UNKNOWN: &str = "<unknown>";
 
 pub(super) fn row(object: &Value, now: Timestamp) -> Vec<Value> {
     let target = |field| meta::text(object, &["spec", "scaleTargetRef", field]);
     let min = meta::int(object, &["spec", "minReplicas"]).map_or("<unset>".to_owned(), |n| n.to_string());
     vec![
-        printed::name(object),
+        table::name(object),
         format!("{}/{}", target("kind"), target("name")).into(),
         targets(object).into(),
         min.into(),
-        printed::count(object, &["spec", "maxReplicas"]),
-        printed::count(object, &["status", "currentReplicas"]),
-        printed::age(object, now),
+        table::count(object, &["spec", "maxReplicas"]),
+        table::count(object, &["status", "currentReplicas"]),
+        table::age(object, now),
     ]
 }
 
@@ -31,44 +31,50 @@ fn targets(object: &Value) -> String {
     if metrics.is_empty() {
         return "<none>".to_owned();
     }
-    let all: Vec<String> =
-        metrics.iter().enumerate().map(|(i, metric)| pair(metric, statuses.get(i).unwrap_or(&Value::Null))).collect();
+    let all: Vec<String> = metrics
+        .iter()
+        .enumerate()
+        .map(|(i, metric)| format_metric(metric, statuses.get(i).unwrap_or(&Value::Null)))
+        .collect();
     match all.len() {
-        n if n > PRINTED_MAX => format!("{} + {} more...", all[..PRINTED_MAX].join(", "), n - PRINTED_MAX),
+        n if n > MAX_PRINTED_METRICS => {
+            format!("{} + {} more...", all[..MAX_PRINTED_METRICS].join(", "), n - MAX_PRINTED_METRICS)
+        }
         _ => all.join(", "),
     }
 }
 
-/// `cpu: 12%/80%`.
-fn pair(metric: &Value, status: &Value) -> String {
+/// Formats one metric as current and target value, such as `cpu: 12%/80%`.
+fn format_metric(metric: &Value, status: &Value) -> String {
     let kind = meta::text(metric, &["type"]);
     let Some((_, field)) = SOURCES.iter().find(|(name, _)| *name == kind) else {
         return "<unknown type>".to_owned();
     };
-    let amount = |of: &Value, group: &str, name: &str| {
-        Some(meta::text(of, &[field, group, name])).filter(|text| !text.is_empty()).map(quantity::canonical)
+    let amount = |metric_value: &Value, group: &str, name: &str| {
+        Some(meta::text(metric_value, &[field, group, name])).filter(|text| !text.is_empty()).map(quantity::canonical)
     };
-    let percent =
-        |of: &Value, group: &str| meta::int(of, &[field, group, "averageUtilization"]).map(|n| format!("{n}%"));
-    let known = |text: Option<String>| text.unwrap_or_else(|| UNKNOWN.to_owned());
+    let percent = |metric_value: &Value, group: &str| {
+        meta::int(metric_value, &[field, group, "averageUtilization"]).map(|n| format!("{n}%"))
+    };
+    let or_unknown = |text: Option<String>| text.unwrap_or_else(|| UNKNOWN.to_owned());
     let average = amount(metric, "target", "averageValue");
     match kind {
         "Resource" | "ContainerResource" => {
             let name = meta::text(metric, &[field, "name"]);
             match average {
-                Some(average) => format!("{name}: {}/{average}", known(amount(status, "current", "averageValue"))),
+                Some(average) => format!("{name}: {}/{average}", or_unknown(amount(status, "current", "averageValue"))),
                 None => {
                     let target = percent(metric, "target").unwrap_or_else(|| "<auto>".to_owned());
-                    format!("{name}: {}/{target}", known(percent(status, "current")))
+                    format!("{name}: {}/{target}", or_unknown(percent(status, "current")))
                 }
             }
         }
-        "Pods" => format!("{}/{}", known(amount(status, "current", "averageValue")), known(average)),
+        "Pods" => format!("{}/{}", or_unknown(amount(status, "current", "averageValue")), or_unknown(average)),
         _ => match average {
-            Some(average) => format!("{}/{average} (avg)", known(amount(status, "current", "averageValue"))),
+            Some(average) => format!("{}/{average} (avg)", or_unknown(amount(status, "current", "averageValue"))),
             None => {
-                let target = known(amount(metric, "target", "value"));
-                format!("{}/{target}", known(amount(status, "current", "value")))
+                let target = or_unknown(amount(metric, "target", "value"));
+                format!("{}/{target}", or_unknown(amount(status, "current", "value")))
             }
         },
     }

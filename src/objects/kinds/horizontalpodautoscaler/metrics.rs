@@ -1,9 +1,9 @@
-//! What an autoscaler measures, and how much of it a pod should have.
+//! Validation of a HorizontalPodAutoscaler's metric sources and their targets.
 
-use crate::kinds::amount;
-use crate::{At, Errors};
+use crate::kinds::validation::amount;
+use crate::{FieldErrors, FieldRef};
 
-/// Metric types, and the field that says more of each.
+/// Metric source types, each with the field that configures it.
 pub(super) const SOURCES: &[(&str, &str)] = &[
     ("ContainerResource", "containerResource"),
     ("External", "external"),
@@ -12,7 +12,7 @@ pub(super) const SOURCES: &[(&str, &str)] = &[
     ("Resource", "resource"),
 ];
 
-pub(super) fn validate(metric: &At<'_>, errors: &mut Errors) {
+pub(super) fn validate(metric: &FieldRef<'_>, errors: &mut FieldErrors) {
     let kind = metric.field("type");
     if kind.is_empty() {
         errors.push(kind.required("must specify a metric source type"));
@@ -40,15 +40,15 @@ pub(super) fn validate(metric: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn validate_source(kind: &str, source: &At<'_>, errors: &mut Errors) {
+fn validate_source(kind: &str, source: &FieldRef<'_>, errors: &mut FieldErrors) {
     let target = source.field("target");
     validate_target(&target, errors);
     let has = |field| target.field(field).is_set();
     match kind {
         "Resource" | "ContainerResource" => {
-            named(&source.field("name"), "must specify a resource name", errors);
+            require_name(&source.field("name"), "must specify a resource name", errors);
             if kind == "ContainerResource" {
-                named(&source.field("container"), "must specify a container", errors);
+                require_name(&source.field("container"), "must specify a container", errors);
             }
             match (has("averageUtilization"), has("averageValue")) {
                 (false, false) => errors.push(
@@ -81,18 +81,18 @@ fn validate_source(kind: &str, source: &At<'_>, errors: &mut Errors) {
         },
     }
     if kind == "Object" {
-        super::reference(&source.field("describedObject"), errors);
+        super::validate_object_reference(&source.field("describedObject"), errors);
     }
-    named(&source.fields(&["metric", "name"]), "must specify a metric name", errors);
+    require_name(&source.fields(&["metric", "name"]), "must specify a metric name", errors);
 }
 
-fn named(at: &At<'_>, message: &str, errors: &mut Errors) {
+fn require_name(at: &FieldRef<'_>, message: &str, errors: &mut FieldErrors) {
     if at.is_empty() {
         errors.push(at.required(message));
     }
 }
 
-fn validate_target(target: &At<'_>, errors: &mut Errors) {
+fn validate_target(target: &FieldRef<'_>, errors: &mut FieldErrors) {
     let kind = target.field("type");
     match kind.text() {
         "" => errors.push(kind.required("must specify a metric target type")),
@@ -101,7 +101,7 @@ fn validate_target(target: &At<'_>, errors: &mut Errors) {
     }
     for field in ["value", "averageValue"] {
         let at = target.field(field);
-        if at.is_set() && amount::quantity(&at, errors).is_some_and(|n| n.is_zero() || n.is_negative()) {
+        if at.is_set() && amount::validate_quantity(&at, errors).is_some_and(|n| n.is_zero() || n.is_negative()) {
             errors.push(at.invalid("must be positive"));
         }
     }

@@ -1,4 +1,4 @@
-//! HorizontalPodAutoscaler: as many pods as their load asks for, between two bounds.
+//! HorizontalPodAutoscaler: scales a workload between a minimum and a maximum number of replicas, based on metrics.
 
 mod behavior;
 mod cells;
@@ -8,34 +8,34 @@ pub(super) mod v1;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use serde_json::{Value, json};
 
-use super::{Column, Kind, Rules, Typed, printed};
-use crate::{At, Errors, meta, names, patch};
+use super::{Kind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::{FieldErrors, FieldRef, meta, names, patch};
 
-const UTILIZATION_PERCENT: i64 = 80;
+const DEFAULT_CPU_UTILIZATION_PERCENT: i64 = 80;
 
-static COLUMNS: &[Column] = &[
-    printed::NAME,
-    printed::column("Reference", "string", 0, "scaleTargetRef points to the target resource to scale."),
-    printed::column(
+static COLUMNS: &[TableColumn] = &[
+    table::NAME,
+    table::column("Reference", "string", 0, "scaleTargetRef points to the target resource to scale."),
+    table::column(
         "Targets",
         "string",
         0,
         "metrics contains the specifications for which to use to calculate the desired replica count.",
     ),
-    printed::column(
+    table::column(
         "MinPods",
         "string",
         0,
         "minReplicas is the lower limit for the number of replicas to which the autoscaler can scale down.",
     ),
-    printed::column(
+    table::column(
         "MaxPods",
         "string",
         0,
         "maxReplicas is the upper limit for the number of replicas to which the autoscaler can scale up.",
     ),
-    printed::column("Replicas", "string", 0, "currentReplicas is current number of replicas of pods."),
-    printed::AGE,
+    table::column("Replicas", "string", 0, "currentReplicas is current number of replicas of pods."),
+    table::AGE,
 ];
 
 pub(super) const KIND: Kind = Kind {
@@ -48,21 +48,22 @@ pub(super) const KIND: Kind = Kind {
     categories: &["all"],
     status: true,
     columns: COLUMNS,
-    rules: Rules {
-        typed: Typed::of::<HorizontalPodAutoscaler>(),
+    strategy: KindStrategy {
+        typed: TypedCodec::of::<HorizontalPodAutoscaler>(),
         default,
         validate,
         create: |object| meta::set(object, &["status"], json!({"desiredReplicas": 0})),
         fields,
         row: cells::row,
-        lists: &patch::CONDITIONED,
-        ..Rules::NONE
+        patch_schema: &patch::WITH_CONDITIONS,
+        ..KindStrategy::DEFAULT
     },
     ..Kind::BASE
 };
 
-/// `target`, and `usage` where it needs what kubelets measure.
-fn fields(object: &Value, fields: &mut super::Fields) {
+/// Adds the header fields `target` (`kind/name`) and `usage`, which is true if the autoscaler needs resource metrics
+/// from kubelets.
+fn fields(object: &Value, fields: &mut super::HeaderFields) {
     let target = ["kind", "name"].map(|field| meta::text(object, &["spec", "scaleTargetRef", field]));
     fields.insert("target".into(), target.join("/"));
     let usage = meta::list(object, &["spec", "metrics"])
@@ -72,14 +73,14 @@ fn fields(object: &Value, fields: &mut super::Fields) {
 }
 
 fn default(object: &mut Value) {
-    meta::set_absent(object, &["spec", "minReplicas"], json!(1));
-    let target = json!({"type": "Utilization", "averageUtilization": UTILIZATION_PERCENT});
+    meta::set_if_absent(object, &["spec", "minReplicas"], json!(1));
+    let target = json!({"type": "Utilization", "averageUtilization": DEFAULT_CPU_UTILIZATION_PERCENT});
     let metrics = json!([{"type": "Resource", "resource": {"name": "cpu", "target": target}}]);
-    meta::set_empty(object, &["spec", "metrics"], metrics);
+    meta::set_if_empty(object, &["spec", "metrics"], metrics);
     behavior::default(object);
 }
 
-fn validate(new: &At<'_>, _old: Option<&At<'_>>, errors: &mut Errors) {
+fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     let (min, max) = (spec.field("minReplicas"), spec.field("maxReplicas"));
     let without_pods =
@@ -94,15 +95,15 @@ fn validate(new: &At<'_>, _old: Option<&At<'_>>, errors: &mut Errors) {
     if min.int().is_some_and(|n| most < n) {
         errors.push(max.invalid_value(most, "must be greater than or equal to `minReplicas`"));
     }
-    reference(&spec.field("scaleTargetRef"), errors);
+    validate_object_reference(&spec.field("scaleTargetRef"), errors);
     for metric in spec.field("metrics").items() {
         metrics::validate(&metric, errors);
     }
     behavior::validate(&spec.field("behavior"), errors);
 }
 
-/// Kind and name of another object.
-fn reference(at: &At<'_>, errors: &mut Errors) {
+/// Validates a `CrossVersionObjectReference`.
+fn validate_object_reference(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     for field in ["kind", "name"] {
         let at = at.field(field);
         if at.is_empty() {

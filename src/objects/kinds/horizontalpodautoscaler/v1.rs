@@ -1,14 +1,15 @@
-//! The `autoscaling/v1` view of an autoscaler: one number for the cpu, everything else in annotations.
+//! Conversion of a HorizontalPodAutoscaler to and from `autoscaling/v1`, which has only a CPU utilization target.
 //!
-//! The annotations hold JSON as v2 writes it. Among the metrics, the cpu's place is kept by an entry without a target.
+//! All other v2 fields are kept as JSON in annotations. In the list of metrics, a placeholder without a target marks
+//! the position of the CPU metric.
 
 use serde_json::{Map, Value, json};
 
 use crate::meta;
 
 const METRICS: &str = "autoscaling.alpha.kubernetes.io/metrics";
-/// What v1 has no field for, and the annotation that holds it.
-const ANNOTATED: &[([&str; 2], &str)] = &[
+/// The v2 fields that v1 lacks, each with the annotation that holds it.
+const ANNOTATED_FIELDS: &[([&str; 2], &str)] = &[
     (["spec", "metrics"], METRICS),
     (["spec", "behavior"], "autoscaling.alpha.kubernetes.io/behavior"),
     (["status", "currentMetrics"], "autoscaling.alpha.kubernetes.io/current-metrics"),
@@ -21,34 +22,34 @@ fn is_cpu(metric: &Value) -> bool {
     meta::text(metric, &["type"]) == "Resource" && meta::text(metric, &["resource", "name"]) == "cpu"
 }
 
-fn place() -> Value {
+fn cpu_placeholder() -> Value {
     json!({"type": "Resource", "resource": {"name": "cpu"}})
 }
 
-fn of_percent(percent: Value) -> Value {
-    let mut metric = place();
+fn cpu_utilization_metric(percent: Value) -> Value {
+    let mut metric = cpu_placeholder();
     meta::set(&mut metric, &["resource", "target"], json!({"type": "Utilization", "averageUtilization": percent}));
     metric
 }
 
-pub(in crate::kinds) fn show(object: &mut Value) {
+pub(crate) fn from_storage(object: &mut Value) {
     let utilization = ["resource", "target", "averageUtilization"];
     let metrics = meta::list_mut(object, &["spec", "metrics"]);
     let cpu = metrics.iter_mut().find(|metric| is_cpu(metric) && meta::at(metric, &utilization).is_some());
     if let Some(cpu) = cpu
         && let Some(percent) = meta::at(cpu, &utilization).cloned()
-        // A target that says more than the percentage stays where it is.
-        && *cpu == of_percent(percent.clone())
+        // A target with fields other than the percentage stays in the annotation.
+        && *cpu == cpu_utilization_metric(percent.clone())
     {
-        *cpu = place();
+        *cpu = cpu_placeholder();
         meta::set(object, TARGET, percent);
     }
-    if meta::list(object, &["spec", "metrics"]) == [place()] {
+    if meta::list(object, &["spec", "metrics"]) == [cpu_placeholder()] {
         meta::remove(object, &["spec", "metrics"]);
     }
     let current = meta::list(object, &["status", "currentMetrics"]).iter().find(|metric| is_cpu(metric));
     let current = current.and_then(|cpu| meta::at(cpu, &["resource", "current", "averageUtilization"]).cloned());
-    for (path, annotation) in ANNOTATED {
+    for (path, annotation) in ANNOTATED_FIELDS {
         if let Some(value) = meta::remove(object, path) {
             meta::set(object, &["metadata", "annotations", annotation], value.to_string().into());
         }
@@ -58,12 +59,12 @@ pub(in crate::kinds) fn show(object: &mut Value) {
     }
 }
 
-pub(in crate::kinds) fn store(object: &mut Value) {
-    // The current use stands among the current metrics too, where there are any.
+pub(crate) fn to_storage(object: &mut Value) {
+    // The current utilization is also in `currentMetrics`, if that list exists.
     meta::remove(object, CURRENT);
-    for (path, annotation) in ANNOTATED {
+    for (path, annotation) in ANNOTATED_FIELDS {
         let text = meta::annotation(object, annotation);
-        // What is no JSON was no view's: it stays an annotation.
+        // An annotation that is not JSON was not written by this conversion, so it is left alone.
         if let Ok(value) = serde_json::from_str::<Value>(text) {
             meta::remove(object, &["metadata", "annotations", annotation]);
             meta::set(object, path, value);
@@ -72,9 +73,9 @@ pub(in crate::kinds) fn store(object: &mut Value) {
     if meta::at(object, &["metadata", "annotations"]).and_then(Value::as_object).is_some_and(Map::is_empty) {
         meta::remove(object, &["metadata", "annotations"]);
     }
-    let percent = meta::remove(object, TARGET).map(of_percent);
+    let percent = meta::remove(object, TARGET).map(cpu_utilization_metric);
     let mut metrics = meta::list(object, &["spec", "metrics"]).to_vec();
-    let found = metrics.iter().position(|metric| *metric == place());
+    let found = metrics.iter().position(|metric| *metric == cpu_placeholder());
     match (found, percent) {
         (Some(at), Some(cpu)) => metrics[at] = cpu,
         (Some(at), None) => drop(metrics.remove(at)),

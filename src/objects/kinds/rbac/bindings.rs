@@ -1,77 +1,77 @@
-//! RoleBinding and ClusterRoleBinding: users, groups and service accounts that have a role. The role stays the same for
-//! life, so that who may change the subjects cannot change what they may do.
+//! RoleBinding and ClusterRoleBinding: grant a role to users, groups and service accounts. `roleRef` is immutable, so
+//! that permission to edit the subjects does not allow changing what they may do.
 
 use jiff::Timestamp;
 use k8s_openapi::api::rbac::v1 as api;
 use serde_json::{Value, json};
 
-use super::{BASE, GROUP, RULES};
-use crate::kinds::{Column, Kind, Rules, Typed, printed};
-use crate::{At, Errors, meta, names};
+use super::{BASE, BASE_STRATEGY, GROUP};
+use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::{FieldErrors, FieldRef, meta, names};
 
-const fn wide(name: &'static str, description: &'static str) -> Column {
-    printed::column(name, "string", 1, description)
+const fn wide(name: &'static str, description: &'static str) -> TableColumn {
+    table::column(name, "string", 1, description)
 }
 
-static COLUMNS: &[Column] = &[
-    printed::NAME,
-    printed::column("Role", "string", 0, "RoleRef can reference a Role in the current namespace or a ClusterRole."),
-    printed::AGE,
+static COLUMNS: &[TableColumn] = &[
+    table::NAME,
+    table::column("Role", "string", 0, "RoleRef can reference a Role in the current namespace or a ClusterRole."),
+    table::AGE,
     wide("Users", "Users in the roleBinding"),
     wide("Groups", "Groups in the roleBinding"),
     wide("ServiceAccounts", "ServiceAccounts in the roleBinding"),
 ];
 
-static CLUSTER_COLUMNS: &[Column] = &[
-    printed::NAME,
-    printed::column("Role", "string", 0, "RoleRef can only reference a ClusterRole in the global namespace."),
-    printed::AGE,
+static CLUSTER_COLUMNS: &[TableColumn] = &[
+    table::NAME,
+    table::column("Role", "string", 0, "RoleRef can only reference a ClusterRole in the global namespace."),
+    table::AGE,
     wide("Users", "Users in the clusterRoleBinding"),
     wide("Groups", "Groups in the clusterRoleBinding"),
     wide("ServiceAccounts", "ServiceAccounts in the clusterRoleBinding"),
 ];
 
-pub(in crate::kinds) const ROLE_BINDING: Kind = Kind {
+pub(crate) const ROLE_BINDING: Kind = Kind {
     kind: "RoleBinding",
     plural: "rolebindings",
     singular: "rolebinding",
     columns: COLUMNS,
-    rules: Rules {
-        typed: Typed::of::<api::RoleBinding>(),
+    strategy: KindStrategy {
+        typed: TypedCodec::of::<api::RoleBinding>(),
         default,
         validate: |new, old, errors| validate(new, old, &["ClusterRole", "Role"], errors),
         row,
-        ..RULES
+        ..BASE_STRATEGY
     },
     ..BASE
 };
 
-pub(in crate::kinds) const CLUSTER_ROLE_BINDING: Kind = Kind {
+pub(crate) const CLUSTER_ROLE_BINDING: Kind = Kind {
     kind: "ClusterRoleBinding",
     plural: "clusterrolebindings",
     singular: "clusterrolebinding",
     namespaced: false,
     columns: CLUSTER_COLUMNS,
-    rules: Rules {
-        typed: Typed::of::<api::ClusterRoleBinding>(),
+    strategy: KindStrategy {
+        typed: TypedCodec::of::<api::ClusterRoleBinding>(),
         default,
         validate: |new, old, errors| validate(new, old, &["ClusterRole"], errors),
         row,
-        ..RULES
+        ..BASE_STRATEGY
     },
     ..BASE
 };
 
 fn default(object: &mut Value) {
-    meta::set_empty(object, &["roleRef", "apiGroup"], json!(GROUP));
+    meta::set_if_empty(object, &["roleRef", "apiGroup"], json!(GROUP));
     for subject in meta::list_mut(object, &["subjects"]) {
         if matches!(meta::text(subject, &["kind"]), "User" | "Group") {
-            meta::set_empty(subject, &["apiGroup"], json!(GROUP));
+            meta::set_if_empty(subject, &["apiGroup"], json!(GROUP));
         }
     }
 }
 
-fn validate(new: &At<'_>, old: Option<&At<'_>>, roles: &[&str], errors: &mut Errors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, roles: &[&str], errors: &mut FieldErrors) {
     let role = new.field("roleRef");
     role.field("apiGroup").one_of(&[GROUP], true, errors);
     let kind = role.field("kind");
@@ -85,7 +85,7 @@ fn validate(new: &At<'_>, old: Option<&At<'_>>, roles: &[&str], errors: &mut Err
         errors.extend(names::path_segment(name.text()).into_iter().map(|message| name.invalid(message)));
     }
     for at in new.field("subjects").items() {
-        subject(&at, roles.contains(&"Role"), errors);
+        validate_subject(&at, roles.contains(&"Role"), errors);
     }
     if let Some(old) = old
         && old.field("roleRef").value != role.value
@@ -94,8 +94,9 @@ fn validate(new: &At<'_>, old: Option<&At<'_>>, roles: &[&str], errors: &mut Err
     }
 }
 
-/// Without a namespace, an account that a RoleBinding names is one of its own.
-fn subject(at: &At<'_>, namespaced: bool, errors: &mut Errors) {
+/// Validates a binding's subject. In a RoleBinding, a ServiceAccount without a namespace belongs to the binding's
+/// namespace.
+fn validate_subject(at: &FieldRef<'_>, namespaced: bool, errors: &mut FieldErrors) {
     let [name, group, kind, namespace] = ["name", "apiGroup", "kind", "namespace"].map(|field| at.field(field));
     if name.is_empty() {
         errors.push(name.required(""));
@@ -128,9 +129,9 @@ fn row(object: &Value, now: Timestamp) -> Vec<Value> {
         names.collect::<Vec<_>>().join(", ").into()
     };
     vec![
-        printed::name(object),
+        table::name(object),
         format!("{}/{}", role("kind"), role("name")).into(),
-        printed::age(object, now),
+        table::age(object, now),
         subjects("User"),
         subjects("Group"),
         subjects("ServiceAccount"),

@@ -1,4 +1,4 @@
-//! The four kinds of RBAC: roles say what may be done, bindings say who may do what a role says.
+//! The four RBAC kinds. Roles define permissions, and bindings grant them to subjects.
 
 mod bindings;
 mod roles;
@@ -6,11 +6,11 @@ mod roles;
 pub(super) use bindings::{CLUSTER_ROLE_BINDING, ROLE_BINDING};
 pub(super) use roles::{CLUSTER_ROLE, ROLE};
 
-use super::{Kind, Rules};
+use super::{Kind, KindStrategy};
 use crate::names;
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
-/// What all four start from.
+/// Defaults that the four RBAC kinds share.
 const BASE: Kind = Kind { group: GROUP, create_on_update: true, ..Kind::BASE };
-const RULES: Rules = Rules { name: names::path_segment, ..Rules::NONE };
+const BASE_STRATEGY: KindStrategy = KindStrategy { validate_name: names::path_segment, ..KindStrategy::DEFAULT };

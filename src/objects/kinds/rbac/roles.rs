@@ -1,47 +1,47 @@
-//! Role and ClusterRole: rules that allow verbs on resources, and of the whole cluster also on paths of the API.
+//! Role and ClusterRole: rules that allow verbs on resources. A ClusterRole may also allow non-resource URLs.
 
 use k8s_openapi::api::rbac::v1 as api;
 
-use super::{BASE, RULES};
-use crate::kinds::{Kind, Rules, Typed};
-use crate::{At, Errors, selector};
+use super::{BASE, BASE_STRATEGY};
+use crate::kinds::{Kind, KindStrategy, TypedCodec};
+use crate::{FieldErrors, FieldRef, selector};
 
-pub(in crate::kinds) const ROLE: Kind = Kind {
+pub(crate) const ROLE: Kind = Kind {
     kind: "Role",
     plural: "roles",
     singular: "role",
-    rules: Rules {
-        typed: Typed::of::<api::Role>(),
-        validate: |new, _, errors| rules(&new.field("rules"), true, errors),
-        ..RULES
+    strategy: KindStrategy {
+        typed: TypedCodec::of::<api::Role>(),
+        validate: |new, _, errors| validate_rules(&new.field("rules"), true, errors),
+        ..BASE_STRATEGY
     },
     ..BASE
 };
 
-pub(in crate::kinds) const CLUSTER_ROLE: Kind = Kind {
+pub(crate) const CLUSTER_ROLE: Kind = Kind {
     kind: "ClusterRole",
     plural: "clusterroles",
     singular: "clusterrole",
     namespaced: false,
-    rules: Rules {
-        typed: Typed::of::<api::ClusterRole>(),
+    strategy: KindStrategy {
+        typed: TypedCodec::of::<api::ClusterRole>(),
         validate: |new, _, errors| {
-            rules(&new.field("rules"), false, errors);
-            aggregation(&new.field("aggregationRule"), errors);
+            validate_rules(&new.field("rules"), false, errors);
+            validate_aggregation_rule(&new.field("aggregationRule"), errors);
         },
-        ..RULES
+        ..BASE_STRATEGY
     },
     ..BASE
 };
 
-fn rules(rules: &At<'_>, namespaced: bool, errors: &mut Errors) {
+fn validate_rules(rules: &FieldRef<'_>, namespaced: bool, errors: &mut FieldErrors) {
     for at in rules.items() {
-        rule(&at, namespaced, errors);
+        validate_rule(&at, namespaced, errors);
     }
 }
 
-/// Verbs on either resources or paths.
-fn rule(rule: &At<'_>, namespaced: bool, errors: &mut Errors) {
+/// Validates a policy rule, which allows verbs on either resources or non-resource URLs.
+fn validate_rule(rule: &FieldRef<'_>, namespaced: bool, errors: &mut FieldErrors) {
     let [verbs, paths, groups, resources, names] =
         ["verbs", "nonResourceURLs", "apiGroups", "resources", "resourceNames"].map(|field| rule.field(field));
     if verbs.is_empty() {
@@ -64,7 +64,7 @@ fn rule(rule: &At<'_>, namespaced: bool, errors: &mut Errors) {
     }
 }
 
-fn aggregation(at: &At<'_>, errors: &mut Errors) {
+fn validate_aggregation_rule(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     if !at.is_set() {
         return;
     }

@@ -1,8 +1,8 @@
-//! DaemonSet, StatefulSet, ControllerRevision, ReplicationController and PodTemplate.
+//! Tests of DaemonSet, StatefulSet, ControllerRevision, ReplicationController and PodTemplate.
 
 use serde_json::json;
 
-use super::{check_changes, check_defaults, check_refused, check_rows, created, merge, object};
+use super::{check_defaults, check_rejected, check_rows, check_updates, created, merge, object};
 use crate::meta;
 
 #[test]
@@ -60,9 +60,9 @@ fn defaults() {
 }
 
 #[test]
-fn refused() {
+fn invalid_objects_are_rejected() {
     let rolling = |rolling| json!({"spec": {"updateStrategy": {"rollingUpdate": rolling}}});
-    check_refused(&[
+    check_rejected(&[
         (
             "daemonsets",
             json!({"spec": {"selector": {"matchLabels": {"app": "y"}}}}),
@@ -165,10 +165,10 @@ fn refused() {
 }
 
 #[test]
-fn changes() {
+fn updates_are_validated() {
     let label =
         json!({"spec": {"selector": {"matchLabels": {"a": "b"}}, "template": {"metadata": {"labels": {"a": "b"}}}}});
-    check_changes(&[
+    check_updates(&[
         ("daemonsets", json!({}), label.clone(), "spec.selector: Invalid value"),
         ("daemonsets", json!({}), json!({"spec": {"minReadySeconds": 5}}), ""),
         (
@@ -203,7 +203,7 @@ fn changes() {
 }
 
 #[test]
-fn rows() {
+fn table_rows() {
     let owner = json!([{"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "db", "uid": "u", "controller": true}]);
     check_rows(&[
         (
@@ -232,9 +232,9 @@ fn rows() {
     ]);
 }
 
-/// The pods of a StatefulSet mount its claims as volumes.
+/// The pods of a StatefulSet may mount its claim templates as volumes.
 #[test]
-fn claims_are_volumes() {
+fn claim_templates_can_be_mounted() {
     let size = json!({"requests": {"storage": "1Gi"}});
     let claim = json!({"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"], "resources": size}});
     let mounts = json!([{"name": "data", "mountPath": "/data"}]);
@@ -250,7 +250,7 @@ fn claims_are_volumes() {
 }
 
 #[test]
-fn scales() {
+fn scale_subresource_shows_replicas_and_selector() {
     for plural in ["statefulsets", "replicationcontrollers"] {
         let (kind, object) = object(plural, json!({"spec": {"replicas": 3}}));
         let (mut object, _) = created(kind, object);

@@ -1,8 +1,8 @@
-//! Roles and their bindings, and CertificateSigningRequest.
+//! Tests of the RBAC kinds and CertificateSigningRequest.
 
 use serde_json::{Value, json};
 
-use super::{Part, check_changes, check_defaults, check_refused, check_rows, created, merge, object};
+use super::{UpdateTarget, check_defaults, check_rejected, check_rows, check_updates, created, merge, object};
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
@@ -30,7 +30,7 @@ fn defaults() {
             "/status",
             Value::Null,
         ),
-        // Who asks, the server knows better than the client.
+        // The server does not trust the requester identity that the client sent.
         (
             "certificatesigningrequests",
             json!({"spec": {"username": "admin", "groups": ["system:masters"]}}),
@@ -42,11 +42,11 @@ fn defaults() {
 }
 
 #[test]
-fn refused() {
+fn invalid_objects_are_rejected() {
     let rule = |rule: Value| json!({ "rules": [rule] });
     let subject = |subject: Value| json!({ "subjects": [subject] });
     let spec = |spec: Value| json!({ "spec": spec });
-    check_refused(&[
+    check_rejected(&[
         (
             "roles",
             rule(json!({"apiGroups": [""], "resources": ["pods"]})),
@@ -137,8 +137,8 @@ fn refused() {
 }
 
 #[test]
-fn changes() {
-    check_changes(&[
+fn updates_are_validated() {
+    check_updates(&[
         ("roles", json!({}), json!({"rules": [{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}]}), ""),
         (
             "rolebindings",
@@ -152,7 +152,7 @@ fn changes() {
 }
 
 #[test]
-fn rows() {
+fn table_rows() {
     let subjects = json!([{"kind": "User", "name": "a"}, {"kind": "User", "name": "b"}, {"kind": "Group", "name": "g"},
         {"kind": "ServiceAccount", "namespace": "n", "name": "s"}]);
     check_rows(&[
@@ -173,9 +173,9 @@ fn rows() {
     ]);
 }
 
-/// An approver decides, a signer issues; neither can do the other's, and nobody changes what was asked for.
+/// An approver can only approve or deny, a signer can only issue, and neither can change the spec.
 #[test]
-fn each_writes_its_part_of_a_signing_request() {
+fn approver_and_signer_write_only_their_own_fields() {
     let (kind, object) = object("certificatesigningrequests", json!({}));
     let (old, _) = created(kind, object);
     let mut wish = old.clone();
@@ -188,14 +188,14 @@ fn each_writes_its_part_of_a_signing_request() {
         assert_eq!(kind.validate(&new, Some(&old)), Vec::new(), "{part:?}");
         new
     };
-    assert_eq!(written(Part::Main), old);
-    assert_eq!(written(Part::Approval)["status"], json!({ "conditions": conditions }));
-    assert_eq!(written(Part::Status)["status"], json!({"certificate": "eA==", "conditions": [conditions[1]]}));
+    assert_eq!(written(UpdateTarget::Main), old);
+    assert_eq!(written(UpdateTarget::Approval)["status"], json!({ "conditions": conditions }));
+    assert_eq!(written(UpdateTarget::Status)["status"], json!({"certificate": "eA==", "conditions": [conditions[1]]}));
 
-    let approved = written(Part::Approval);
+    let approved = written(UpdateTarget::Approval);
     let mut denied = approved.clone();
     denied["status"]["conditions"] = json!([{"type": "Denied", "status": "True"}]);
-    kind.prepare_update(&mut denied, &approved, Part::Approval);
+    kind.prepare_update(&mut denied, &approved, UpdateTarget::Approval);
     let errors: Vec<String> = kind.validate(&denied, Some(&approved)).iter().map(ToString::to_string).collect();
     assert_eq!(
         errors,

@@ -1,8 +1,8 @@
-//! HorizontalPodAutoscaler and PodDisruptionBudget.
+//! Tests of HorizontalPodAutoscaler and PodDisruptionBudget.
 
 use serde_json::{Value, json};
 
-use super::{check_changes, check_defaults, check_refused, check_rows};
+use super::{check_defaults, check_rejected, check_rows, check_updates};
 
 fn cpu(target: Value) -> Value {
     json!({"spec": {"metrics": [{"type": "Resource", "resource": {"name": "cpu", "target": target}}]}})
@@ -44,9 +44,9 @@ fn defaults() {
 }
 
 #[test]
-fn refused() {
+fn invalid_objects_are_rejected() {
     let spec = |spec: Value| json!({ "spec": spec });
-    check_refused(&[
+    check_rejected(&[
         (
             "horizontalpodautoscalers",
             spec(json!({"minReplicas": 0})),
@@ -130,8 +130,8 @@ fn refused() {
 }
 
 #[test]
-fn changes() {
-    check_changes(&[
+fn updates_are_validated() {
+    check_updates(&[
         ("horizontalpodautoscalers", json!({}), json!({"spec": {"maxReplicas": 9}}), ""),
         ("horizontalpodautoscalers", json!({}), json!({"spec": {"maxReplicas": 0}}), "spec.maxReplicas: Invalid value"),
         ("poddisruptionbudgets", json!({"spec": {"minAvailable": 1}}), json!({"spec": {"minAvailable": "50%"}}), ""),
@@ -139,7 +139,7 @@ fn changes() {
 }
 
 #[test]
-fn rows() {
+fn table_rows() {
     let three = json!({"spec": {"minReplicas": 2, "metrics": [
         {"type": "Resource", "resource": {"name": "cpu", "target": {"averageUtilization": 80}}},
         {"type": "Pods", "pods": {"target": {"averageValue": "1000m"}}},

@@ -1,8 +1,8 @@
-//! Job and CronJob.
+//! Tests of Job and CronJob.
 
 use serde_json::{Value, json};
 
-use super::{check_changes, check_defaults, check_refused, check_rows, object};
+use super::{check_defaults, check_rejected, check_rows, check_updates, object};
 
 #[test]
 fn defaults() {
@@ -48,7 +48,7 @@ fn defaults() {
 }
 
 #[test]
-fn refused() {
+fn invalid_objects_are_rejected() {
     let spec = |spec: Value| json!({ "spec": spec });
     let rule = |rule: Value| json!({"spec": {"podFailurePolicy": {"rules": [rule]}}});
     let succeeds = |rule: Value| json!({"spec": {"completionMode": "Indexed", "completions": 5, "successPolicy": {"rules": [rule]}}});
@@ -58,7 +58,7 @@ fn refused() {
         super::merge(&mut whole, json!({ "spec": more }));
         whole
     };
-    check_refused(&[
+    check_rejected(&[
         (
             "jobs",
             spec(json!({"template": {"spec": {"restartPolicy": null}}})),
@@ -199,7 +199,7 @@ fn refused() {
     ]);
 }
 
-/// Without a uid there is nothing to select by.
+/// A Job's selector is generated from its UID, so the UID is required.
 #[test]
 fn a_job_needs_its_uid() {
     let (kind, mut job) = object("jobs", json!({}));
@@ -211,7 +211,7 @@ fn a_job_needs_its_uid() {
 }
 
 #[test]
-fn changes() {
+fn updates_are_validated() {
     let image = json!({"spec": {"template": {"spec": {"containers": [{"name": "c", "image": "i:2"}]}}}});
     let place = json!({"spec": {"template": {"spec": {"nodeSelector": {"disk": "ssd"}}}}});
     let containers = json!([{"name": "c", "image": "i:1", "resources": {"requests": {"cpu": "1"}}}]);
@@ -219,10 +219,10 @@ fn changes() {
     let at_rest = json!({"spec": {"suspend": true}, "status": {"startTime": "2026-01-01T00:00:00Z",
         "conditions": [{"type": "Suspended", "status": "True"}]}});
     let indexed = json!({"spec": {"completionMode": "Indexed", "completions": 2, "parallelism": 2}});
-    check_changes(&[
+    check_updates(&[
         ("jobs", json!({}), json!({"spec": {"parallelism": 4, "suspend": true}}), ""),
         ("jobs", json!({}), image.clone(), "spec.template: Invalid value: "),
-        // A typed client writes what is empty, or leaves out what another wrote.
+        // A typed client may add or drop empty fields.
         (
             "jobs",
             json!({"spec": {"template": {"spec": {"hostNetwork": false}}}}),
@@ -237,7 +237,7 @@ fn changes() {
             place.clone(),
             "spec.template: Invalid",
         ),
-        // Suspended again: its pods are gone.
+        // The Job is suspended again and has no active pods.
         ("jobs", at_rest.clone(), place, ""),
         ("jobs", at_rest, resources.clone(), ""),
         (
@@ -275,7 +275,7 @@ fn changes() {
 }
 
 #[test]
-fn rows() {
+fn table_rows() {
     let condition = |kind: &str| json!([{"type": kind, "status": "True"}]);
     let wide = ["c", "i:1", "<none>"];
     check_rows(&[

@@ -1,12 +1,12 @@
-//! Objects that are built to exhaust the server or to break other clients, and the validation of statuses.
+//! Tests with objects designed to exhaust the server or break other clients, and tests of status validation.
 
 use serde_json::{Value, json};
 
-use super::{Part, check_refused, created, merge, object};
+use super::{UpdateTarget, check_rejected, created, merge, object};
 use crate::{aggregate, apply, meta, patch};
 
-/// Returns the errors of writing `change` to a part of the minimal object with `extra`.
-fn update_errors(plural: &str, extra: Value, part: Part, change: Value) -> Vec<String> {
+/// Returns the errors of writing `change` to the given update target of the minimal object merged with `extra`.
+fn update_errors(plural: &str, extra: Value, part: UpdateTarget, change: Value) -> Vec<String> {
     let (kind, old) = object(plural, extra.clone());
     let (mut old, _) = created(kind, old);
     merge(&mut old, extra);
@@ -33,15 +33,15 @@ fn list_items_are_counted_before_they_are_decoded() {
     assert!(kind.decode(&mut pod).is_err_and(|error| error.message.contains("at most 25000 items")));
     let (kind, account) = object("serviceaccounts", json!({"secrets": vec![json!({}); 25_001]}));
     assert_eq!(kind.validate(&account, None).len(), 1);
-    assert_eq!(kind.validate_update(&account, &account, Part::Main), [], "a stored object stays writable");
+    assert_eq!(kind.validate_update(&account, &account, UpdateTarget::Main), [], "a stored object stays writable");
 }
 
 #[test]
 fn deep_values_are_compared_once_per_level() {
     let data = (0..100).fold(json!(0), |inner, _| json!({"a": inner}));
-    assert!(meta::alike(&data, &data));
+    assert!(meta::semantic_eq(&data, &data));
     assert_eq!(
-        update_errors("controllerrevisions", json!({"data": data}), Part::Main, json!({"revision": 2})),
+        update_errors("controllerrevisions", json!({"data": data}), UpdateTarget::Main, json!({"revision": 2})),
         [""; 0]
     );
 }
@@ -55,8 +55,8 @@ fn a_long_key_is_not_copied_for_each_value_below_it() {
     assert_eq!(kind.decode(&mut revision), Ok(Vec::new()));
     let (kind, mut pod) =
         object("pods", json!({"spec": {"containers": [{"name": key, "resources": {"limits": entries}}]}}));
-    let write = apply::Write::new(kind, "test", "", jiff::Timestamp::UNIX_EPOCH);
-    apply::updated(None, &mut pod, &write);
+    let write = apply::FieldManagerContext::new(kind, "test", "", jiff::Timestamp::UNIX_EPOCH);
+    apply::track_update(None, &mut pod, &write);
     assert_eq!(meta::list(&pod, &["metadata", "managedFields"]).len(), 1);
 }
 
@@ -69,7 +69,11 @@ fn many_managers_are_capped_in_one_pass() {
     let (kind, old) = object("configmaps", json!({}));
     let mut new = old.clone();
     new["metadata"]["managedFields"] = (0..6000).map(entry).collect();
-    apply::updated(Some(&old), &mut new, &apply::Write::new(kind, "test", "", jiff::Timestamp::UNIX_EPOCH));
+    apply::track_update(
+        Some(&old),
+        &mut new,
+        &apply::FieldManagerContext::new(kind, "test", "", jiff::Timestamp::UNIX_EPOCH),
+    );
     assert_eq!(meta::list(&new, &["metadata", "managedFields"]).len(), 2001, "one entry per version");
 }
 
@@ -94,12 +98,13 @@ fn label_keys_are_limited() {
 
 #[test]
 fn nothing_is_stored_that_a_typed_client_cannot_decode() {
-    check_refused(&[("pods", json!({"spec": {"overhead": {"cpu": "much"}}}), "spec.overhead[cpu]: Invalid value")]);
+    check_rejected(&[("pods", json!({"spec": {"overhead": {"cpu": "much"}}}), "spec.overhead[cpu]: Invalid value")]);
     for time in ["-000001-01-01T00:00:00Z", "0000-01-01T00:00:00+01:00", "-000001-01-01\nT00:00:00Z"] {
         let (kind, mut event) = object("events", json!({"firstTimestamp": time}));
         assert_eq!(kind.decode(&mut event).map_err(|error| error.field), Err("firstTimestamp".to_owned()), "{time}");
     }
-    let errors = update_errors("deployments", json!({}), Part::Scale, json!({"spec": {"replicas": 1_i64 << 31}}));
+    let errors =
+        update_errors("deployments", json!({}), UpdateTarget::Scale, json!({"spec": {"replicas": 1_i64 << 31}}));
     assert_eq!(errors, ["spec.replicas: Invalid value: 2147483648: must be less than or equal to 2147483647"]);
 }
 
@@ -132,7 +137,7 @@ fn statuses_are_validated() {
             "containerStatuses[0].allocatedResources[cpu]",
         ),
     ] {
-        let errors = update_errors(plural, json!({}), Part::Status, json!({"status": status}));
+        let errors = update_errors(plural, json!({}), UpdateTarget::Status, json!({"status": status}));
         assert!(errors.len() == 1 && errors[0].starts_with(&format!("status.{field}: ")), "{plural}: {errors:?}");
     }
 }
@@ -141,16 +146,16 @@ fn statuses_are_validated() {
 fn an_invalid_stored_object_stays_writable() {
     let invalid = || json!({"spec": {"minReadySeconds": -1}, "status": {"readyReplicas": -1}});
     for (part, change) in [
-        (Part::Main, json!({"metadata": {"labels": {"a": "b"}}})),
-        (Part::Scale, json!({"spec": {"replicas": 0}})),
-        (Part::Status, json!({"status": {"observedGeneration": 1, "availableReplicas": null}})),
+        (UpdateTarget::Main, json!({"metadata": {"labels": {"a": "b"}}})),
+        (UpdateTarget::Scale, json!({"spec": {"replicas": 0}})),
+        (UpdateTarget::Status, json!({"status": {"observedGeneration": 1, "availableReplicas": null}})),
     ] {
         assert_eq!(update_errors("deployments", invalid(), part, change), [""; 0], "{part:?}");
     }
-    assert_eq!(update_errors("deployments", invalid(), Part::Main, json!({"spec": {"paused": true}})).len(), 1);
+    assert_eq!(update_errors("deployments", invalid(), UpdateTarget::Main, json!({"spec": {"paused": true}})).len(), 1);
     // Ignored errors of the spec do not crowd out those of the status.
     let pod = json!({"spec": {"readinessGates": vec![json!({"conditionType": "?"}); 200]}});
-    assert_eq!(update_errors("pods", pod, Part::Status, json!({"status": {"podIP": "x"}})).len(), 1);
+    assert_eq!(update_errors("pods", pod, UpdateTarget::Status, json!({"status": {"podIP": "x"}})).len(), 1);
 }
 
 #[test]

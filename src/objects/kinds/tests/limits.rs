@@ -1,8 +1,8 @@
-//! ResourceQuota, LimitRange, PriorityClass and RuntimeClass.
+//! Tests of ResourceQuota, LimitRange, PriorityClass and RuntimeClass.
 
 use serde_json::{Value, json};
 
-use super::{check_changes, check_defaults, check_refused, check_rows};
+use super::{check_defaults, check_rejected, check_rows, check_updates};
 
 fn limit(limit: Value) -> Value {
     json!({"spec": {"limits": [limit]}})
@@ -30,7 +30,7 @@ fn defaults() {
 }
 
 #[test]
-fn refused() {
+fn invalid_objects_are_rejected() {
     let quota = |spec: Value| json!({ "spec": spec });
     let scope = |expression: Value| quota(json!({"scopeSelector": {"matchExpressions": [expression]}}));
     let container = |amounts: Value| {
@@ -38,7 +38,7 @@ fn refused() {
         super::merge(&mut whole, amounts);
         limit(whole)
     };
-    check_refused(&[
+    check_rejected(&[
         (
             "resourcequotas",
             quota(json!({"hard": {"cpus": "1"}})),
@@ -145,8 +145,8 @@ fn refused() {
 }
 
 #[test]
-fn changes() {
-    check_changes(&[
+fn updates_are_validated() {
+    check_updates(&[
         ("resourcequotas", json!({}), json!({"spec": {"hard": {"pods": "5"}}}), ""),
         (
             "resourcequotas",
@@ -173,7 +173,7 @@ fn changes() {
 }
 
 #[test]
-fn rows() {
+fn table_rows() {
     check_rows(&[
         (
             "resourcequotas",

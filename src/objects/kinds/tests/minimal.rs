@@ -1,4 +1,4 @@
-//! The least of each kind that is valid.
+//! The smallest valid object of each kind.
 
 use serde_json::{Value, json};
 
@@ -8,12 +8,12 @@ use crate::patch;
 const REQUEST_PEM: &str =
     "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0KTUFBPQotLS0tLUVORCBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0K";
 
-pub(super) fn of(kind: &Kind) -> Value {
+pub(super) fn object_of_kind(kind: &Kind) -> Value {
     let mut object = json!({"metadata": {"name": "x"}});
     if kind.namespaced {
         object["metadata"]["namespace"] = "n".into();
     }
-    patch::merge(&mut object, &rest(kind.plural)).expect("an object");
+    patch::merge(&mut object, &required_fields(kind.plural)).expect("an object");
     object
 }
 
@@ -24,7 +24,7 @@ fn pod(restart: &str) -> Value {
     })
 }
 
-fn rest(plural: &str) -> Value {
+fn required_fields(plural: &str) -> Value {
     let workload = json!({"spec": {"selector": {"matchLabels": {"app": "x"}}, "template": pod("Always")}});
     match plural {
         "certificatesigningrequests" => json!({"spec": {

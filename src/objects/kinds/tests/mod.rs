@@ -1,22 +1,23 @@
-//! Tables over all kinds: decoding, defaults, validation, updates, printed rows. A file here per group of kinds.
+//! Table tests of all kinds: decoding, defaulting, validation, updates and Table rows. Each group of kinds has its own
+//! file.
 
+mod all_kinds;
 mod apps;
 mod authorization;
 mod autoscaling;
 mod batch;
-mod every;
 mod hostile;
 mod limits;
 mod minimal;
 mod networking;
+mod served_versions;
 mod services;
 mod storage;
-mod views;
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::{Kind, Kinds, Part};
+use super::{Kind, Kinds, UpdateTarget};
 use crate::meta;
 
 fn kind(group: &str, plural: &str) -> &'static Kind {
@@ -31,7 +32,7 @@ fn pod(spec: Value) -> Value {
     json!({"metadata": {"name": "p", "namespace": "n"}, "spec": spec})
 }
 
-/// A pod of one container `c` with further members.
+/// Builds a pod with one container `c` that has the given extra fields.
 fn with_container(extra: Value) -> Value {
     let mut container = json!({"name": "c", "image": "i:1"});
     merge(&mut container, extra);
@@ -61,7 +62,7 @@ fn service(spec: Value) -> Value {
     json!({"metadata": {"name": "s", "namespace": "n"}, "spec": spec})
 }
 
-/// The object as a create leaves it, and what is wrong with it.
+/// Runs an object through the create steps and returns it with its validation errors.
 fn created(kind: &Kind, mut object: Value) -> (Value, Vec<String>) {
     kind.decode(&mut object).expect("types fit");
     kind.default(&mut object);
@@ -71,15 +72,15 @@ fn created(kind: &Kind, mut object: Value) -> (Value, Vec<String>) {
     (object, errors)
 }
 
-/// The minimal object of a kind with further members.
+/// Returns a kind and its minimal valid object, merged with `extra`.
 fn object(plural: &str, extra: Value) -> (&'static Kind, Value) {
     let kind = Kinds::builtin().all().find(|kind| kind.plural == plural).expect("a built-in kind");
-    let mut object = minimal::of(kind);
+    let mut object = minimal::object_of_kind(kind);
     merge(&mut object, extra);
     (kind, object)
 }
 
-/// What a create fills in: kind, members beyond the minimal object, and what then stands where.
+/// Checks defaulting on create. Each case: resource, extra fields, JSON pointer, expected value.
 fn check_defaults(cases: &[(&str, Value, &str, Value)]) {
     for (plural, extra, path, expected) in cases {
         let (kind, object) = object(plural, extra.clone());
@@ -89,8 +90,8 @@ fn check_defaults(cases: &[(&str, Value, &str, Value)]) {
     }
 }
 
-/// What is refused: kind, members beyond the minimal object, and the beginning of an error.
-fn check_refused(cases: &[(&str, Value, &str)]) {
+/// Checks that creates are rejected. Each case: resource, extra fields, prefix of an expected error.
+fn check_rejected(cases: &[(&str, Value, &str)]) {
     for (plural, extra, expected) in cases {
         let (kind, object) = object(plural, extra.clone());
         let (_, errors) = created(kind, object);
@@ -98,18 +99,18 @@ fn check_refused(cases: &[(&str, Value, &str)]) {
     }
 }
 
-/// What may change: kind, what is different from the minimal object and what then changes, and the beginning of the
-/// error, empty where there is none.
-fn check_changes(cases: &[(&str, Value, Value, &str)]) {
+/// Checks update validation. Each case: resource, extra fields of the old object, the change, and the prefix of an
+/// expected error (empty if the update is valid).
+fn check_updates(cases: &[(&str, Value, Value, &str)]) {
     for (plural, extra, change, expected) in cases {
         let (kind, object) = object(plural, extra.clone());
         let (mut old, _) = created(kind, object);
-        // A create gives a status of its own.
+        // Create resets the status.
         merge(&mut old, json!({"status": extra.get("status")}));
         let mut new = old.clone();
         merge(&mut new, change.clone());
         kind.default(&mut new);
-        kind.prepare_update(&mut new, &old, Part::Main);
+        kind.prepare_update(&mut new, &old, UpdateTarget::Main);
         let errors: Vec<String> = kind.validate(&new, Some(&old)).iter().map(ToString::to_string).collect();
         if expected.is_empty() {
             assert_eq!(errors, Vec::<String>::new(), "{plural} {change}");
@@ -119,7 +120,8 @@ fn check_changes(cases: &[(&str, Value, Value, &str)]) {
     }
 }
 
-/// Printed rows: kind, members beyond the minimal object, and the cells, the wide ones too. It is an hour old.
+/// Checks Table rows of objects that are one hour old. Each case: resource, extra fields, expected cells including wide
+/// ones.
 fn check_rows(cases: &[(&str, Value, Value)]) {
     let now: Timestamp = "2026-01-01T01:00:00Z".parse().expect("a time");
     for (plural, extra, expected) in cases {
@@ -130,7 +132,7 @@ fn check_rows(cases: &[(&str, Value, Value)]) {
 }
 
 #[test]
-fn decoding_names_the_place() {
+fn decoding_errors_name_the_field() {
     for (kind, object, field, text) in [
         (
             kind("apps", "deployments"),
@@ -157,9 +159,9 @@ fn decoding_names_the_place() {
     assert_eq!(object["spec"]["containers"][0]["resources"]["limits"]["cpu"], json!("1"), "a number is a quantity");
 }
 
-/// Null is the zero value of a map's entry and no member of a struct; base64 may be broken into lines.
+/// Null is the zero value in a map and absent in a struct. Base64 may contain line breaks.
 #[test]
-fn nulls_and_broken_lines() {
+fn nulls_and_multiline_base64_decode_as_in_go() {
     for (kind, object, path, expected) in [
         (
             kind("", "configmaps"),
@@ -255,7 +257,7 @@ fn defaults_of_a_pod() {
 }
 
 #[test]
-fn defaults_of_others() {
+fn defaults_of_other_kinds() {
     for (kind, object, path, expected) in [
         (kind("apps", "deployments"), deployment(json!({})), "/spec/replicas", json!(1)),
         (kind("apps", "deployments"), deployment(json!({"spec": {"replicas": 0}})), "/spec/replicas", json!(0)),
@@ -290,7 +292,7 @@ fn defaults_of_others() {
 }
 
 #[test]
-fn what_is_invalid() {
+fn invalid_objects_are_rejected() {
     let volumes = |volumes: Value| pod(json!({"containers": [{"name": "c", "image": "i"}], "volumes": volumes}));
     let metadata = |metadata: Value| {
         let mut object = with_container(json!({}));
@@ -512,7 +514,7 @@ fn what_is_invalid() {
 }
 
 #[test]
-fn what_passes() {
+fn valid_objects_are_accepted() {
     for (kind, object) in [
         (
             pods(),
@@ -553,10 +555,10 @@ fn what_passes() {
 }
 
 #[test]
-fn updates_keep_what_they_may_not_change() {
+fn updates_preserve_protected_fields() {
     let deployments = kind("apps", "deployments");
     let (mut old, _) = created(deployments, deployment(json!({})));
-    meta::stamp(&mut old, "u1", Timestamp::UNIX_EPOCH);
+    meta::init_system_fields(&mut old, "u1", Timestamp::UNIX_EPOCH);
     merge(&mut old, json!({"status": {"replicas": 3}}));
 
     let mut new = old.clone();
@@ -564,24 +566,24 @@ fn updates_keep_what_they_may_not_change() {
         &mut new,
         json!({"spec": {"replicas": 5}, "status": {"replicas": 9}, "metadata": {"uid": null, "creationTimestamp": null}}),
     );
-    deployments.prepare_update(&mut new, &old, Part::Main);
+    deployments.prepare_update(&mut new, &old, UpdateTarget::Main);
     assert_eq!(new["status"]["replicas"], json!(3));
     assert_eq!(new["metadata"]["uid"], json!("u1"));
     assert_eq!(meta::generation(&new), 2);
 
     let mut new = old.clone();
     merge(&mut new, json!({"spec": {"replicas": 5}, "status": {"replicas": 9}}));
-    deployments.prepare_update(&mut new, &old, Part::Status);
+    deployments.prepare_update(&mut new, &old, UpdateTarget::Status);
     assert_eq!((&new["status"]["replicas"], &new["spec"]["replicas"]), (&json!(9), &json!(1)));
     assert_eq!(meta::generation(&new), 1);
 
     let mut new = json!({"spec": {"replicas": 7}});
-    deployments.prepare_update(&mut new, &old, Part::Scale);
+    deployments.prepare_update(&mut new, &old, UpdateTarget::Scale);
     assert_eq!((&new["spec"]["replicas"], meta::generation(&new)), (&json!(7), 2));
     assert_eq!(new["spec"]["template"], old["spec"]["template"]);
 
     let mut same = old.clone();
-    deployments.prepare_update(&mut same, &old, Part::Main);
+    deployments.prepare_update(&mut same, &old, UpdateTarget::Main);
     assert_eq!(same, old, "an update that changes nothing");
     assert_eq!(deployments.validate(&same, Some(&old)), Vec::new());
 
@@ -604,7 +606,7 @@ fn a_service_changes_its_type() {
     ] {
         let mut new = old.clone();
         merge(&mut new, json!({"spec": {"type": to, "externalName": "a.example"}}));
-        services.prepare_update(&mut new, &old, Part::Main);
+        services.prepare_update(&mut new, &old, UpdateTarget::Main);
         let policies = ["externalTrafficPolicy", "internalTrafficPolicy", "allocateLoadBalancerNodePorts"];
         let found: Vec<&str> =
             policies.into_iter().filter(|field| meta::at(&new, &["spec", field]).is_some()).collect();
@@ -613,9 +615,9 @@ fn a_service_changes_its_type() {
 }
 
 #[test]
-fn living_pods_hardly_change() {
+fn pod_updates_may_change_only_mutable_fields() {
     let (mut old, _) = created(pods(), with_container(json!({})));
-    meta::stamp(&mut old, "u1", Timestamp::UNIX_EPOCH);
+    meta::init_system_fields(&mut old, "u1", Timestamp::UNIX_EPOCH);
     for (change, good) in [
         (json!({"metadata": {"labels": {"a": "b"}}}), true),
         (
@@ -633,8 +635,8 @@ fn living_pods_hardly_change() {
     ] {
         let mut new = old.clone();
         merge(&mut new, change.clone());
-        pods().prepare_update(&mut new, &old, Part::Main);
-        let errors = pods().validate_update(&new, &old, Part::Main);
+        pods().prepare_update(&mut new, &old, UpdateTarget::Main);
+        let errors = pods().validate_update(&new, &old, UpdateTarget::Main);
         assert_eq!(errors.is_empty(), good, "{change}: {errors:?}");
     }
     let mut deleted = old.clone();
@@ -665,11 +667,11 @@ fn pods_are_resized() {
         merge(&mut new, json!({"metadata": {"labels": {"a": "b"}}, "spec": {"hostname": "h"}}));
         new["spec"]["containers"][0]["image"] = "i:2".into();
         new["spec"]["containers"][0]["resources"] = resources.clone();
-        pods().prepare_update(&mut new, &old, Part::Resize);
+        pods().prepare_update(&mut new, &old, UpdateTarget::Resize);
         let container = &new["spec"]["containers"][0];
         assert_eq!((&container["resources"], &container["image"]), (&resources, &json!("i:1")));
         assert_eq!((&new["spec"]["hostname"], meta::generation(&new)), (&Value::Null, 2));
-        let errors = pods().validate_update(&new, &old, Part::Resize);
+        let errors = pods().validate_update(&new, &old, UpdateTarget::Resize);
         let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
         assert_eq!(errors.is_empty(), expected.is_empty(), "{errors:?}");
         assert!(expected.is_empty() || errors.iter().any(|error| error.contains(expected)), "{errors:?}");
@@ -688,15 +690,15 @@ fn pods_are_resized() {
     ] {
         let mut new = old.clone();
         new["spec"]["containers"] = change;
-        pods().prepare_update(&mut new, &old, Part::Resize);
-        let errors = pods().validate_update(&new, &old, Part::Resize);
+        pods().prepare_update(&mut new, &old, UpdateTarget::Resize);
+        let errors = pods().validate_update(&new, &old, UpdateTarget::Resize);
         let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
         assert!(errors.iter().any(|error| error == expected), "{errors:#?}");
     }
 }
 
 #[test]
-fn printed_rows() {
+fn table_rows() {
     let now: Timestamp = "2026-01-01T01:00:00Z".parse().expect("a time");
     let born = json!({"creationTimestamp": "2026-01-01T00:00:00Z", "name": "x"});
     let with = |object: Value| {
@@ -778,14 +780,17 @@ fn printed_rows() {
 }
 
 #[test]
-fn claims_and_fields() {
+fn allocations_and_header_fields() {
     let services = kind("", "services");
     let object = service(
         json!({"clusterIP": "10.96.0.7", "ports": [{"port": 80, "nodePort": 30000, "protocol": "UDP"}], "type": "NodePort"}),
     );
-    assert_eq!(services.claims(&object), ["clusterip/10.96.0.7", "nodeport/UDP/30000"]);
-    assert_eq!(services.claims(&service(json!({"clusterIP": "None"}))), Vec::<String>::new());
-    assert_eq!(kind("", "nodes").claims(&json!({"spec": {"podCIDR": "10.244.3.0/24"}})), ["podcidr/10.244.3.0/24"]);
+    assert_eq!(services.allocations(&object), ["clusterip/10.96.0.7", "nodeport/UDP/30000"]);
+    assert_eq!(services.allocations(&service(json!({"clusterIP": "None"}))), Vec::<String>::new());
+    assert_eq!(
+        kind("", "nodes").allocations(&json!({"spec": {"podCIDR": "10.244.3.0/24"}})),
+        ["podcidr/10.244.3.0/24"]
+    );
     let object = json!({"metadata": {"name": "p", "namespace": "n"}, "spec": {"nodeName": "a"}, "status": {"phase": "Running",
         "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": "1970-01-01T00:00:02Z"}]}});
     let fields = pods().fields(&object);

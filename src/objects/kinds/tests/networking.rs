@@ -1,8 +1,8 @@
-//! NetworkPolicy, Ingress, IngressClass and Endpoints.
+//! Tests of NetworkPolicy, Ingress, IngressClass and Endpoints.
 
 use serde_json::{Value, json};
 
-use super::{check_changes, check_defaults, check_refused, check_rows};
+use super::{check_defaults, check_rejected, check_rows, check_updates};
 
 fn path(path: Value) -> Value {
     let mut whole =
@@ -54,10 +54,10 @@ fn defaults() {
 }
 
 #[test]
-fn refused() {
+fn invalid_objects_are_rejected() {
     let block = |block: Value| ingress_rule(json!([]), json!([{"ipBlock": block}]));
     let backend = |backend: Value| json!({"spec": {"defaultBackend": {"service": backend}}});
-    check_refused(&[
+    check_rejected(&[
         (
             "networkpolicies",
             ingress_rule(json!([{"port": 80, "endPort": 79}]), json!([])),
@@ -198,10 +198,10 @@ fn refused() {
 }
 
 #[test]
-fn changes() {
-    check_changes(&[
+fn updates_are_validated() {
+    check_updates(&[
         ("networkpolicies", json!({}), json!({"spec": {"podSelector": {"matchLabels": {"a": "b"}}}}), ""),
-        // What was there before the rule stays.
+        // A value that was stored before the rule existed stays valid.
         (
             "networkpolicies",
             ingress_rule(json!([]), json!([{"ipBlock": {"cidr": "10.0.0.1/8"}}])),
@@ -226,7 +226,7 @@ fn changes() {
 }
 
 #[test]
-fn rows() {
+fn table_rows() {
     let hosts: Vec<Value> = ["a", "b", "c", "d"].iter().map(|host| json!({ "host": host })).collect();
     let addresses: Vec<Value> = (1..6).map(|i| json!({"ip": format!("10.0.0.{i}")})).collect();
     check_rows(&[

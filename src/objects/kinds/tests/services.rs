@@ -1,14 +1,14 @@
-//! Service: the rules between its fields.
+//! Tests of Service defaulting and validation.
 
 use serde_json::{Value, json};
 
-use super::{Part, check_changes, check_defaults, check_refused, created, object};
+use super::{UpdateTarget, check_defaults, check_rejected, check_updates, created, object};
 
 fn spec(spec: Value) -> Value {
     json!({ "spec": spec })
 }
 
-fn balancer(more: Value) -> Value {
+fn load_balancer(more: Value) -> Value {
     let mut whole = spec(json!({"type": "LoadBalancer"}));
     super::merge(&mut whole, spec(more));
     whole
@@ -20,8 +20,8 @@ fn defaults() {
     check_defaults(&[
         ("services", json!({}), "/spec/externalTrafficPolicy", Value::Null),
         ("services", addresses, "/spec/externalTrafficPolicy", json!("Cluster")),
-        ("services", balancer(json!({})), "/spec/externalTrafficPolicy", json!("Cluster")),
-        ("services", balancer(json!({})), "/spec/allocateLoadBalancerNodePorts", json!(true)),
+        ("services", load_balancer(json!({})), "/spec/externalTrafficPolicy", json!("Cluster")),
+        ("services", load_balancer(json!({})), "/spec/allocateLoadBalancerNodePorts", json!(true)),
         (
             "services",
             spec(json!({"sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 5}}})),
@@ -44,7 +44,7 @@ fn defaults() {
         ),
         (
             "services",
-            balancer(json!({"loadBalancerSourceRanges": [" 10.0.0.0/8 "]})),
+            load_balancer(json!({"loadBalancerSourceRanges": [" 10.0.0.0/8 "]})),
             "/spec/loadBalancerSourceRanges",
             json!([" 10.0.0.0/8 "]),
         ),
@@ -52,7 +52,7 @@ fn defaults() {
 }
 
 #[test]
-fn refused() {
+fn invalid_objects_are_rejected() {
     let only = "Forbidden: may only be used when `type` is 'LoadBalancer'";
     let annotation = "service.beta.kubernetes.io/load-balancer-source-ranges";
     let annotated = |ranges: &str| json!({"metadata": {"annotations": {annotation: ranges}}});
@@ -66,16 +66,16 @@ fn refused() {
         (spec(json!({"loadBalancerSourceRanges": ["10.0.0.0/8"]})), format!("spec.LoadBalancerSourceRanges: {only}")),
         (annotated("10.0.0.0/8"), format!("metadata.annotations[{annotation}]: {only}")),
         (
-            balancer(json!({"loadBalancerSourceRanges": ["10.0.0.0/8", "10.0.0.1/8"]})),
+            load_balancer(json!({"loadBalancerSourceRanges": ["10.0.0.0/8", "10.0.0.1/8"]})),
             "spec.LoadBalancerSourceRanges[1]: Invalid value: \"10.0.0.1/8\": must not have bits set beyond the"
                 .to_owned(),
         ),
         (
-            balancer(json!({"loadBalancerClass": "a b"})),
+            load_balancer(json!({"loadBalancerClass": "a b"})),
             "spec.loadBalancerClass: Invalid value: \"a b\": name part must".to_owned(),
         ),
         (
-            balancer(json!({"healthCheckNodePort": 30_000})),
+            load_balancer(json!({"healthCheckNodePort": 30_000})),
             "spec.healthCheckNodePort: Invalid value: 30000: may only be set when `type` is 'LoadBalancer' and"
                 .to_owned(),
         ),
@@ -106,17 +106,17 @@ fn refused() {
         ),
     ];
     for (extra, expected) in cases {
-        check_refused(&[("services", extra, &expected)]);
+        check_rejected(&[("services", extra, &expected)]);
     }
 }
 
 #[test]
-fn changes() {
-    let local = balancer(json!({"externalTrafficPolicy": "Local", "healthCheckNodePort": 30_000}));
-    check_changes(&[
+fn updates_are_validated() {
+    let local = load_balancer(json!({"externalTrafficPolicy": "Local", "healthCheckNodePort": 30_000}));
+    check_updates(&[
         (
             "services",
-            balancer(json!({"loadBalancerClass": "a.example/x"})),
+            load_balancer(json!({"loadBalancerClass": "a.example/x"})),
             spec(json!({"loadBalancerClass": null})),
             "spec.loadBalancerClass: Invalid value: null: may not change once set",
         ),
@@ -128,24 +128,24 @@ fn changes() {
         ),
         ("services", local.clone(), spec(json!({"externalTrafficPolicy": "Cluster"})), ""),
         ("services", local, spec(json!({"type": "ClusterIP"})), ""),
-        // What was there before stricter rules came stays.
+        // Values that were stored before validation became stricter stay valid.
         (
             "services",
-            balancer(json!({"loadBalancerSourceRanges": ["10.0.0.1/8"], "externalIPs": ["127.0.0.1"]})),
+            load_balancer(json!({"loadBalancerSourceRanges": ["10.0.0.1/8"], "externalIPs": ["127.0.0.1"]})),
             json!({"metadata": {"labels": {"a": "b"}}}),
             "",
         ),
     ]);
 }
 
-/// Rules become stricter; who reports on what was there before them is not to blame.
+/// A status update must not fail because the stored spec violates a newer rule.
 #[test]
-fn a_status_says_nothing_of_the_spec() {
+fn status_update_does_not_validate_the_spec() {
     let (kind, service) = object("services", spec(json!({"type": "LoadBalancer", "loadBalancerClass": "a class"})));
     let (old, errors) = created(kind, service);
     assert_eq!(errors.len(), 1);
     let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
-    for (part, errors) in [(Part::Status, 0), (Part::Main, 1)] {
+    for (part, errors) in [(UpdateTarget::Status, 0), (UpdateTarget::Main, 1)] {
         let mut new = old.clone();
         super::merge(&mut new, json!({"spec": {"publishNotReadyAddresses": true}, "status": status}));
         kind.prepare_update(&mut new, &old, part);
@@ -153,9 +153,9 @@ fn a_status_says_nothing_of_the_spec() {
     }
 }
 
-/// Who selects by a label without a value selects.
+/// A selector with an empty label value is still a selector.
 #[test]
-fn an_empty_value_is_selected_by() {
+fn selector_with_an_empty_value_is_indexed() {
     for (selector, expected) in [(json!({"primary": null}), Some("primary=")), (json!({}), None)] {
         let (kind, service) = object("services", spec(json!({"selector": {"a": "b"}})));
         let mut service = service;

@@ -1,8 +1,8 @@
-//! PersistentVolume, PersistentVolumeClaim and StorageClass.
+//! Tests of PersistentVolume, PersistentVolumeClaim and StorageClass.
 
 use serde_json::{Value, json};
 
-use super::{check_changes, check_defaults, check_refused, check_rows};
+use super::{check_defaults, check_rejected, check_rows, check_updates};
 
 #[test]
 fn defaults() {
@@ -36,7 +36,7 @@ fn defaults() {
             "/spec/dataSource",
             Value::Null,
         ),
-        // Empty is another thing than not said: no class at all, not the default one.
+        // An empty class differs from an unset one: it means no class, not the default class.
         ("persistentvolumeclaims", json!({"spec": {"storageClassName": ""}}), "/spec/storageClassName", json!("")),
         ("storageclasses", json!({}), "/reclaimPolicy", json!("Delete")),
         (
@@ -50,9 +50,9 @@ fn defaults() {
 }
 
 #[test]
-fn refused() {
+fn invalid_objects_are_rejected() {
     let spec = |spec: Value| json!({ "spec": spec });
-    check_refused(&[
+    check_rejected(&[
         ("persistentvolumes", spec(json!({"hostPath": null})), "spec: Required value: must specify a volume type"),
         (
             "persistentvolumes",
@@ -150,12 +150,12 @@ fn refused() {
 }
 
 #[test]
-fn changes() {
+fn updates_are_validated() {
     let size = |size: &str| json!({"spec": {"resources": {"requests": {"storage": size}}}});
     let bound = json!({"spec": {"volumeName": "v", "resources": {"requests": {"storage": "3Gi"}}},
         "status": {"phase": "Bound", "capacity": {"storage": "1Gi"}}});
     let immutable = "spec: Forbidden: spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims";
-    check_changes(&[
+    check_updates(&[
         (
             "persistentvolumes",
             json!({}),
@@ -241,7 +241,7 @@ fn changes() {
 }
 
 #[test]
-fn rows() {
+fn table_rows() {
     check_rows(&[
         (
             "persistentvolumes",

@@ -1,0 +1,200 @@
+//! Checks the final state of the API and the container runtimes after all faults are healed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::CheckResult;
+use crate::run::history::{OperationOutcome, OperationRequest, RunRecord};
+
+/// Checks that every master lists the same objects at the same revisions.
+pub fn check_views_equal(record: &RunRecord) -> CheckResult {
+    let mut result = CheckResult { checked: record.final_state.views.len(), ..CheckResult::default() };
+    let mut views = record.final_state.views.iter();
+    let Some((first, expected)) = views.next() else { return result };
+    for (master, view) in views {
+        let differs = |name: &&String| expected.get(*name) != view.get(*name);
+        for name in expected.keys().chain(view.keys().filter(|name| !expected.contains_key(*name))).filter(differs) {
+            let (here, there) = (expected.get(name), view.get(name));
+            result.violations.push(format!("{name}: {first} shows {here:?}, {master} {there:?}"));
+        }
+    }
+    result
+}
+
+/// Checks that every acknowledged Deployment exists, has the replica count that was last requested, and has that many
+/// pods.
+pub fn check_replicas(record: &RunRecord) -> CheckResult {
+    let rest = &record.final_state.replicas;
+    let short = rest.iter().filter(|(_, (wanted, there))| wanted != there);
+    let mut broken: Vec<String> =
+        short.map(|(name, (wanted, there))| format!("{name} wants {wanted} pods and has {there}")).collect();
+    for (name, expected) in expected_replicas(record) {
+        match rest.get(name) {
+            None if expected.certainly_there => broken.push(format!("{name} was acknowledged, and is not there")),
+            Some((wanted, _)) if !expected.replicas.contains(wanted) => {
+                broken.push(format!("{name} wants {wanted} pods, where {:?} were asked for", expected.replicas));
+            }
+            _ => {}
+        }
+    }
+    CheckResult { checked: rest.len(), violations: broken, ..CheckResult::default() }
+}
+
+/// The replica counts that a Deployment may have, given the requests in the history.
+#[derive(Default)]
+struct ExpectedReplicas {
+    replicas: BTreeSet<u64>,
+    certainly_there: bool,
+}
+
+/// Returns the expected replicas of each Deployment, from the requests of the one client that owns it. After a restore
+/// only later requests count, because the snapshot may hold any earlier value.
+fn expected_replicas(record: &RunRecord) -> BTreeMap<&str, ExpectedReplicas> {
+    let mut all: BTreeMap<&str, ExpectedReplicas> = BTreeMap::new();
+    let restored = record.restores.last().map(|restore| restore.restored);
+    for one in record.operations.iter().filter(|one| one.begun >= restored.unwrap_or_default()) {
+        let OperationRequest::Scale(replicas, _) = one.call else { continue };
+        match one.outcome {
+            OperationOutcome::Done(_) => {
+                let expected = ExpectedReplicas { replicas: [u64::from(replicas)].into(), certainly_there: true };
+                all.insert(&one.object, expected);
+            }
+            OperationOutcome::Unknown(_) if restored.is_none() || all.contains_key(one.object.as_str()) => {
+                all.entry(&one.object).or_default().replicas.insert(u64::from(replicas));
+            }
+            _ => {}
+        }
+    }
+    all
+}
+
+/// Checks that every container has a pod, every running pod has a sandbox, and none runs twice.
+pub fn check_containers_match_pods(record: &RunRecord) -> CheckResult {
+    let rest = &record.final_state;
+    let mut result = CheckResult { checked: rest.containers.len(), ..CheckResult::default() };
+    if !rest.engines {
+        return result;
+    }
+    let mut counts: BTreeMap<&(String, String), usize> = BTreeMap::new();
+    for container in &rest.containers {
+        *counts.entry(container).or_default() += 1;
+    }
+    for ((uid, name), count) in counts {
+        let what = if name.is_empty() { "a sandbox".to_owned() } else { format!("the container {name}") };
+        match rest.pods.get(uid) {
+            None => result.violations.push(format!("{what} of a pod that is not there: {uid}")),
+            Some(pod) if count > 1 => result.violations.push(format!("{what} of {pod} runs {count} times")),
+            Some(_) => {}
+        }
+    }
+    for (uid, pod) in &rest.pods {
+        if !rest.containers.iter().any(|(of, name)| of == uid && name.is_empty()) {
+            result.violations.push(format!("{pod} runs and has no sandbox"));
+        }
+    }
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::run::history::FinalClusterState;
+
+    fn record(rest: FinalClusterState) -> RunRecord {
+        RunRecord { final_state: rest, ..RunRecord::default() }
+    }
+
+    #[test]
+    fn different_views_are_found() {
+        let check = |views: &[&[(&str, &str)]], broken: usize| {
+            let view = |entries: &&[(&str, &str)]| {
+                entries.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+            };
+            let views = views.iter().enumerate().map(|(at, entries)| (format!("m{at}"), view(entries))).collect();
+            let result = check_views_equal(&record(FinalClusterState { views, ..FinalClusterState::default() }));
+            assert_eq!(result.violations.len(), broken, "{:?}", result.violations);
+        };
+        check(&[], 0);
+        check(&[&[("a", "1"), ("b", "2")], &[("a", "1"), ("b", "2")]], 0);
+        check(&[&[("a", "1"), ("b", "2")], &[("a", "1"), ("b", "3")]], 1);
+        check(&[&[("a", "1")], &[("b", "1")]], 2);
+    }
+
+    #[test]
+    fn missing_replicas_are_found() {
+        let check = |wanted: u64, there: u64, broken: usize| {
+            let replicas = [("d".to_owned(), (wanted, there))].into();
+            assert_eq!(
+                check_replicas(&record(FinalClusterState { replicas, ..FinalClusterState::default() }))
+                    .violations
+                    .len(),
+                broken
+            );
+        };
+        check(3, 3, 0);
+        check(3, 2, 1);
+        check(3, 4, 1);
+    }
+
+    #[test]
+    fn replicas_must_match_the_last_request() {
+        use super::super::testing::{operation, rejected, unknown};
+        let scale = |replicas, outcome| {
+            operation("deployments", "c", "d", (0, 1), OperationRequest::Scale(replicas, 1), outcome)
+        };
+        let check = |operations: Vec<_>, there: Option<u64>, broken: usize| {
+            let replicas = there.map(|there| ("d".to_owned(), (there, there))).into_iter().collect();
+            let rest = FinalClusterState { replicas, ..FinalClusterState::default() };
+            let result = check_replicas(&RunRecord { operations, final_state: rest, ..RunRecord::default() });
+            assert_eq!(result.violations.len(), broken, "{:?}", result.violations);
+        };
+        check(vec![scale(2, unknown())], None, 0);
+        check(vec![scale(2, OperationOutcome::Done(1)), scale(3, rejected())], Some(2), 0);
+        check(vec![scale(2, OperationOutcome::Done(1)), scale(3, unknown())], Some(3), 0);
+        check(vec![scale(2, OperationOutcome::Done(1)), scale(3, OperationOutcome::Done(2))], Some(2), 1);
+        check(vec![scale(2, OperationOutcome::Done(1))], None, 1);
+    }
+
+    #[test]
+    fn after_a_restore_only_later_requests_count() {
+        use super::super::testing::operation;
+        use crate::run::history::RecordedRestore;
+        let scale = |at, replicas| {
+            operation(
+                "deployments",
+                "c",
+                "d",
+                (at, at + 1),
+                OperationRequest::Scale(replicas, 1),
+                OperationOutcome::Done(at),
+            )
+        };
+        let check = |operations: Vec<_>, there: u64, broken: usize| {
+            let rest = FinalClusterState {
+                replicas: [("d".to_owned(), (there, there))].into(),
+                ..FinalClusterState::default()
+            };
+            let restores = vec![RecordedRestore { saved: 10, lost: 20, restored: 21 }];
+            let result = check_replicas(&RunRecord { operations, final_state: rest, restores, ..RunRecord::default() });
+            assert_eq!(result.violations.len(), broken, "{:?}", result.violations);
+        };
+        check(vec![scale(1, 2), scale(15, 4)], 2, 0);
+        check(vec![scale(1, 2), scale(15, 4), scale(30, 3)], 3, 0);
+        check(vec![scale(1, 2), scale(15, 4), scale(30, 3)], 4, 1);
+    }
+
+    #[test]
+    fn orphaned_and_duplicate_containers_are_found() {
+        let check = |pods: &[&str], containers: &[(&str, &str)], broken: usize| {
+            let pods = pods.iter().map(|uid| ((*uid).to_owned(), format!("pod-{uid}"))).collect();
+            let containers = containers.iter().map(|(uid, name)| ((*uid).to_owned(), (*name).to_owned())).collect();
+            let rest = FinalClusterState { pods, containers, engines: true, ..FinalClusterState::default() };
+            let result = check_containers_match_pods(&record(rest));
+            assert_eq!(result.violations.len(), broken, "{:?}", result.violations);
+        };
+        check(&["1"], &[("1", ""), ("1", "web")], 0);
+        check(&[], &[("1", ""), ("1", "web")], 2);
+        check(&["1"], &[("1", ""), ("1", ""), ("1", "web")], 1);
+        check(&["1"], &[("1", ""), ("1", "web"), ("1", "web")], 1);
+        check(&["1", "2"], &[("1", ""), ("1", "web")], 1);
+    }
+}

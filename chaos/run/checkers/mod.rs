@@ -1,0 +1,401 @@
+//! Checkers that verify the history of a run. Each has one file and one entry in `ALL`, and is tested with known good
+//! and known bad histories.
+//!
+//! A checker reports how much it checked, because one that had no input proves nothing.
+
+mod append;
+mod counter;
+mod failover;
+pub mod final_state;
+mod leaders;
+mod leases;
+mod node_ports;
+pub mod objects;
+pub mod pods;
+mod registers;
+mod revisions;
+mod set;
+mod tenants;
+mod undisturbed;
+mod watches;
+
+use serde::Serialize;
+
+use std::collections::BTreeMap;
+
+use super::history::{Micros, RecordedOperation, RunIntent, RunRecord};
+use super::stability;
+use super::workloads::HOSTILE_TENANT;
+
+/// Maximum number of violations reported in full per checker. The rest are only counted.
+const MAX_REPORTED_VIOLATIONS: usize = 10;
+
+/// The findings of one checker on the history of a run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CheckResult {
+    /// Number of items that were checked, in the checker's own unit.
+    pub checked: usize,
+    pub violations: Vec<String>,
+    /// Descriptions of the checks that were inconclusive.
+    pub inconclusive: Vec<String>,
+}
+
+/// The input that a checker needs. If a run should have produced it but nothing was checked, the result is
+/// inconclusive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CheckerInput {
+    Always,
+    /// The workload with this name.
+    Workload(&'static str),
+    /// Deployments, and nodes that run their pods.
+    Pods,
+    Nemeses,
+    /// Clients of the API, which every workload but `database` has.
+    ApiClients,
+    /// A machine that is powered off.
+    PowerOff,
+}
+
+impl CheckerInput {
+    fn is_expected(self, intended: &RunIntent) -> bool {
+        let works = |name: &str| intended.workloads.contains(&name);
+        match self {
+            Self::Always => true,
+            Self::Workload(name) => works(name),
+            Self::Pods => works("deployments") && intended.nodes,
+            Self::Nemeses => !intended.nemeses.is_empty(),
+            Self::ApiClients => !works(stability::WORKLOAD),
+            Self::PowerOff => intended.nemeses.contains(&stability::POWER_OFF),
+        }
+    }
+}
+
+/// A named property that is checked on the history of a chaos run.
+pub struct HistoryChecker {
+    pub name: &'static str,
+    pub input: CheckerInput,
+    /// The unit of `checked`, such as `pods` or `writes`.
+    pub unit: &'static str,
+    pub check: fn(&RunRecord) -> CheckResult,
+}
+
+/// All checkers that run on the history of a chaos run.
+pub const ALL: &[HistoryChecker] = &[
+    checker("registers are linearizable", CheckerInput::Workload("registers"), "registers", registers::check_registers),
+    checker("sets have no lost or unexpected elements", CheckerInput::Workload("set"), "elements", set::check_sets),
+    checker(
+        "lists are append-only and consistently ordered",
+        CheckerInput::Workload("append"),
+        "lists",
+        append::check_lists,
+    ),
+    checker(
+        "counters include each increment exactly once",
+        CheckerInput::Workload("counter"),
+        "reads",
+        counter::check_counters,
+    ),
+    checker("a lock has one holder at a time", CheckerInput::Workload("leases"), "times held", leases::check_locks),
+    checker(
+        "a node port has one holder at a time",
+        CheckerInput::Workload("services"),
+        "times held",
+        node_ports::check_node_ports,
+    ),
+    checker(
+        "followers see every change once and in order",
+        CheckerInput::Workload("followers"),
+        "changes",
+        watches::check_watches,
+    ),
+    checker(
+        "revisions never repeat and follow the order of calls",
+        CheckerInput::ApiClients,
+        "writes",
+        revisions::check_revisions,
+    ),
+    checker("one master leads in a term", CheckerInput::ApiClients, "terms", leaders::check_one_leader_per_term),
+    checker(
+        "bound pods never move and terminal phases are final",
+        CheckerInput::Pods,
+        "pods",
+        pods::check_pod_transitions,
+    ),
+    checker("no pod runs twice during faults", CheckerInput::Pods, "inspections", pods::check_no_duplicate_containers),
+    checker("all masters converge to the same state", CheckerInput::Always, "masters", final_state::check_views_equal),
+    checker(
+        "uids and allocations are unique, and references resolve",
+        CheckerInput::Always,
+        "objects",
+        objects::check_objects,
+    ),
+    checker(
+        "desired replicas are reached",
+        CheckerInput::Workload("deployments"),
+        "deployments",
+        final_state::check_replicas,
+    ),
+    checker(
+        "containers match the pods in the API",
+        CheckerInput::Pods,
+        "containers",
+        final_state::check_containers_match_pods,
+    ),
+    checker(
+        "applications are undisturbed",
+        CheckerInput::Workload(stability::WORKLOAD),
+        "attempts",
+        undisturbed::check_undisturbed,
+    ),
+    checker(
+        "pods leave a dead machine in time, and never run twice",
+        CheckerInput::PowerOff,
+        "pods",
+        failover::check_failover,
+    ),
+    checker(
+        "another tenant's pods start within 10 s",
+        CheckerInput::Workload(HOSTILE_TENANT),
+        "pods",
+        tenants::pods_start_in_time,
+    ),
+    checker("no process restarts", CheckerInput::Workload(HOSTILE_TENANT), "processes", tenants::no_process_restarts),
+    checker("faults were injected", CheckerInput::Nemeses, "faults", check_faults_injected),
+    checker("a healed cluster converges", CheckerInput::Always, "runs", |record| CheckResult {
+        checked: 1,
+        violations: record.violations.clone(),
+        ..CheckResult::default()
+    }),
+];
+
+const fn checker(
+    name: &'static str,
+    input: CheckerInput,
+    unit: &'static str,
+    check: fn(&RunRecord) -> CheckResult,
+) -> HistoryChecker {
+    HistoryChecker { name, input, unit, check }
+}
+
+/// Reports nemeses that were tried repeatedly but never injected their fault, because they prove nothing.
+fn check_faults_injected(record: &RunRecord) -> CheckResult {
+    let mut tries: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
+    for fault in &record.faults {
+        let (all, good) = tries.entry(fault.nemesis).or_default();
+        *all += 1;
+        *good += usize::from(fault.effective);
+    }
+    let unknown = tries.iter().filter(|(_, (all, good))| *all > 1 && *good == 0);
+    CheckResult {
+        checked: tries.values().map(|(_, good)| good).sum(),
+        inconclusive: unknown
+            .map(|(name, (all, _))| format!("{name} was tried {all} times and never injected a fault"))
+            .collect(),
+        ..CheckResult::default()
+    }
+}
+
+/// The result of one checker, as shown in the report of a run.
+#[derive(Clone, Debug, Serialize)]
+pub struct CheckerVerdict {
+    #[serde(rename = "law")]
+    pub checker: &'static str,
+    pub checked: usize,
+    pub unit: &'static str,
+    /// Descriptions of the violations. The checker passed if this and `unknown` are both empty.
+    pub broken: Vec<String>,
+    pub unknown: Vec<String>,
+}
+
+impl CheckerVerdict {
+    /// Returns whether the checker found no violation and nothing inconclusive.
+    pub fn passed(&self) -> bool {
+        self.broken.is_empty() && self.unknown.is_empty()
+    }
+
+    /// Returns whether the checker found a violation.
+    pub fn has_violations(&self) -> bool {
+        !self.broken.is_empty()
+    }
+}
+
+/// The linearizability checker for registers, which a benchmark uses on its own.
+pub use registers::check_registers as registers;
+
+/// Runs all checkers on the history of a run.
+pub fn check_all(record: &RunRecord) -> Vec<CheckerVerdict> {
+    // A restore may roll back a register or list, so only its operations before the restore can be checked.
+    let kept;
+    let record = if record.restores.is_empty() {
+        record
+    } else {
+        kept = RunRecord { operations: before_restores(record), ..record.clone() };
+        &kept
+    };
+    ALL.iter()
+        .map(|checker| {
+            let CheckResult { checked, violations: broken, inconclusive: mut unknown } = (checker.check)(record);
+            if checked == 0 && broken.is_empty() && checker.input.is_expected(&record.intended) {
+                unknown.push("there was nothing to check".to_owned());
+            }
+            CheckerVerdict {
+                checker: checker.name,
+                checked,
+                unit: checker.unit,
+                broken: truncate_findings(broken),
+                unknown: truncate_findings(unknown),
+            }
+        })
+        .collect()
+}
+
+fn truncate_findings(mut found: Vec<String>) -> Vec<String> {
+    let more = found.len().saturating_sub(MAX_REPORTED_VIOLATIONS);
+    found.truncate(MAX_REPORTED_VIOLATIONS);
+    if more > 0 {
+        found.push(format!("and {more} more"));
+    }
+    found
+}
+
+/// Returns the operations without those that touch an object from before a restore after that restore. Sets and
+/// Deployments are checked across restores, so theirs are all kept.
+fn before_restores(record: &RunRecord) -> Vec<RecordedOperation> {
+    let epoch = |at: Micros| record.restores.iter().filter(|restore| restore.lost <= at).count();
+    let mut epochs: BTreeMap<(&str, &str), usize> = BTreeMap::new();
+    for one in &record.operations {
+        epochs.entry((one.workload, &one.object)).or_insert(epoch(one.begun));
+    }
+    let own = |one: &&RecordedOperation| {
+        matches!(one.workload, "set" | "deployments")
+            || epochs[&(one.workload, one.object.as_str())] == epoch(one.begun)
+    };
+    record.operations.iter().filter(own).cloned().collect()
+}
+
+#[cfg(test)]
+mod testing {
+    //! Helpers for writing test histories.
+
+    use super::super::history::{OperationOutcome, OperationRequest, RecordedOperation, RunRecord};
+    use super::CheckResult;
+
+    /// Returns an operation of `client` on `object` with the given start and end times.
+    pub fn operation(
+        workload: &'static str,
+        client: &str,
+        object: &str,
+        (begun, ended): (u64, u64),
+        call: OperationRequest,
+        outcome: OperationOutcome,
+    ) -> RecordedOperation {
+        let (client, object) = (client.to_owned(), object.to_owned());
+        RecordedOperation { workload, client, on: "master-1".into(), object, call, begun, ended: Some(ended), outcome }
+    }
+
+    /// Returns the outcome of a request whose response was lost.
+    pub fn unknown() -> OperationOutcome {
+        OperationOutcome::Unknown("lost".into())
+    }
+
+    /// Returns the outcome of a request that was rejected with a conflict.
+    pub fn rejected() -> OperationOutcome {
+        OperationOutcome::Rejected("409".into())
+    }
+
+    /// Returns the outcome of a request that certainly had no effect.
+    pub fn failed() -> OperationOutcome {
+        OperationOutcome::Failed("503".into())
+    }
+
+    /// Returns the outcome of a read. An empty text means that the object does not exist.
+    pub fn value(text: &str) -> OperationOutcome {
+        OperationOutcome::Value((!text.is_empty()).then(|| text.to_owned()), 0)
+    }
+
+    /// Asserts that a checker finds the expected number of violations in the operations.
+    #[track_caller]
+    pub fn assert_violations(
+        checker_fn: fn(&RunRecord) -> CheckResult,
+        operations: Vec<RecordedOperation>,
+        broken: usize,
+    ) {
+        let record = RunRecord { operations, ..RunRecord::default() };
+        let result = checker_fn(&record);
+        assert_eq!(result.violations.len(), broken, "{:?} of {:?}", result.violations, record.operations);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_register_is_checked_only_up_to_the_next_restore() {
+        use super::super::history::{OperationOutcome, OperationRequest, RecordedRestore};
+        use super::testing::{operation, value};
+        let operations = vec![
+            operation("registers", "c", "old", (0, 1), OperationRequest::Create("1".into()), OperationOutcome::Done(1)),
+            operation("registers", "c", "old", (10, 11), OperationRequest::Read, value("")),
+            operation(
+                "registers",
+                "c",
+                "new",
+                (12, 13),
+                OperationRequest::Create("2".into()),
+                OperationOutcome::Done(9),
+            ),
+            operation("registers", "c", "new", (14, 15), OperationRequest::Read, value("")),
+        ];
+        let mut record = RunRecord { operations, ..RunRecord::default() };
+        let broken = |record: &RunRecord| check_all(record)[0].broken.len();
+        assert_eq!(broken(&record), 2);
+        record.restores.push(RecordedRestore { saved: 2, lost: 5, restored: 6 });
+        assert_eq!(broken(&record), 1, "what is lost after a restore is lost");
+    }
+
+    #[test]
+    fn a_checker_without_input_passes_only_if_none_was_expected() {
+        let names = |record: &RunRecord| -> Vec<&'static str> {
+            check_all(record).into_iter().filter(|verdict| !verdict.passed()).map(|verdict| verdict.checker).collect()
+        };
+        let mut record = RunRecord::default();
+        let always = names(&record);
+        assert!(always.contains(&"all masters converge to the same state"), "{always:?}");
+        record.intended = RunIntent { workloads: vec!["deployments"], nemeses: vec!["kill"], nodes: true };
+        let more: Vec<&str> = names(&record).into_iter().filter(|checker| !always.contains(checker)).collect();
+        let pods = ["bound pods never move and terminal phases are final", "no pod runs twice during faults"];
+        let rest = ["desired replicas are reached", "containers match the pods in the API", "faults were injected"];
+        assert_eq!(more, [&pods[..], &rest[..]].concat());
+    }
+
+    #[test]
+    fn a_nemesis_that_never_injected_a_fault_is_reported() {
+        use super::super::history::RecordedFault;
+        let fault = |nemesis, effective| RecordedFault {
+            nemesis,
+            what: String::new(),
+            begun: 0,
+            ended: None,
+            leader: false,
+            effective,
+        };
+        let check = |faults: Vec<RecordedFault>, expected: (usize, usize)| {
+            let result = check_faults_injected(&RunRecord { faults, ..RunRecord::default() });
+            assert_eq!((result.checked, result.inconclusive.len()), expected);
+        };
+        check(vec![fault("kill", true), fault("damage", false)], (1, 0));
+        check(vec![fault("kill", true), fault("damage", false), fault("damage", false)], (1, 1));
+        check(vec![fault("damage", true), fault("damage", false), fault("damage", false)], (1, 0));
+    }
+
+    #[test]
+    fn violations_beyond_the_limit_are_only_counted() {
+        let found = (0..15).map(|number| number.to_string()).collect();
+        let record = RunRecord { violations: found, ..RunRecord::default() };
+        let verdicts = check_all(&record);
+        let last = verdicts.last().expect("a verdict");
+        assert_eq!((last.broken.len(), last.broken.last().map(String::as_str)), (11, Some("and 5 more")));
+        assert!(!last.passed() && verdicts[0].passed(), "no registers were expected");
+    }
+}

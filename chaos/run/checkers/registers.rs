@@ -1,0 +1,138 @@
+//! Checks each register for linearizability, with the same search as the simulation.
+
+use std::collections::BTreeMap;
+
+use super::CheckResult;
+use crate::run::history::{OperationOutcome, OperationRequest, RecordedOperation, RunRecord};
+use crate::sim::checkers as search;
+use crate::sim::checkers::linearizability;
+
+/// Checks every register of the `registers` workload.
+pub fn check_registers(record: &RunRecord) -> CheckResult {
+    let mut histories: BTreeMap<&str, Vec<&RecordedOperation>> = BTreeMap::new();
+    for one in record.operations.iter().filter(|one| one.workload == "registers") {
+        histories.entry(&one.object).or_default().push(one);
+    }
+    let mut result = CheckResult { checked: histories.len(), ..CheckResult::default() };
+    for (name, history) in histories {
+        let translated = translate(&history);
+        match linearizability::describe(
+            linearizability::check_linearizable(&translated.iter().collect::<Vec<_>>()),
+            name,
+            translated.len(),
+        ) {
+            None => {}
+            Some((true, reason)) => result.violations.push(reason),
+            Some((false, reason)) => result.inconclusive.push(reason),
+        }
+    }
+    result
+}
+
+/// Converts recorded operations into the input of the linearizability search.
+fn translate(history: &[&RecordedOperation]) -> Vec<search::RegisterOperation> {
+    history
+        .iter()
+        .filter_map(|one| {
+            let call = match &one.call {
+                OperationRequest::Read => search::RegisterRequest::Read,
+                OperationRequest::Create(value) => search::RegisterRequest::Create(value.clone()),
+                OperationRequest::Write(value) => search::RegisterRequest::Write(value.clone()),
+                OperationRequest::Swap(from, to) => search::RegisterRequest::Swap(from.clone(), to.clone()),
+                OperationRequest::Delete => search::RegisterRequest::Delete,
+                _ => return None,
+            };
+            let response = match &one.outcome {
+                OperationOutcome::Done(revision) => search::RegisterResponse::Done(*revision),
+                OperationOutcome::Value(value, revision) => search::RegisterResponse::Value(value.clone(), *revision),
+                OperationOutcome::Rejected(_) => search::RegisterResponse::Rejected(0),
+                OperationOutcome::Unknown(_) => search::RegisterResponse::Unknown,
+                OperationOutcome::Failed(_) | OperationOutcome::Names(..) => return None,
+            };
+            let (client, name) = (one.client.clone(), one.object.clone());
+            Some(search::RegisterOperation { client, name, call, begun: one.begun, ended: one.ended, response })
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{assert_violations, failed, operation, rejected, unknown, value};
+    use super::*;
+
+    fn calls(all: &[((u64, u64), OperationRequest, OperationOutcome)]) -> Vec<RecordedOperation> {
+        all.iter()
+            .map(|(times, call, outcome)| operation("registers", "c", "r", *times, call.clone(), outcome.clone()))
+            .collect()
+    }
+
+    fn create(value: &str) -> OperationRequest {
+        OperationRequest::Create(value.into())
+    }
+
+    fn swap(from: &str, to: &str) -> OperationRequest {
+        OperationRequest::Swap(from.into(), to.into())
+    }
+
+    #[test]
+    fn good_histories_pass() {
+        assert_violations(check_registers, vec![], 0);
+        let swapped = calls(&[
+            ((0, 1), create("1"), OperationOutcome::Done(1)),
+            ((2, 5), swap("1", "2"), OperationOutcome::Done(2)),
+            ((3, 4), swap("1", "3"), rejected()),
+            ((6, 7), OperationRequest::Read, value("2")),
+            ((8, 9), OperationRequest::Delete, OperationOutcome::Done(3)),
+            ((10, 11), OperationRequest::Read, value("")),
+        ]);
+        assert_violations(check_registers, swapped, 0);
+        // A write whose response was lost becomes visible later.
+        let late = calls(&[
+            ((0, 1), create("1"), OperationOutcome::Done(1)),
+            ((2, 3), swap("1", "2"), unknown()),
+            ((4, 5), OperationRequest::Read, value("1")),
+            ((6, 7), OperationRequest::Read, value("2")),
+        ]);
+        assert_violations(check_registers, late, 0);
+        // A write with an unknown outcome is never seen, and a blind write may have overwritten it.
+        let hidden = calls(&[
+            ((0, 1), create("1"), OperationOutcome::Done(1)),
+            ((2, 3), swap("1", "2"), unknown()),
+            ((4, 5), swap("1", "3"), rejected()),
+            ((6, 7), OperationRequest::Write("4".into()), OperationOutcome::Done(3)),
+            ((8, 9), OperationRequest::Read, value("4")),
+        ]);
+        assert_violations(check_registers, hidden, 0);
+    }
+
+    #[test]
+    fn known_bad_histories_fail() {
+        let stale = calls(&[
+            ((0, 1), create("1"), OperationOutcome::Done(1)),
+            ((2, 3), swap("1", "2"), OperationOutcome::Done(2)),
+            ((4, 5), OperationRequest::Read, value("1")),
+        ]);
+        assert_violations(check_registers, stale, 1);
+        let failed_did_it = calls(&[
+            ((0, 1), create("1"), OperationOutcome::Done(1)),
+            ((2, 3), swap("1", "2"), failed()),
+            ((4, 5), OperationRequest::Read, value("2")),
+        ]);
+        assert_violations(check_registers, failed_did_it, 1);
+        let both_won = calls(&[
+            ((0, 1), create("1"), OperationOutcome::Done(1)),
+            ((2, 5), swap("1", "2"), OperationOutcome::Done(2)),
+            ((3, 4), swap("1", "3"), OperationOutcome::Done(3)),
+        ]);
+        assert_violations(check_registers, both_won, 1);
+        let refused_for_nothing = calls(&[
+            ((0, 1), create("1"), OperationOutcome::Done(1)),
+            ((2, 3), swap("1", "2"), rejected()),
+            ((4, 5), OperationRequest::Read, value("1")),
+        ]);
+        assert_violations(check_registers, refused_for_nothing, 1);
+        let lost =
+            calls(&[((0, 1), create("1"), OperationOutcome::Done(1)), ((2, 3), OperationRequest::Read, value(""))]);
+        assert_violations(check_registers, lost, 1);
+    }
+}

@@ -1,0 +1,5 @@
+//! Nemeses that fill, slow down or corrupt the disks of masters.
+
+pub(crate) mod corruption;
+pub(crate) mod disk_full;
+pub(crate) mod slow_disk;

@@ -1,0 +1,32 @@
+//! Kills the Docker daemon of a node. Only daemons that the target started itself are killed.
+
+use anyhow::Result;
+use async_trait::async_trait;
+
+use crate::run::context::NemesisContext;
+use crate::run::nemeses::{InjectedFault, Nemesis};
+
+/// Nemesis that kills the Docker daemon of one node and later restarts it.
+#[derive(Default)]
+pub struct DockerKillNemesis {
+    victim: Option<String>,
+}
+
+#[async_trait]
+impl Nemesis for DockerKillNemesis {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+        let Some(victim) = context.reserve_node() else { return Ok(None) };
+        self.victim = Some(victim.clone());
+        context.target.set_docker_running(&victim, false).await?;
+        Ok(Some(InjectedFault::new(format!("the Docker engine of {victim} is killed"), false)))
+    }
+
+    async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {
+        if let Some(victim) = &self.victim {
+            context.target.set_docker_running(victim, true).await?;
+            context.release(victim);
+        }
+        self.victim = None;
+        Ok(())
+    }
+}

@@ -1,0 +1,35 @@
+//! Pauses a master with SIGSTOP and later resumes it with its stale view of the cluster.
+
+use anyhow::Result;
+use async_trait::async_trait;
+
+use crate::run::context::{NemesisContext, VictimPreference};
+use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::targets::ProcessSignal;
+
+/// Nemesis that pauses one master with SIGSTOP and later resumes it.
+#[derive(Default)]
+pub struct MasterPauseNemesis {
+    victim: Option<String>,
+}
+
+#[async_trait]
+impl Nemesis for MasterPauseNemesis {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+        let leader = context.leader();
+        let Some(victim) = context.reserve_master(VictimPreference::Any) else { return Ok(None) };
+        self.victim = Some(victim.clone());
+        context.target.signal(&victim, ProcessSignal::Stop).await?;
+        let leads = leader.as_ref() == Some(&victim);
+        Ok(Some(InjectedFault::new(format!("SIGSTOP {victim}"), leads)))
+    }
+
+    async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {
+        if let Some(victim) = &self.victim {
+            context.target.signal(victim, ProcessSignal::Continue).await?;
+            context.release(victim);
+        }
+        self.victim = None;
+        Ok(())
+    }
+}

@@ -1,0 +1,32 @@
+//! Performs a rolling upgrade, one master per injection: it is stopped gracefully and started with another binary.
+
+use anyhow::Result;
+use async_trait::async_trait;
+
+use crate::run::context::{NemesisContext, VictimPreference};
+use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::targets::ProcessSignal;
+
+/// Nemesis that restarts one master with another hactl binary.
+pub struct UpgradeNemesis;
+
+#[async_trait]
+impl Nemesis for UpgradeNemesis {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+        let Some(program) = context.upgrade_to.clone() else { return Ok(None) };
+        let leader = context.leader();
+        let Some(victim) = context.reserve_master(VictimPreference::Any) else { return Ok(None) };
+        let stopped = context.target.signal(&victim, ProcessSignal::Terminate).await;
+        let exchanged = context.target.replace_binary(&victim, &program);
+        let started = context.target.start(&victim).await;
+        context.release(&victim);
+        stopped.and(exchanged).and(started)?;
+        let leads = leader.as_ref() == Some(&victim);
+        Ok(Some(InjectedFault::new(format!("{victim} runs {} now", program.display()), leads)))
+    }
+
+    /// Does nothing, because an upgrade is not rolled back.
+    async fn heal(&mut self, _stage: &mut NemesisContext) -> Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,184 @@
+//! Decides when each nemesis injects and heals its fault, based on the seed and with several faults at once.
+//!
+//! Every nemesis of the scenario gets a turn before any gets a second one, so that a short run covers them all. No new
+//! fault is injected while one cannot be healed, because healing may need something, such as a quorum, that another
+//! fault prevents.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::context::NemesisContext;
+use super::history::RecordedFault;
+use super::nemeses::{InjectedFault, Nemesis, NemesisSpec, is_quarantined, replace};
+
+/// Range of the pause between two fault injections, in milliseconds.
+const PAUSE_MS: (u64, u64) = (300, 2_500);
+/// How long healing a fault is retried after all other faults have been healed.
+const HEAL_TIMEOUT: Duration = Duration::from_secs(120);
+const HEAL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+struct ActiveFault {
+    spec: &'static NemesisSpec,
+    nemesis: Box<dyn Nemesis>,
+    until: Instant,
+    fault: usize,
+    /// Whether healing has failed so far, perhaps because of another fault.
+    heal_failed: bool,
+    /// Time since which healing has failed although no other fault is active.
+    stuck_since: Option<Instant>,
+}
+
+/// Injects and heals the faults of a chaos run in a seeded random order.
+pub struct NemesisScheduler {
+    nemeses: Vec<&'static NemesisSpec>,
+    /// The nemeses that have not had their turn in this round.
+    remaining: Vec<&'static NemesisSpec>,
+    max_concurrent_faults: usize,
+    active: Vec<ActiveFault>,
+}
+
+impl NemesisScheduler {
+    /// Creates a scheduler for the given nemeses, with a limit on concurrent faults.
+    pub fn new(nemeses: Vec<&'static NemesisSpec>, at_once: usize) -> Self {
+        Self { nemeses, remaining: Vec::new(), max_concurrent_faults: at_once, active: Vec::new() }
+    }
+
+    /// Injects faults for `duration` or until interrupted, and then heals them all.
+    ///
+    /// # Errors
+    /// Fails if a fault could not be healed.
+    pub async fn run(
+        &mut self,
+        context: &mut NemesisContext,
+        duration: Duration,
+        interrupted: &CancellationToken,
+    ) -> Result<()> {
+        let end = Instant::now() + duration;
+        let mut next = Instant::now();
+        while Instant::now() < end && !interrupted.is_cancelled() {
+            if let Some(due) = self.active.iter().position(|active| active.until <= Instant::now()) {
+                self.heal(context, due).await?;
+                continue;
+            }
+            if next <= Instant::now() {
+                replace_quarantined_masters(context).await;
+                self.inject_next(context).await?;
+                let pause = context.random.between(PAUSE_MS.0, PAUSE_MS.1);
+                next = Instant::now() + Duration::from_millis(pause);
+            }
+            let due = self.active.iter().map(|active| active.until).min().unwrap_or(end);
+            tokio::select! {
+                () = tokio::time::sleep_until(due.min(next).min(end)) => {}
+                () = interrupted.cancelled() => {}
+            }
+        }
+        while let Some(due) = self.active.iter().map(|active| active.until).min() {
+            // Heal the remaining faults now. Those whose healing failed wait for their retry time.
+            if self.active.iter().all(|active| active.heal_failed) {
+                tokio::time::sleep_until(due).await;
+            }
+            let first = self.active.iter().enumerate().min_by_key(|(_, active)| (active.heal_failed, active.until));
+            let first = first.map_or(0, |(at, _)| at);
+            self.heal(context, first).await?;
+        }
+        Ok(())
+    }
+
+    /// Chooses the next nemesis that may inject its fault now.
+    fn choose(&mut self, context: &mut NemesisContext) -> Option<&'static NemesisSpec> {
+        let full = self.active.len() >= self.max_concurrent_faults;
+        if full || self.active.iter().any(|active| active.spec.exclusive || active.heal_failed) {
+            return None;
+        }
+        if self.remaining.is_empty() {
+            self.remaining = self.nemeses.clone();
+        }
+        let active = |name: &str| self.active.iter().any(|active| active.spec.name == name);
+        let may: Vec<usize> = (0..self.remaining.len()).filter(|at| !active(self.remaining[*at].name)).collect();
+        let at = *context.random.pick(&may)?;
+        // An exclusive nemesis waits for the others to heal, and keeps its turn.
+        if self.remaining[at].exclusive && !self.active.is_empty() {
+            return None;
+        }
+        Some(self.remaining.swap_remove(at))
+    }
+
+    /// Tries to heal the active fault at index `at`, and schedules a retry if that fails.
+    async fn heal(&mut self, context: &mut NemesisContext, at: usize) -> Result<()> {
+        let mut active = self.active.swap_remove(at);
+        let Err(error) = active.nemesis.heal(context).await else {
+            context.history.record_healed(active.fault);
+            return Ok(());
+        };
+        let now = Instant::now();
+        let stuck = if self.active.is_empty() { *active.stuck_since.get_or_insert(now) } else { now };
+        if now - stuck > HEAL_TIMEOUT {
+            return Err(error).context(format!("failed to heal {}", active.spec.name));
+        }
+        (active.until, active.heal_failed) = (now + HEAL_RETRY_INTERVAL, true);
+        self.active.push(active);
+        Ok(())
+    }
+
+    async fn inject_next(&mut self, context: &mut NemesisContext) -> Result<()> {
+        let Some(spec) = self.choose(context) else { return Ok(()) };
+        let mut nemesis = (spec.create)();
+        let begun = context.history.now();
+        let strike = match nemesis.inject(context).await {
+            Ok(Some(strike)) => strike,
+            Ok(None) => return Ok(()),
+            // A partly injected fault must still be healed.
+            Err(error) => InjectedFault::ineffective(format!("injection failed: {error:#}")),
+        };
+        let InjectedFault { description: what, leader, effective } = strike;
+        eprintln!("{:>8.1} s  {}: {what}", begun as f64 / 1e6, spec.name);
+        let fault = context.history.record_fault(RecordedFault {
+            nemesis: spec.name,
+            what,
+            begun,
+            ended: None,
+            leader,
+            effective,
+        });
+        let duration = Duration::from_millis(context.random.between(spec.duration_ms.0, spec.duration_ms.1 + 1));
+        self.active.push(ActiveFault {
+            spec,
+            nemesis,
+            until: Instant::now() + duration,
+            fault,
+            heal_failed: false,
+            stuck_since: None,
+        });
+        Ok(())
+    }
+}
+
+/// Replaces masters that are not under a fault but have quarantined themselves because of earlier corruption. Returns
+/// the number replaced. A failed replacement is retried on the next call.
+pub async fn replace_quarantined_masters(context: &mut NemesisContext) -> usize {
+    let mut mended = 0;
+    for victim in context.unreachable_masters() {
+        let begun = context.history.now();
+        if !is_quarantined(context, &victim).await {
+            continue;
+        }
+        if context.damaged.insert(victim.clone()) {
+            context.history.record_violation(format!("{victim} quarantined itself although no fault damaged its disk"));
+        }
+        let replaced = replace(context, &victim).await;
+        let effective = replaced.is_ok();
+        mended += usize::from(effective);
+        let what = match replaced {
+            Ok(()) => format!("{victim} detected earlier corruption and was replaced"),
+            Err(error) => format!("{victim} detected earlier corruption and cannot be replaced: {error:#}"),
+        };
+        eprintln!("{:>8.1} s  damage: {what}", begun as f64 / 1e6);
+        let fault = RecordedFault { nemesis: "damage", what, begun, ended: None, leader: false, effective };
+        let fault = context.history.record_fault(fault);
+        context.history.record_healed(fault);
+    }
+    mended
+}

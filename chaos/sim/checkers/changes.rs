@@ -1,0 +1,209 @@
+//! Invariants on the sequence of state changes, each change checked once when first seen: unique allocations, the
+//! number of pods per ReplicaSet, and the store quota.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use control::object::record;
+use state::{ChangeEvent, Key, Record, Revision, State};
+
+/// Maximum delay between a reconcile and its writes. Pods may still be created for a replica count that was desired
+/// this long ago.
+const MAX_RECONCILE_LAG: Duration = Duration::from_secs(15);
+/// A store may exceed its quota by the quota divided by this number, for writes that a running cluster needs.
+const HEADROOM_DIVISOR: u64 = 16;
+/// Allowance above the quota for deletion timestamps that are added to objects, in bytes.
+const DELETION_MARK_BYTES: u64 = 64 << 10;
+
+/// Checks each state change against the invariants on allocations, ReplicaSet pods and the store quota.
+#[derive(Default)]
+pub struct ChangeSequenceChecker {
+    /// The revision up to which changes have been checked.
+    position: Revision,
+    allocations: BTreeMap<String, Key>,
+    replica_sets: BTreeMap<String, TrackedReplicaSet>,
+    /// The quota of the last state that was checked, in bytes.
+    quota: u64,
+    bytes: u64,
+}
+
+/// The recent desired replica counts and the active pods of one ReplicaSet.
+#[derive(Default)]
+struct TrackedReplicaSet {
+    /// The recent desired replica counts, each with the time at which it was set.
+    desired: VecDeque<(Duration, usize)>,
+    pods: BTreeSet<Key>,
+}
+
+fn is_active(pod: &Record) -> bool {
+    let finished = matches!(pod.header.fields.get("status.phase"), Some("Succeeded" | "Failed"));
+    pod.header.deletion_ms == 0 && !finished
+}
+
+impl ChangeSequenceChecker {
+    /// Checks the changes in a state that have not been checked yet. Returns the name and description of each
+    /// violation.
+    pub fn check_new_changes(&mut self, state: &State, now: Duration) -> Vec<(&'static str, String)> {
+        let mut found = Vec::new();
+        if state.revision() <= self.position {
+            return found;
+        }
+        match state.events_after(self.position) {
+            Ok(events) => events.for_each(|event| self.check_event(event, now, &mut found)),
+            // The changes were compacted before they were checked, so start again from this state.
+            Err(_) => *self = Self::from_state(state),
+        }
+        self.position = state.revision();
+        found.extend(self.check_quota(state.quota(), state.bytes()));
+        found
+    }
+
+    fn from_state(state: &State) -> Self {
+        let claims = state
+            .iter()
+            .flat_map(|(key, record)| record.header.allocations.iter().map(|one| (one.clone(), key.clone())));
+        Self { allocations: claims.collect(), ..Self::default() }
+    }
+
+    /// Checks that a store above its quota does not grow.
+    fn check_quota(&mut self, quota: u64, bytes: u64) -> Option<(&'static str, String)> {
+        let most = quota + quota / HEADROOM_DIVISOR + DELETION_MARK_BYTES;
+        let grew = bytes > self.bytes && quota == self.quota;
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        self.quota = quota;
+        let broken = quota > 0 && grew && bytes > most;
+        broken.then(|| ("the store keeps its quota", format!("from {before} to {bytes} bytes, of {quota}")))
+    }
+
+    fn check_event(&mut self, event: &ChangeEvent, now: Duration, found: &mut Vec<(&'static str, String)>) {
+        for claim in event.old.iter().flat_map(|old| &old.header.allocations) {
+            self.allocations.remove(claim);
+        }
+        for claim in event.new.iter().flat_map(|new| &new.header.allocations) {
+            if let Some(other) = self.allocations.insert(claim.clone(), event.key.clone()) {
+                found.push(("an allocation has one holder", format!("{claim} is held by {other} and {}", event.key)));
+            }
+        }
+        match event.key.resource.as_str() {
+            "replicasets" => self.set_changed(event, now),
+            "pods" => self.pod_changed(event, now, found),
+            _ => {}
+        }
+    }
+
+    fn set_changed(&mut self, event: &ChangeEvent, now: Duration) {
+        let Some(new) = &event.new else {
+            self.replica_sets.remove(&event.old.as_ref().map_or_else(String::new, |old| old.header.uid.clone()));
+            return;
+        };
+        let wants = record::parse(new).pointer("/spec/replicas").and_then(serde_json::Value::as_u64).unwrap_or(1);
+        let set = self.replica_sets.entry(new.header.uid.clone()).or_default();
+        if set.desired.back().is_none_or(|(_, last)| *last as u64 != wants) {
+            set.desired.push_back((now, wants as usize));
+        }
+    }
+
+    fn pod_changed(&mut self, event: &ChangeEvent, now: Duration, found: &mut Vec<(&'static str, String)>) {
+        let versions = event.new.iter().chain(&event.old);
+        let Some(uid) = versions.flat_map(|pod| &pod.header.owners).find(|owner| owner.controller) else { return };
+        let Some(set) = self.replica_sets.get_mut(&uid.uid) else { return };
+        if !event.new.as_ref().is_some_and(|pod| is_active(pod)) {
+            set.pods.remove(&event.key);
+            return;
+        }
+        // Keep the latest desired count however old it is, and all counts within the reconcile lag.
+        while set.desired.len() > 1 && set.desired[1].0 + MAX_RECONCILE_LAG < now {
+            set.desired.pop_front();
+        }
+        let most = set.desired.iter().map(|(_, wanted)| *wanted).max().unwrap_or(0);
+        if set.pods.insert(event.key.clone()) && set.pods.len() > most {
+            let what = format!("{} is pod {} of a ReplicaSet that wanted {most}", event.key, set.pods.len());
+            found.push(("no pod is made twice", what));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use serde_json::json;
+    use state::{RecordHeader, RecordOwner};
+
+    use super::*;
+
+    fn record(header: RecordHeader, spec: &serde_json::Value) -> Option<Arc<Record>> {
+        const BEFORE: &str = "{\"metadata\":{\"resourceVersion\":";
+        let body = format!("{BEFORE}}},\"spec\":{spec}}}").into();
+        let split = BEFORE.len() as u32;
+        Some(Arc::new(Record { header, body, split, managed_fields: bytes::Bytes::new(), created: 1, revision: 1 }))
+    }
+
+    fn set(replicas: u64) -> Option<Arc<Record>> {
+        record(RecordHeader { uid: "set".into(), ..RecordHeader::default() }, &json!({ "replicas": replicas }))
+    }
+
+    fn pod(name: &str) -> Option<Arc<Record>> {
+        let owners = vec![RecordOwner { uid: "set".into(), controller: true, block_deletion: false }];
+        record(RecordHeader { uid: name.into(), owners, ..RecordHeader::default() }, &json!({}))
+    }
+
+    fn service(claim: &str) -> Option<Arc<Record>> {
+        record(RecordHeader { allocations: vec![claim.into()], ..RecordHeader::default() }, &json!({}))
+    }
+
+    type TestChange<'a> = (&'a str, &'a str, Option<Arc<Record>>, Option<Arc<Record>>);
+
+    /// Applies one change per second and asserts which invariants are violated.
+    fn check(changes: &[TestChange<'_>], broken: &[&str]) {
+        let mut all = ChangeSequenceChecker::default();
+        let mut found = Vec::new();
+        for (at, (resource, name, old, new)) in changes.iter().enumerate() {
+            let key = Key::new("", *resource, "default", *name);
+            let event = ChangeEvent { revision: at as u64 + 1, key, old: old.clone(), new: new.clone() };
+            all.check_event(&event, Duration::from_secs(at as u64), &mut found);
+        }
+        let found: Vec<&str> = found.iter().map(|(invariant, _)| *invariant).collect();
+        assert_eq!(found, broken);
+    }
+
+    #[test]
+    fn an_allocation_has_one_holder_at_a_time() {
+        let ip = || service("clusterip/10.96.0.7");
+        check(&[("services", "a", None, ip()), ("services", "b", None, ip())], &["an allocation has one holder"]);
+        check(&[("services", "a", None, ip()), ("services", "a", ip(), ip())], &[]);
+        check(&[("services", "a", None, ip()), ("services", "a", ip(), None), ("services", "b", None, ip())], &[]);
+    }
+
+    #[test]
+    fn a_store_over_its_quota_does_not_grow() {
+        let mut all = ChangeSequenceChecker::default();
+        for (quota, bytes, is_broken) in [
+            (0, 9 << 20, false),
+            (1 << 20, 9 << 20, false),
+            (1 << 20, 8 << 20, false),
+            (1 << 20, 8 << 20, false),
+            (1 << 20, 9 << 20, true),
+            (1 << 20, 1 << 20, false),
+            (1 << 20, (1 << 20) + (1 << 16), false),
+        ] {
+            assert_eq!(all.check_quota(quota, bytes).is_some(), is_broken, "{bytes} of {quota}");
+        }
+    }
+
+    #[test]
+    fn a_replica_set_gets_no_more_pods_than_it_desired() {
+        let of = ("replicasets", "s", None, set(1));
+        check(&[of.clone(), ("pods", "a", None, pod("a"))], &[]);
+        check(&[of.clone(), ("pods", "a", None, pod("a")), ("pods", "b", None, pod("b"))], &["no pod is made twice"]);
+        check(
+            &[of.clone(), ("pods", "a", None, pod("a")), ("pods", "a", pod("a"), None), ("pods", "b", None, pod("b"))],
+            &[],
+        );
+        // The ReplicaSet was scaled down while its pods were being created.
+        check(
+            &[("replicasets", "s", None, set(2)), ("replicasets", "s", set(2), set(0)), ("pods", "a", None, pod("a"))],
+            &[],
+        );
+    }
+}

@@ -1,0 +1,283 @@
+//! The control plane of a simulated master: the leader's controllers and scheduler, the node sessions and the API
+//! server. All are the real implementations, without their network listeners.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use ::control::auth::authorizer::{MASTERS_GROUP, UserIdentity};
+use ::control::object::encryption::SecretEncryptor;
+use ::control::{ControlSettings, SeedGenerator};
+use apiserver::{
+    HealthCheckResult, HealthChecker, NodeStreamError, NodeStreams, PodLogOptions, PodLogStream, PodStream,
+    PodStreamRequest, StreamTargetPod,
+};
+use axum::body::Body;
+use consensus::ConsensusNode;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use http::{Method, Request};
+use http_body_util::BodyExt as _;
+use master::StoreLimits;
+use master::leader::{LeaderContext, NodeHeartbeats};
+use master::membership::versions::StateVersionUpgrader;
+use master::sessions::{NodeSessionDependencies, NodeSessionManager};
+use replica::Replica;
+use rpc::pb;
+use serde_json::Value;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tower::ServiceExt as _;
+
+use super::cluster::SimCluster;
+
+/// Interval at which a master reports its nodes' heartbeats to the leader. A real master does this over the peer port.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for a call to another master.
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+/// The cluster id of every simulated cluster.
+pub const CLUSTER_ID: &str = "simulated";
+
+/// The API server, node sessions and leader tasks of one simulated master process.
+pub struct SimControlPlane {
+    pub sessions: NodeSessionManager,
+    pub heartbeats: NodeHeartbeats,
+    api: axum::Router,
+}
+
+/// An encryption provider that leaves Secrets unencrypted, for simulations.
+#[derive(Debug)]
+struct SimPlaintextEncryption;
+
+impl SecretEncryptor for SimPlaintextEncryption {
+    fn encrypt(&self, _: &str, _: &[u8]) -> Result<Option<(String, Vec<u8>)>, String> {
+        Ok(None)
+    }
+
+    fn decrypt(&self, _: &str, _: &str, _: &[u8]) -> Result<Vec<u8>, String> {
+        Err("nothing is encrypted in a simulation".into())
+    }
+}
+
+struct StubApiBackend;
+
+impl HealthChecker for StubApiBackend {
+    fn liveness(&self) -> Vec<HealthCheckResult> {
+        Vec::new()
+    }
+
+    fn readiness(&self) -> Vec<HealthCheckResult> {
+        Vec::new()
+    }
+}
+
+#[async_trait::async_trait]
+impl NodeStreams for StubApiBackend {
+    async fn logs(
+        &self,
+        _: &UserIdentity,
+        pod: StreamTargetPod,
+        _: PodLogOptions,
+    ) -> Result<PodLogStream, NodeStreamError> {
+        Err(NodeStreamError::Unavailable(format!("{} has no logs in a simulation", pod.node)))
+    }
+
+    async fn open(
+        &self,
+        _: &UserIdentity,
+        pod: StreamTargetPod,
+        _: PodStreamRequest,
+    ) -> Result<PodStream, NodeStreamError> {
+        Err(NodeStreamError::Unavailable(format!("{} has no streams in a simulation", pod.node)))
+    }
+}
+
+/// Returns the API address under which nodes know a master.
+pub fn address(id: u64) -> String {
+    format!("m{id}:6443")
+}
+
+/// Returns a function that asks the other members for the newest state version that they support.
+fn version_query(
+    cluster: &Arc<SimCluster>,
+    id: u64,
+    consensus: &Arc<ConsensusNode>,
+) -> impl Fn() -> BoxFuture<'static, Vec<Option<u32>>> + Send + Sync + 'static {
+    // Hold a weak reference, because the function may be called after the process has ended.
+    let (cluster, consensus) = (cluster.clone(), Arc::downgrade(consensus));
+    move || {
+        let members = consensus.upgrade().map(|consensus| consensus.members()).unwrap_or_default();
+        let cluster = cluster.clone();
+        let others = members.into_iter().map(|member| member.member.id).filter(move |other| *other != id);
+        let asked = others.map(move |other| {
+            let cluster = cluster.clone();
+            async move {
+                let limit = Instant::now() + RPC_TIMEOUT;
+                tokio::time::timeout_at(limit, cluster.net.deliver(id, other, "status", 0)).await.ok()?.ok()?;
+                let version = cluster.process(other)?.version;
+                tokio::time::timeout_at(limit, cluster.net.deliver(other, id, "status", 0)).await.ok()?.ok()?;
+                Some(version)
+            }
+        });
+        futures::future::join_all(asked.collect::<Vec<_>>()).boxed()
+    }
+}
+
+impl SimControlPlane {
+    /// Starts the control plane. It stops when `shutdown` is cancelled.
+    pub fn start(
+        cluster: &Arc<SimCluster>,
+        id: u64,
+        consensus: &Arc<ConsensusNode>,
+        version: u32,
+        shutdown: &CancellationToken,
+    ) -> Arc<Self> {
+        let mut random = cluster.random();
+        let replica = &consensus.replica();
+        let addresses = cluster.master_ids();
+        let socket = |id: &u64| SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, *id as u8)), 6443);
+        let settings =
+            Arc::new(ControlSettings { masters: addresses.iter().map(socket).collect(), ..ControlSettings::default() });
+        let clock = cluster.clone();
+        let now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync> = Arc::new(move || clock.wall_clock(id));
+        let heartbeats = NodeHeartbeats::default();
+        let seeds = Arc::new(SeedGenerator::new(random.next_u64()));
+        let masters = watch::Sender::new(addresses.into_iter().map(address).collect::<Vec<_>>());
+        let trust = watch::Sender::new(pb::Trust::default());
+        let sessions = NodeSessionManager::new(NodeSessionDependencies {
+            replica: replica.clone(),
+            heartbeats: heartbeats.clone(),
+            cluster_id: CLUSTER_ID.into(),
+            epoch: 1,
+            masters: masters.subscribe(),
+            trust: trust.subscribe(),
+            now: now.clone(),
+            seeds: seeds.clone(),
+            encryptor: Arc::new(SimPlaintextEncryption),
+            epochs: None,
+            other_masters: None,
+            shutdown: shutdown.clone(),
+        });
+        let api = apiserver::service(apiserver::Config {
+            replica: replica.clone(),
+            settings: settings.clone(),
+            streams: Arc::new(StubApiBackend),
+            usages: Arc::new(()),
+            tokens: None,
+            audit: None,
+            health: Arc::new(StubApiBackend),
+            metrics: None,
+            limits: apiserver::ApiServerLimits::default(),
+            now: now.clone(),
+            seed: random.next_u64(),
+            version: "0".into(),
+            commit: String::new(),
+            shutdown: shutdown.clone(),
+        });
+        let settings = watch::Sender::new(settings);
+        let leader = LeaderContext {
+            usages: Arc::new(()),
+            replica: replica.clone(),
+            settings: settings.subscribe(),
+            heartbeats: heartbeats.clone(),
+            now: now.clone(),
+            seeds,
+            store_limits: match cluster.quota() {
+                0 => StoreLimits::default(),
+                quota => StoreLimits { quota, ..StoreLimits::default() },
+            },
+        };
+        let raise = StateVersionUpgrader {
+            replica: replica.clone(),
+            newest: version,
+            query_members: Box::new(version_query(cluster, id, consensus)),
+            now,
+        };
+        let control = Arc::new(Self { sessions, heartbeats, api });
+        let (cluster, reporting, replica, shutdown) =
+            (cluster.clone(), control.clone(), replica.clone(), shutdown.clone());
+        tokio::spawn(async move {
+            // Keep the senders alive for as long as their subscribers run.
+            let _kept = (settings, trust);
+            let exchange = |results| {
+                let exchanged = reporting.exchange_pings(&cluster, id, &replica, results);
+                tokio::time::timeout(RPC_TIMEOUT, exchanged).map(|targets| targets.ok().flatten().unwrap_or_default())
+            };
+            tokio::join!(
+                leader.run(shutdown.clone()),
+                raise.run(shutdown.clone()),
+                reporting.report(&cluster, id, &replica, &masters, &shutdown),
+                shutdown.run_until_cancelled(reporting.sessions.run_pings(exchange)),
+            );
+        });
+        control
+    }
+
+    /// Periodically reports node heartbeats to the leader, and the list of masters to the nodes.
+    async fn report(
+        &self,
+        cluster: &SimCluster,
+        id: u64,
+        replica: &Replica,
+        masters: &watch::Sender<Vec<String>>,
+        shutdown: &CancellationToken,
+    ) {
+        loop {
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                () = tokio::time::sleep(REPORT_INTERVAL) => {}
+            }
+            let now: Vec<String> = cluster.master_ids().into_iter().map(address).collect();
+            masters.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
+            let leader = replica.leadership().borrow().leader.filter(|leader| *leader != id);
+            let Some(process) = leader.and_then(|leader| cluster.process(leader)) else { continue };
+            if leader.is_some_and(|leader| cluster.net.is_blocked(id, leader)) {
+                continue;
+            }
+            let connected = self.sessions.nodes();
+            for (node, silent_ms) in self.heartbeats.ages_ms().into_iter().filter(|(node, _)| connected.contains(node))
+            {
+                process.control_plane.heartbeats.record(&node, Duration::from_millis(silent_ms));
+            }
+        }
+    }
+
+    /// Passes ping results to the leader and returns its next targets, as a real master does over the peer port.
+    async fn exchange_pings(
+        &self,
+        cluster: &SimCluster,
+        id: u64,
+        replica: &Replica,
+        results: Vec<pb::PingResult>,
+    ) -> Option<Vec<pb::PingTarget>> {
+        let leads = |replica: &Replica| replica.leadership().borrow().leading.is_some();
+        if leads(replica) {
+            return Some(self.heartbeats.reachability().exchange(&results));
+        }
+        let leader = replica.leadership().borrow().leader.filter(|leader| *leader != id)?;
+        cluster.net.deliver(id, leader, "ping results", 0).await.ok()?;
+        let process = cluster.process(leader).filter(|process| leads(&process.replica))?;
+        let targets = process.control_plane.heartbeats.reachability().exchange(&results);
+        cluster.net.deliver(leader, id, "ping targets", 0).await.ok()?;
+        Some(targets)
+    }
+
+    /// Sends one API request as an administrator, and returns the status code and JSON body.
+    pub async fn request(&self, method: Method, path: &str, body: Option<&Value>) -> (u16, Value) {
+        let (status, body) = self.request_stream(method, path, body).await;
+        let body = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
+        (status, serde_json::from_slice(&body).unwrap_or_default())
+    }
+
+    /// Sends one API request as an administrator, and returns the status code and the streaming body.
+    pub async fn request_stream(&self, method: Method, path: &str, body: Option<&Value>) -> (u16, Body) {
+        let media = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
+        let body = body.map_or_else(Body::empty, |body| Body::from(body.to_string()));
+        let user = UserIdentity::authenticated("someone", vec![MASTERS_GROUP.into()]);
+        let request = Request::builder().method(method).uri(path).header("content-type", media).extension(user);
+        let Ok(request) = request.body(body) else { return (400, Body::empty()) };
+        let Ok(response) = self.api.clone().oneshot(request).await;
+        (response.status().as_u16(), response.into_body())
+    }
+}

@@ -1,0 +1,444 @@
+//! The simulated network, which implements [`PeerTransport`]: real messages are delivered late, twice or not at all.
+//!
+//! ```text
+//!   call ──travel──▶ the other process (a task of its own) ──travel──▶ response
+//!                └ a blocked direction holds the message until it opens, or the connection is given up
+//! ```
+//! As in TCP, a lost packet is retransmitted, so loss appears as delay, and a stream stays in order. Separate calls may
+//! be reordered or duplicated. TLS and HTTP/2 are not simulated.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensus::raft::transport::{ForwardedOutcomes, MembershipChange};
+use consensus::{PeerTransport, RaftMember, RaftPeerService, RaftSnapshotChunk};
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _};
+use tokio::sync::{Notify, mpsc};
+use tokio::time::Instant;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use super::trace::SimulationTrace;
+use crate::SeededRng;
+
+/// Time after which a connection on a blocked link fails.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Initial retransmission timeout for a lost packet. It doubles with each loss.
+const RETRANSMISSION_TIMEOUT: Duration = Duration::from_millis(200);
+/// Share of messages, per thousand, that are delayed by up to [`LATENCY_MS`] even without a fault.
+const LATE_PER_MILLE: u64 = 300;
+const LATENCY_MS: u64 = 4;
+
+/// The simulated network between masters and nodes, with partitions, latency, loss and duplication.
+pub struct SimNetwork {
+    inner: Mutex<SimNetworkState>,
+    changed: Notify,
+    trace: Arc<SimulationTrace>,
+}
+
+struct SimNetworkState {
+    random: SeededRng,
+    hosts: BTreeMap<u64, SimPeerEndpoint>,
+    /// Number of faults that currently block each direction.
+    blocked: BTreeMap<(u64, u64), u32>,
+    /// Maximum extra delay of each slow link.
+    slow: BTreeMap<(u64, u64), Duration>,
+    lost_per_mille: u64,
+    twice_per_mille: u64,
+    /// Number of times that a message found each direction blocked.
+    blocked_counts: BTreeMap<(u64, u64), u64>,
+    fault_counts: NetworkFaultCounts,
+}
+
+/// Numbers of simulated messages that have been delayed, lost or duplicated so far.
+#[derive(Clone, Copy, Default)]
+pub struct NetworkFaultCounts {
+    /// Number of messages sent over a slow link.
+    pub delayed: u64,
+    pub lost: u64,
+    pub duplicated: u64,
+}
+
+/// A simulated master process that accepts peer RPCs.
+#[derive(Clone)]
+struct SimPeerEndpoint {
+    peers: RaftPeerService,
+    shutdown: CancellationToken,
+}
+
+impl SimNetwork {
+    /// Creates a network without hosts or faults.
+    pub fn new(random: SeededRng, trace: Arc<SimulationTrace>) -> Arc<Self> {
+        let inner = SimNetworkState {
+            random,
+            hosts: BTreeMap::new(),
+            blocked: BTreeMap::new(),
+            slow: BTreeMap::new(),
+            lost_per_mille: 0,
+            twice_per_mille: 0,
+            blocked_counts: BTreeMap::new(),
+            fault_counts: NetworkFaultCounts::default(),
+        };
+        Arc::new(Self { inner: Mutex::new(inner), changed: Notify::new(), trace })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, SimNetworkState> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes a master process reachable under its member id.
+    pub fn listen(&self, id: u64, peers: RaftPeerService, shutdown: CancellationToken) {
+        self.lock().hosts.insert(id, SimPeerEndpoint { peers, shutdown });
+    }
+
+    /// Makes a master refuse connections.
+    pub fn close(&self, id: u64) {
+        self.lock().hosts.remove(&id);
+    }
+
+    /// Returns the peer transport for one master process.
+    pub fn link(self: &Arc<Self>, from: u64, shutdown: CancellationToken) -> Arc<dyn PeerTransport> {
+        Arc::new(SimPeerTransport { net: self.clone(), from, shutdown })
+    }
+
+    /// Blocks the given directions until [`Self::unblock`] has been called equally often.
+    pub fn block(&self, directions: &[(u64, u64)]) {
+        let mut inner = self.lock();
+        for direction in directions {
+            *inner.blocked.entry(*direction).or_default() += 1;
+        }
+    }
+
+    /// Undoes one call of `block` for the given directions.
+    pub fn unblock(&self, directions: &[(u64, u64)]) {
+        let mut inner = self.lock();
+        for direction in directions {
+            if let Some(count) = inner.blocked.get_mut(direction) {
+                *count = count.saturating_sub(1);
+            }
+        }
+        drop(inner);
+        self.changed.notify_waiters();
+    }
+
+    /// Returns how often messages have found the given directions blocked.
+    pub fn blocked_count(&self, directions: &[(u64, u64)]) -> u64 {
+        let inner = self.lock();
+        directions.iter().filter_map(|direction| inner.blocked_counts.get(direction)).sum()
+    }
+
+    /// Returns the numbers of messages delayed, lost and duplicated so far.
+    pub fn fault_counts(&self) -> NetworkFaultCounts {
+        self.lock().fault_counts
+    }
+
+    /// Delays each message on a link by a random time of up to `most`.
+    pub fn set_max_delay(&self, from: u64, to: u64, most: Duration) {
+        self.lock().slow.insert((from, to), most);
+    }
+
+    /// Sets the packet loss on all links, per thousand packets.
+    pub fn set_loss_rate(&self, per_mille: u64) {
+        self.lock().lost_per_mille = per_mille;
+    }
+
+    /// Sets the share of calls that are delivered twice, per thousand.
+    pub fn set_duplication_rate(&self, per_mille: u64) {
+        self.lock().twice_per_mille = per_mille;
+    }
+
+    /// Heals all network faults.
+    pub fn heal(&self) {
+        let mut inner = self.lock();
+        inner.blocked.clear();
+        inner.slow.clear();
+        inner.lost_per_mille = 0;
+        inner.twice_per_mille = 0;
+        drop(inner);
+        self.changed.notify_waiters();
+    }
+
+    /// Returns whether messages from `from` to `to` are currently blocked.
+    pub fn is_blocked(&self, from: u64, to: u64) -> bool {
+        self.lock().blocked.get(&(from, to)).is_some_and(|count| *count > 0)
+    }
+
+    fn host(&self, id: u64) -> Option<SimPeerEndpoint> {
+        self.lock().hosts.get(&id).cloned()
+    }
+
+    /// Decides randomly whether a call is delivered twice.
+    fn is_repeated(&self) -> bool {
+        let mut inner = self.lock();
+        let per_mille = inner.twice_per_mille;
+        let twice = per_mille > 0 && inner.random.between(0, 1000) < per_mille;
+        inner.fault_counts.duplicated += u64::from(twice);
+        twice
+    }
+
+    /// Returns the delay of a message sent now, or `None` if the direction is blocked.
+    fn delay(&self, from: u64, to: u64) -> Option<Duration> {
+        let mut inner = self.lock();
+        if inner.blocked.get(&(from, to)).is_some_and(|count| *count > 0) {
+            *inner.blocked_counts.entry((from, to)).or_default() += 1;
+            return None;
+        }
+        let mut delay = Duration::ZERO;
+        if inner.random.between(0, 1000) < LATE_PER_MILLE {
+            delay += Duration::from_millis(inner.random.between(1, LATENCY_MS + 1));
+        }
+        if let Some(most) = inner.slow.get(&(from, to)).copied().filter(|most| !most.is_zero()) {
+            inner.fault_counts.delayed += 1;
+            delay += Duration::from_millis(inner.random.between(0, most.as_millis() as u64 + 1));
+        }
+        let mut again = RETRANSMISSION_TIMEOUT;
+        while inner.lost_per_mille > 0 && inner.random.between(0, 1000) < inner.lost_per_mille {
+            delay += again;
+            again *= 2;
+            inner.fault_counts.lost += 1;
+        }
+        Some(delay)
+    }
+
+    /// Waits until the direction is open and returns the message's delay. Fails after the connection timeout.
+    async fn wait_until_open(&self, from: u64, to: u64) -> Result<Duration, Status> {
+        let given_up = Instant::now() + CONNECTION_TIMEOUT;
+        loop {
+            let changed = self.changed.notified();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            if let Some(delay) = self.delay(from, to) {
+                return Ok(delay);
+            }
+            if tokio::time::timeout_at(given_up, changed).await.is_err() {
+                return Err(Status::unavailable(format!("nothing gets from {from} to {to}")));
+            }
+        }
+    }
+
+    /// Simulates sending one message, and returns when it has arrived.
+    pub async fn deliver(&self, from: u64, to: u64, kind: &str, bytes: usize) -> Result<(), Status> {
+        self.trace.message(from, to, kind, bytes);
+        let delay = match self.delay(from, to) {
+            Some(delay) => delay,
+            None => self.wait_until_open(from, to).await?,
+        };
+        if delay.is_zero() {
+            tokio::task::yield_now().await;
+        } else {
+            tokio::time::sleep(delay).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the stream as the other end receives it over the network. It fails when either end shuts down.
+    pub fn deliver_stream<T: Send + 'static>(
+        self: &Arc<Self>,
+        (from, to): (u64, u64),
+        kind: &'static str,
+        stream: impl Stream<Item = T> + Send + Unpin + 'static,
+        ends: [CancellationToken; 2],
+    ) -> BoxStream<'static, Result<T, Status>> {
+        let state = Some((stream, self.clone(), ends));
+        futures::stream::unfold(state, move |state| async move {
+            let (mut stream, net, ends) = state?;
+            let item = tokio::select! {
+                biased;
+                () = ends[0].cancelled() => return Some((Err(reset()), None)),
+                () = ends[1].cancelled() => return Some((Err(reset()), None)),
+                item = stream.next() => item?,
+            };
+            match net.deliver(from, to, kind, 0).await {
+                Ok(()) => Some((Ok(item), Some((stream, net, ends)))),
+                Err(status) => Some((Err(status), None)),
+            }
+        })
+        .boxed()
+    }
+}
+
+struct SimPeerTransport {
+    net: Arc<SimNetwork>,
+    from: u64,
+    /// Cancelled when the sending process has died. Its remaining tasks can then reach no one.
+    shutdown: CancellationToken,
+}
+
+fn reset() -> Status {
+    Status::unavailable("the connection was reset")
+}
+
+impl SimPeerTransport {
+    fn alive(&self) -> Result<(), Status> {
+        if self.shutdown.is_cancelled() { Err(reset()) } else { Ok(()) }
+    }
+
+    /// Makes one RPC. A failure to connect is reported as `FailedPrecondition`, because it certainly had no effect.
+    async fn call<T, F>(
+        &self,
+        to: &RaftMember,
+        kind: &'static str,
+        bytes: usize,
+        call: impl Fn(RaftPeerService) -> F + Send + Sync + 'static,
+    ) -> Result<T, Status>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, Status>> + Send + 'static,
+    {
+        self.alive()?;
+        self.net.deliver(self.from, to.id, kind, bytes).await?;
+        self.alive()?;
+        let rejected = || Status::failed_precondition(format!("{} refuses the connection", to.name));
+        let host = self.net.host(to.id).ok_or_else(rejected)?;
+        let call = Arc::new(call);
+        if self.net.is_repeated() {
+            let (net, from, to, call) = (self.net.clone(), self.from, to.id, call.clone());
+            tokio::spawn(async move {
+                if net.deliver(from, to, "again", bytes).await.is_ok()
+                    && let Some(host) = net.host(to)
+                {
+                    // The sender gets the response to the original call.
+                    let _ = call(host.peers).await;
+                }
+            });
+        }
+        // The receiver completes the call even if the sender stops waiting.
+        let response = tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                () = host.shutdown.cancelled() => Err(reset()),
+                response = call(host.peers) => response,
+            }
+        });
+        let response = response.await.map_err(|error| Status::unavailable(error.to_string()))?;
+        self.net.deliver(to.id, self.from, kind, 0).await?;
+        self.alive()?;
+        response
+    }
+}
+
+/// Drives a response stream in a task of the serving process, until that process dies or the receiver is dropped.
+fn spawn_stream<T: Send + 'static>(
+    mut responses: BoxStream<'static, Result<T, Status>>,
+    shutdown: CancellationToken,
+) -> ReceiverStream<Result<T, Status>> {
+    let (sender, receiver) = mpsc::channel(16);
+    tokio::spawn(async move {
+        loop {
+            let response = tokio::select! {
+                biased;
+                () = shutdown.cancelled() => Some(Err(reset())),
+                () = sender.closed() => return,
+                response = responses.next() => response,
+            };
+            let Some(response) = response else { return };
+            let last = response.is_err();
+            if sender.send(response).await.is_err() || last {
+                return;
+            }
+        }
+    });
+    ReceiverStream::new(receiver)
+}
+
+#[async_trait::async_trait]
+impl PeerTransport for SimPeerTransport {
+    async fn vote(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status> {
+        self.call(to, "vote", body.len(), move |peers| {
+            let body = body.clone();
+            async move { peers.vote(body).await }
+        })
+        .await
+    }
+
+    async fn heartbeat(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status> {
+        self.call(to, "heartbeat", body.len(), move |peers| {
+            let body = body.clone();
+            async move { peers.heartbeat(body).await }
+        })
+        .await
+    }
+
+    async fn append(
+        &self,
+        to: &RaftMember,
+        requests: BoxStream<'static, Bytes>,
+    ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
+        self.alive()?;
+        self.net.deliver(self.from, to.id, "append", 0).await?;
+        let rejected = || Status::failed_precondition(format!("{} refuses the connection", to.name));
+        let host = self.net.host(to.id).ok_or_else(rejected)?;
+        let responses = host.peers.append(self.net.deliver_stream(
+            (self.from, to.id),
+            "entries",
+            requests,
+            [self.shutdown.clone(), host.shutdown.clone()],
+        ));
+        let ends = [self.shutdown.clone(), CancellationToken::new()];
+        let responses = spawn_stream(responses, host.shutdown);
+        Ok(self.net.deliver_stream((to.id, self.from), "matched", responses, ends).map(|response| response?).boxed())
+    }
+
+    async fn snapshot(&self, to: &RaftMember, chunks: BoxStream<'static, RaftSnapshotChunk>) -> Result<Bytes, Status> {
+        let ends = [self.shutdown.clone(), CancellationToken::new()];
+        let chunks = self.net.deliver_stream((self.from, to.id), "chunk", chunks, ends);
+        // A stream can be consumed only once, so this call is never duplicated.
+        let chunks = Mutex::new(Some(chunks));
+        self.call(to, "snapshot", 0, move |peers| {
+            let chunks = chunks.lock().unwrap_or_else(PoisonError::into_inner).take();
+            async move {
+                match chunks {
+                    Some(chunks) => peers.snapshot(chunks).await,
+                    None => Err(reset()),
+                }
+            }
+        })
+        .await
+    }
+
+    async fn fetch_snapshot(
+        &self,
+        to: &RaftMember,
+        body: Bytes,
+    ) -> Result<BoxStream<'static, Result<RaftSnapshotChunk, Status>>, Status> {
+        let chunks = self.call(to, "fetch", body.len(), move |peers| {
+            let body = body.clone();
+            async move { peers.fetch_snapshot(body).await }
+        });
+        let ends = [self.shutdown.clone(), CancellationToken::new()];
+        Ok(self.net.deliver_stream((to.id, self.from), "chunk", chunks.await?, ends).map(|chunk| chunk?).boxed())
+    }
+
+    async fn transfer_leader(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status> {
+        self.call(to, "transfer", body.len(), move |peers| {
+            let body = body.clone();
+            async move { peers.transfer_leader(body).await }
+        })
+        .await
+    }
+
+    async fn propose(&self, to: &RaftMember, commands: Vec<Bytes>) -> Result<ForwardedOutcomes, Status> {
+        let bytes = commands.iter().map(Bytes::len).sum();
+        self.call(to, "propose", bytes, move |peers| {
+            let commands = commands.clone();
+            async move { peers.propose(commands).await }
+        })
+        .await
+    }
+
+    async fn read_index(&self, to: &RaftMember) -> Result<u64, Status> {
+        self.call(to, "read", 0, |peers| async move { peers.read_index().await }).await
+    }
+
+    async fn change_membership(&self, to: &RaftMember, change: MembershipChange) -> Result<(), Status> {
+        self.call(to, "change", 0, move |peers| {
+            let change = change.clone();
+            async move { peers.change_membership(change).await }
+        })
+        .await
+    }
+}

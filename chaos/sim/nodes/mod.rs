@@ -1,0 +1,465 @@
+//! The nodes of a simulated cluster: real kubelets on in-memory container runtimes, which outlive the kubelets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures::StreamExt as _;
+use kubelet::fencing::guard;
+use kubelet::runtime::hollow::HollowRuntime;
+use kubelet::runtime::{ContainerRuntime as _, RuntimeContainer, RuntimeContainerState, label};
+use kubelet::{
+    Config, HostIdentity, HostMachine, HostStats, IncomingMasterMessages, KubeletDependencies, MasterConnector,
+    NodeCapacity, RestartAnnouncement,
+};
+use rpc::client::MasterFailoverClient;
+use rpc::pb;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use super::cluster::SimCluster;
+use super::control_plane::{self, CLUSTER_ID};
+use super::workloads::steady;
+
+/// Network id of the first node. Node ids are higher than those of all masters.
+const FIRST_NODE_ID: u64 = 1001;
+/// The images that every simulated container runtime can pull.
+pub const IMAGES: [&str; 2] = ["app:1", "app:2"];
+/// The name of the container of which the whole cluster runs at most one.
+pub const AT_MOST_ONCE_CONTAINER: &str = "once";
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// As in the real kubelet: echo requests per address, and the time between them.
+const PING_ATTEMPTS: u32 = 3;
+const PING_TIMEOUT: Duration = Duration::from_millis(300);
+const PING_ROUND_TRIP: Duration = Duration::from_millis(1);
+
+/// All nodes of a simulated cluster, by network id.
+#[derive(Default)]
+pub struct SimNodes(Mutex<BTreeMap<u64, SimNode>>);
+
+struct SimNode {
+    guard: Arc<guard::HollowGuard>,
+    runtime: Arc<HollowRuntime>,
+    machine: Arc<SimNodeMachine>,
+    data_dir: PathBuf,
+    running: Option<RunningKubelet>,
+    holds: u32,
+}
+
+impl SimNode {
+    fn new(runtime: Arc<HollowRuntime>, data_dir: PathBuf) -> Self {
+        let guard = Arc::new(guard::HollowGuard::start(runtime.clone()));
+        Self { guard, runtime, machine: Arc::default(), data_dir, running: None, holds: 0 }
+    }
+}
+
+/// The simulated machine of a node: its boot count and disk pressure.
+#[derive(Default)]
+pub struct SimNodeMachine {
+    boots: AtomicU64,
+    full: AtomicBool,
+    disk_pressure_reports: AtomicU64,
+}
+
+const DISK_BYTES: u64 = 100 << 30;
+
+impl SimNodeMachine {
+    /// Sets whether the machine's disk is nearly full.
+    pub fn set_disk_full(&self, full: bool) {
+        self.full.store(full, Ordering::Relaxed);
+    }
+
+    /// Returns how often the machine has reported a nearly full disk to its kubelet.
+    pub fn disk_pressure_reports(&self) -> u64 {
+        self.disk_pressure_reports.load(Ordering::Relaxed)
+    }
+}
+
+/// The host that a simulated kubelet sees: its machine and its connectivity to other nodes.
+struct SimKubeletHost {
+    world: Arc<SimCluster>,
+    node: u64,
+    machine: Arc<SimNodeMachine>,
+}
+
+impl SimKubeletHost {
+    /// Whether a sandbox runs at one of the target's addresses, on a node that this one reaches in both directions.
+    fn reaches(&self, target: &pb::PingTarget) -> bool {
+        let SimCluster { net, nodes, .. } = &*self.world;
+        let is_linked = |other: &u64| !net.is_blocked(self.node, *other) && !net.is_blocked(*other, self.node);
+        let mut running = nodes.ids().into_iter().filter(is_linked).flat_map(|other| nodes.running_on(other));
+        running
+            .any(|one| one.is_sandbox() && target.addresses.iter().any(|address| address == one.label(label::ADDRESS)))
+    }
+}
+
+#[async_trait]
+impl HostMachine for SimKubeletHost {
+    async fn ping(&self, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
+        let failure = |target: &pb::PingTarget| pb::PingResult { node: target.node.clone(), reachable: false };
+        let mut results = Vec::from_iter(targets.iter().map(failure));
+        for _ in 0..PING_ATTEMPTS {
+            for (target, result) in targets.iter().zip(&mut results) {
+                result.reachable = result.reachable || self.reaches(target);
+            }
+            if results.iter().all(|result| result.reachable) {
+                tokio::time::sleep(PING_ROUND_TRIP).await;
+                break;
+            }
+            tokio::time::sleep(PING_TIMEOUT).await;
+        }
+        for result in results.iter().filter(|result| !result.reachable) {
+            self.world.trace.log(format_args!("{} gets no response from the pods of {}", name(self.node), result.node));
+        }
+        results
+    }
+
+    fn stats(&self, _: &Path) -> HostStats {
+        let full = self.machine.full.load(Ordering::Relaxed);
+        self.machine.disk_pressure_reports.fetch_add(u64::from(full), Ordering::Relaxed);
+        HostStats {
+            cores: 4,
+            memory_bytes: 8 << 30,
+            memory_free_bytes: Some(4 << 30),
+            disk_bytes: DISK_BYTES,
+            disk_free_bytes: if full { DISK_BYTES / 100 } else { DISK_BYTES / 2 },
+            inodes: 0,
+            inodes_free: 0,
+            processes: 100,
+            max_processes: 32_768,
+            cpu_busy: std::time::Duration::ZERO,
+        }
+    }
+
+    fn identity(&self) -> HostIdentity {
+        let boot_id = format!("boot-{}", self.machine.boots.load(Ordering::Relaxed));
+        HostIdentity { boot_id, ..HostIdentity::default() }
+    }
+}
+
+struct RunningKubelet {
+    uplink: Arc<SimUplink>,
+    restart: RestartAnnouncement,
+    shutdown: CancellationToken,
+    task: tokio::task::JoinHandle<()>,
+}
+
+/// Returns the name of the Node with this id.
+pub fn name(id: u64) -> String {
+    format!("n{}", id - FIRST_NODE_ID + 1)
+}
+
+fn uid(id: u64) -> String {
+    format!("uid-of-n{}", id - FIRST_NODE_ID + 1)
+}
+
+impl SimNodes {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, SimNode>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the network ids of all nodes.
+    pub fn ids(&self) -> Vec<u64> {
+        self.lock().keys().copied().collect()
+    }
+
+    /// Returns the container runtime of a node.
+    pub fn runtime(&self, id: u64) -> Option<Arc<HollowRuntime>> {
+        Some(self.lock().get(&id)?.runtime.clone())
+    }
+
+    /// Returns the containers that really run on a node, even if its container runtime does not respond.
+    pub fn running_on(&self, id: u64) -> Vec<RuntimeContainer> {
+        self.runtime(id).map(|runtime| runtime.all_running()).unwrap_or_default()
+    }
+
+    /// Returns whether the node's kubelet is running.
+    pub fn is_kubelet_running(&self, id: u64) -> bool {
+        self.lock().get(&id).is_some_and(|node| node.running.is_some())
+    }
+
+    /// Returns the master addresses that a running kubelet knows.
+    fn known_masters(&self, id: u64) -> Option<Vec<String>> {
+        Some(self.lock().get(&id)?.running.as_ref()?.uplink.addresses())
+    }
+
+    /// Returns the simulated machine of a node.
+    pub fn machine(&self, id: u64) -> Option<Arc<SimNodeMachine>> {
+        Some(self.lock().get(&id)?.machine.clone())
+    }
+
+    /// Describes a container that currently runs twice, if there is one. Pods are identified by uid, StatefulSet pods
+    /// by name, and all at-most-once pods count as one.
+    pub fn find_duplicate_container(&self) -> Option<String> {
+        let mut seen: BTreeMap<(String, String), u64> = BTreeMap::new();
+        for (id, node) in self.lock().iter() {
+            for container in node.runtime.all_running() {
+                let own = container.label(label::CONTAINER);
+                let identity = match own {
+                    AT_MOST_ONCE_CONTAINER => "at-most-once",
+                    steady::STATEFUL | steady::FENCED => container.label(label::POD_NAME),
+                    _ => container.label(label::POD_UID),
+                };
+                let part = (identity.to_owned(), own.to_owned());
+                if let Some(other) = seen.insert(part.clone(), *id) {
+                    return Some(format!("{} of pod {} on {} and {}", part.1, part.0, name(other), name(*id)));
+                }
+            }
+        }
+        None
+    }
+
+    /// Removes what the kubelets wrote to disk.
+    pub fn clean_up(&self) {
+        for node in self.lock().values() {
+            // The directory is temporary, so a failure only leaves it behind.
+            let _ = std::fs::remove_dir_all(&node.data_dir);
+        }
+    }
+}
+
+/// Returns the parent of the kubelets' data directories: a memory file system if there is one.
+fn data_root() -> PathBuf {
+    let memory = PathBuf::from("/dev/shm");
+    if memory.is_dir() { memory } else { std::env::temp_dir() }
+}
+
+impl SimCluster {
+    /// Creates `count` nodes and starts their kubelets.
+    pub async fn add_nodes(self: &Arc<Self>, count: u64) {
+        for id in FIRST_NODE_ID..FIRST_NODE_ID + count {
+            let node = master::sessions::new_node(&name(id), &uid(id), None, self.wall_clock(1)).expect("a good name");
+            let first = self.process(1).expect("the first master runs");
+            first.replica.propose(node).await.expect("a whole cluster takes a write");
+            let runtime = Arc::new(HollowRuntime::new(CLUSTER_ID, &uid(id)));
+            IMAGES.iter().for_each(|image| runtime.publish(image));
+            let data_dir = data_root().join(format!("hactl-sim-{}-{}", std::process::id(), name(id)));
+            self.nodes.lock().insert(id, SimNode::new(runtime, data_dir));
+            self.start_node(id);
+        }
+    }
+
+    /// Starts a node's kubelet, unless it is running or held down by a fault.
+    pub fn start_node(self: &Arc<Self>, id: u64) {
+        let mut nodes = self.nodes.lock();
+        let Some(node) = nodes.get_mut(&id).filter(|node| node.running.is_none() && node.holds == 0) else { return };
+        self.trace.log(format_args!("{} runs", name(id)));
+        let shutdown = CancellationToken::new();
+        let addresses = self.master_ids().into_iter().map(control_plane::address).collect::<Vec<_>>();
+        let config = Config {
+            data_dir: node.data_dir.clone(),
+            cluster_id: CLUSTER_ID.into(),
+            epoch: 1,
+            node_name: name(id),
+            node_uid: uid(id),
+            docker_host: String::new(),
+            masters: addresses.clone(),
+            node_ip: Some(std::net::Ipv4Addr::new(198, 51, 100, (id - FIRST_NODE_ID + 1) as u8).into()),
+            capacity: NodeCapacity { cpu_millis: Some(4000), memory_bytes: Some(8 << 30), pods: Some(110) },
+            images: kubelet::ImageGcPolicy::default(),
+            pressure: kubelet::EvictionThresholds {
+                transition_period: Duration::from_secs(20),
+                ..kubelet::EvictionThresholds::default()
+            },
+            ..Config::default()
+        };
+        let restart = config.restart.clone();
+        let uplink = Arc::new(SimUplink {
+            world: self.clone(),
+            node: id,
+            shutdown: shutdown.clone(),
+            next: AtomicUsize::new(id as usize),
+            addresses: Mutex::new(addresses),
+        });
+        let ways = KubeletDependencies {
+            runtime: node.runtime.clone(),
+            uplink: uplink.clone(),
+            host: Arc::new(SimKubeletHost { world: self.clone(), node: id, machine: node.machine.clone() }),
+            guard: node.guard.clone(),
+        };
+        let (cluster, stop) = (self.clone(), shutdown.clone());
+        let task = tokio::spawn(async move {
+            if let Err(error) = kubelet::run_with_dependencies(config, ways, stop.clone()).await
+                && !stop.is_cancelled()
+            {
+                cluster.checker.report_violation("a kubelet runs", format!("{}: {error}", name(id)));
+            }
+        });
+        node.running = Some(RunningKubelet { uplink, restart, shutdown, task });
+    }
+
+    /// Makes a running kubelet announce a restart, as on SIGTERM. Returns whether the masters acknowledged it.
+    pub async fn announce_restart(&self, id: u64) -> bool {
+        let restart = self.nodes.lock().get(&id).and_then(|node| Some(node.running.as_ref()?.restart.clone()));
+        let Some(restart) = restart else { return false };
+        self.trace.log(format_args!("{} announces a restart", name(id)));
+        let acknowledged = restart.announce().await;
+        self.trace.log(format_args!("{}'s restart is acknowledged: {acknowledged}", name(id)));
+        acknowledged
+    }
+
+    /// Returns both directions of the links from a node to every master and every other node.
+    pub fn links_of(&self, id: u64) -> Vec<(u64, u64)> {
+        let others = self.master_ids().into_iter().chain(self.nodes.ids()).filter(|other| *other != id);
+        others.flat_map(|other| [(id, other), (other, id)]).collect()
+    }
+
+    /// Kills a node's kubelet as with SIGKILL; its containers keep running. Returns whether it was running.
+    pub fn kill_node(&self, id: u64) -> bool {
+        let mut nodes = self.nodes.lock();
+        let Some(running) = nodes.get_mut(&id).and_then(|node| node.running.take()) else { return false };
+        self.trace.log(format_args!("{} is killed", name(id)));
+        running.shutdown.cancel();
+        running.task.abort();
+        true
+    }
+
+    /// Powers a node's machine off, which stops all its containers. Returns whether its kubelet was running.
+    pub async fn stop_machine(&self, id: u64) -> bool {
+        let ran = self.kill_node(id);
+        // The dead kubelet's pod workers must end first, or they would restart the containers. Virtual time advances
+        // only when every task waits, and none may be left waiting for the container runtime.
+        self.nodes.runtime(id).inspect(|runtime| runtime.hang(false));
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        let mut nodes = self.nodes.lock();
+        let Some(node) = nodes.get_mut(&id) else { return false };
+        self.trace.log(format_args!("{} loses power", name(id)));
+        node.machine.boots.fetch_add(1, Ordering::Relaxed);
+        for container in node.runtime.all_running() {
+            node.runtime.exit_container(&container.id, 137);
+        }
+        // Fencing leases do not survive a reboot.
+        node.guard = Arc::new(guard::HollowGuard::start(node.runtime.clone()));
+        ran
+    }
+
+    /// Prevents a node's kubelet from starting until `release_node` is called.
+    pub fn hold_node(&self, id: u64) {
+        if let Some(node) = self.nodes.lock().get_mut(&id) {
+            node.holds += 1;
+        }
+    }
+
+    /// Undoes one `hold_node`, and starts the kubelet if no other fault holds it.
+    pub fn release_node(self: &Arc<Self>, id: u64) {
+        if let Some(node) = self.nodes.lock().get_mut(&id) {
+            node.holds = node.holds.saturating_sub(1);
+        }
+        self.start_node(id);
+    }
+
+    /// Heals all node faults and starts every kubelet.
+    pub fn heal_nodes(self: &Arc<Self>) {
+        for id in self.nodes.ids() {
+            if let Some(node) = self.nodes.lock().get_mut(&id) {
+                node.holds = 0;
+                node.runtime.hang(false);
+                node.machine.set_disk_full(false);
+            }
+            // If all masters that the kubelet knew were replaced while it was partitioned, restart it with the current
+            // ones, as an operator would.
+            let masters: Vec<String> = self.master_ids().into_iter().map(control_plane::address).collect();
+            if self.nodes.known_masters(id).is_some_and(|known| !known.iter().any(|one| masters.contains(one))) {
+                self.kill_node(id);
+            }
+            self.start_node(id);
+        }
+    }
+
+    /// Checks that every node runs exactly the non-terminated pods that are bound to it, and has no other containers.
+    pub async fn check_nodes_converged(&self, state: &state::State) -> Result<(), String> {
+        for id in self.nodes.ids() {
+            let Some(runtime) = self.nodes.runtime(id) else { continue };
+            let containers = runtime.list(None).await.map_err(|error| format!("{}: {error}", name(id)))?;
+            let runs: BTreeSet<&str> = containers
+                .iter()
+                .filter(|container| container.state == RuntimeContainerState::Running)
+                .map(|container| container.label(label::POD_UID))
+                .collect();
+            let existing: BTreeSet<&str> = containers.iter().map(|container| container.label(label::POD_UID)).collect();
+            let node = name(id);
+            let bound = || state.on_node(&node).filter_map(|key| state.get(key));
+            let known: BTreeSet<&str> = bound().map(|pod| pod.header.uid.as_str()).collect();
+            // A terminated pod, such as an evicted one, stays bound but no longer runs.
+            let wanted: BTreeSet<&str> =
+                bound().filter(|pod| !has_ended(pod)).map(|pod| pod.header.uid.as_str()).collect();
+            if runs != wanted || !existing.is_subset(&known) {
+                let orphans: BTreeSet<_> = existing.difference(&known).chain(runs.difference(&wanted)).collect();
+                let (orphans, missing) = (Vec::from_iter(orphans), Vec::from_iter(wanted.difference(&runs)));
+                return Err(format!("{} has the orphans {orphans:?} and does not run {missing:?}", name(id)));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn has_ended(pod: &state::Record) -> bool {
+    let pod = ::control::object::record::parse(pod);
+    matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
+}
+
+/// A kubelet's connection to the masters over the simulated network.
+struct SimUplink {
+    world: Arc<SimCluster>,
+    node: u64,
+    shutdown: CancellationToken,
+    next: AtomicUsize,
+    addresses: Mutex<Vec<String>>,
+}
+
+fn closed() -> Status {
+    Status::unavailable("the connection was reset")
+}
+
+#[async_trait]
+impl MasterConnector for SimUplink {
+    async fn open(&self, up: mpsc::Receiver<pb::NodeMessage>) -> Result<(String, IncomingMasterMessages), String> {
+        let addresses = MasterConnector::addresses(self);
+        let net = &self.world.net;
+        let mut up = Some(up);
+        for _ in 0..addresses.len() {
+            let address = &addresses[self.next.load(Ordering::Relaxed) % addresses.len()];
+            let id = address.trim_start_matches('m').split(':').next().and_then(|id| id.parse().ok()).unwrap_or(0);
+            let arrived = tokio::time::timeout(CONNECT_TIMEOUT, net.deliver(self.node, id, "hello", 0)).await;
+            let process = self.world.process(id).filter(|_| matches!(arrived, Ok(Ok(()))));
+            let Some((process, up)) = process.and_then(|process| Some((process, up.take()?))) else {
+                self.next.fetch_add(1, Ordering::Relaxed);
+                continue;
+            };
+            let ends = [self.shutdown.clone(), process.shutdown.clone()];
+            let up = net.deliver_stream((self.node, id), "up", ReceiverStream::new(up), ends.clone());
+            let opened = tokio::select! {
+                () = process.shutdown.cancelled() => Err(closed()),
+                opened = process.control_plane.sessions.open(name(self.node), uid(self.node), up) => opened,
+            };
+            let down = opened.map_err(|status| format!("{address}: {}", status.message()))?;
+            let down = net.deliver_stream((id, self.node), "down", down, ends).map(|message| message?);
+            return Ok((address.clone(), down.boxed()));
+        }
+        Err("no master can be reached".into())
+    }
+
+    fn switch_master(&self) {
+        self.next.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn addresses(&self) -> Vec<String> {
+        self.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn set_addresses(&self, addresses: Vec<String>) {
+        *self.addresses.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
+    }
+
+    fn client(&self) -> Option<MasterFailoverClient> {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,319 @@
+//! Parses JSON and YAML bodies within size limits, and reports duplicate keys, which `serde_json::Value` silently
+//! drops.
+
+use std::cell::{Cell, RefCell};
+use std::fmt;
+
+use serde::de::{DeserializeSeed, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
+use serde_json::{Map, Number, Value};
+
+/// Maximum number of duplicate keys that are reported for one body.
+const MAX_DUPLICATES: usize = 20;
+/// Maximum number of JSON values in a request body. A value can take two bytes on the wire but about a hundred in
+/// memory. No real object comes near this limit.
+pub const MAX_VALUES: usize = 250_000;
+/// Limits the expansion of YAML aliases: the decoded values and text bytes may total this multiple of the body size,
+/// plus `EXPANSION_ALLOWANCE`.
+const MAX_EXPANSION_FACTOR: usize = 4;
+const EXPANSION_ALLOWANCE: usize = 64 * 1024;
+
+/// Maximum number of YAML indicator characters in a body. The parser loads a whole document before the first value can
+/// be counted, so the indicators are counted first.
+const MAX_YAML_INDICATORS: usize = 2 * MAX_VALUES;
+/// Maximum number of consecutive digits in a YAML body with aliases. The parser converts a number again for each alias.
+const MAX_YAML_DIGITS: usize = 1024;
+
+/// The error message for a body with more than `MAX_VALUES` values.
+pub const TOO_MANY_VALUES: &str = "it holds more than 250000 values";
+
+/// Subtracts `amount` from a remaining budget. Returns `None` if the budget is too small.
+pub fn consume_budget(remaining: &Cell<usize>, amount: usize) -> Option<()> {
+    remaining.set(remaining.get().checked_sub(amount)?);
+    Some(())
+}
+
+/// A decoded request body and the paths of its duplicate fields.
+#[derive(Debug, Default)]
+pub struct ParsedBody {
+    /// The decoded value. For a duplicate key, the last occurrence wins.
+    pub value: Value,
+    /// The paths of the fields that occurred more than once, such as `spec.ports[0].name`.
+    pub duplicates: Vec<String>,
+}
+
+/// Parses a JSON request body.
+///
+/// # Errors
+/// Fails if the body is malformed or has too many values.
+pub fn parse_json(bytes: &[u8]) -> Result<ParsedBody, String> {
+    parse_json_with_budget(&Cell::new(MAX_VALUES), bytes)
+}
+
+/// Parses JSON that is embedded in a larger body. `values` is the remaining value budget of the whole body.
+///
+/// # Errors
+/// Fails if the JSON is malformed or exceeds the budget.
+pub fn parse_json_with_budget(values: &Cell<usize>, bytes: &[u8]) -> Result<ParsedBody, String> {
+    let mut deserializer = serde_json::Deserializer::from_slice(bytes);
+    let parsed = deserialize_with_budget(&mut deserializer, bytes.len(), values)?;
+    deserializer.end().map_err(|error| error.to_string())?;
+    Ok(parsed)
+}
+
+/// Parses a YAML request body.
+///
+/// # Errors
+/// Fails if the body is malformed, has too many values, or would be too expensive to expand.
+pub fn parse_yaml(bytes: &[u8]) -> Result<ParsedBody, String> {
+    check_yaml(bytes)?;
+    deserialize_with_budget(serde_yaml::Deserializer::from_slice(bytes), bytes.len(), &Cell::new(MAX_VALUES))
+}
+
+/// Rejects input whose cost arises inside the YAML parser, where `BudgetedValueSeed` cannot count it.
+fn check_yaml(bytes: &[u8]) -> Result<(), String> {
+    // YAML also has line breaks outside ASCII.
+    let may_break_line = |byte: u8| matches!(byte, b'\n' | b'\r') || !byte.is_ascii();
+    // The prefix of a %TAG directive is copied into every node that uses it.
+    if bytes.starts_with(b"%TAG") || bytes.windows(5).any(|text| may_break_line(text[0]) && &text[1..] == b"%TAG") {
+        return Err("%TAG directives are not supported".to_owned());
+    }
+    if bytes.iter().filter(|byte| b"[{,:-?".contains(byte)).count() > MAX_YAML_INDICATORS {
+        return Err(format!("it holds more than {MAX_YAML_INDICATORS} of the characters `[{{,:-?`; send it as JSON"));
+    }
+    if bytes.contains(&b'*') && bytes.split(|byte| !byte.is_ascii_digit()).any(|run| run.len() > MAX_YAML_DIGITS) {
+        return Err(format!("it holds aliases and more than {MAX_YAML_DIGITS} digits in a row; send it as JSON"));
+    }
+    Ok(())
+}
+
+fn deserialize_with_budget<'de, D: Deserializer<'de>>(
+    deserializer: D,
+    length: usize,
+    values: &Cell<usize>,
+) -> Result<ParsedBody, String> {
+    let seen = RefCell::new(Vec::new());
+    let remaining = Cell::new(length.saturating_mul(MAX_EXPANSION_FACTOR).saturating_add(EXPANSION_ALLOWANCE));
+    let seed =
+        BudgetedValueSeed { path: None, duplicates: &seen, remaining_size: &remaining, remaining_values: values };
+    let value = seed.deserialize(deserializer).map_err(|error| error.to_string())?;
+    Ok(ParsedBody { value, duplicates: seen.into_inner() })
+}
+
+/// The path of the value being decoded, as a linked list to the root, so that a string is built only for a duplicate
+/// key.
+#[derive(Clone, Copy)]
+struct JsonDecodePath<'a> {
+    parent: Option<&'a JsonDecodePath<'a>>,
+    step: JsonPathSegment<'a>,
+}
+
+#[derive(Clone, Copy)]
+enum JsonPathSegment<'a> {
+    Key(&'a str),
+    Index(usize),
+}
+
+impl fmt::Display for JsonDecodePath<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(parent) = self.parent {
+            write!(f, "{parent}")?;
+        }
+        match self.step {
+            JsonPathSegment::Key(key) if self.parent.is_some() => write!(f, ".{key}"),
+            JsonPathSegment::Key(key) => f.write_str(key),
+            JsonPathSegment::Index(index) => write!(f, "[{index}]"),
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+struct BudgetedValueSeed<'a> {
+    path: Option<&'a JsonDecodePath<'a>>,
+    duplicates: &'a RefCell<Vec<String>>,
+    /// The remaining budget for values and text bytes together, which limits alias expansion.
+    remaining_size: &'a Cell<usize>,
+    /// The remaining number of values that the body may contain.
+    remaining_values: &'a Cell<usize>,
+}
+
+impl BudgetedValueSeed<'_> {
+    fn spend<E: serde::de::Error>(&self, amount: usize) -> Result<(), E> {
+        consume_budget(self.remaining_size, amount)
+            .ok_or_else(|| E::custom("it is too large when its aliases are expanded"))
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for BudgetedValueSeed<'_> {
+    type Value = Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
+        self.spend(1)?;
+        consume_budget(self.remaining_values, 1).ok_or_else(|| D::Error::custom(TOO_MANY_VALUES))?;
+        deserializer.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for BudgetedValueSeed<'_> {
+    type Value = Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a JSON value")
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_f64<E: serde::de::Error>(self, value: f64) -> Result<Value, E> {
+        Number::from_f64(value).map(Value::Number).ok_or_else(|| E::custom("a number is not finite"))
+    }
+
+    fn visit_str<E: serde::de::Error>(self, value: &str) -> Result<Value, E> {
+        self.spend(value.len())?;
+        Ok(value.into())
+    }
+
+    fn visit_string<E: serde::de::Error>(self, value: String) -> Result<Value, E> {
+        self.spend(value.len())?;
+        Ok(value.into())
+    }
+
+    fn visit_unit<E>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_none<E>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
+        self.deserialize(deserializer)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut access: A) -> Result<Value, A::Error> {
+        let mut list = Vec::new();
+        loop {
+            let path = JsonDecodePath { parent: self.path, step: JsonPathSegment::Index(list.len()) };
+            match access.next_element_seed(BudgetedValueSeed { path: Some(&path), ..self })? {
+                Some(value) => list.push(value),
+                None => return Ok(Value::Array(list)),
+            }
+        }
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<Value, A::Error> {
+        let mut map = Map::new();
+        while let Some(MappingKey(key)) = access.next_key()? {
+            self.spend(key.len())?;
+            let path = JsonDecodePath { parent: self.path, step: JsonPathSegment::Key(&key) };
+            let value = access.next_value_seed(BudgetedValueSeed { path: Some(&path), ..self })?;
+            if map.contains_key(&key) && self.duplicates.borrow().len() < MAX_DUPLICATES {
+                self.duplicates.borrow_mut().push(path.to_string());
+            }
+            map.insert(key, value);
+        }
+        Ok(Value::Object(map))
+    }
+}
+
+/// The key of a mapping. YAML also allows a number or a boolean as a key; these are converted to strings.
+struct MappingKey(String);
+
+impl<'de> serde::Deserialize<'de> for MappingKey {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct MappingKeyVisitor;
+        impl Visitor<'_> for MappingKeyVisitor {
+            type Value = MappingKey;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a key")
+            }
+
+            fn visit_str<E>(self, value: &str) -> Result<MappingKey, E> {
+                Ok(MappingKey(value.to_owned()))
+            }
+
+            fn visit_string<E>(self, value: String) -> Result<MappingKey, E> {
+                Ok(MappingKey(value))
+            }
+
+            fn visit_bool<E>(self, value: bool) -> Result<MappingKey, E> {
+                Ok(MappingKey(value.to_string()))
+            }
+
+            fn visit_i64<E>(self, value: i64) -> Result<MappingKey, E> {
+                Ok(MappingKey(value.to_string()))
+            }
+
+            fn visit_u64<E>(self, value: u64) -> Result<MappingKey, E> {
+                Ok(MappingKey(value.to_string()))
+            }
+
+            fn visit_f64<E: serde::de::Error>(self, _: f64) -> Result<MappingKey, E> {
+                Err(E::custom("a key must be a string"))
+            }
+        }
+        deserializer.deserialize_any(MappingKeyVisitor).map_err(D::Error::custom)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn duplicates_are_named_and_the_last_one_wins() {
+        let parsed = parse_json(br#"{"a": 1, "b": [{"c": 1, "c": 2}], "a": 3}"#).unwrap_or_default();
+        assert_eq!(parsed.value, json!({"a": 3, "b": [{"c": 2}]}));
+        assert_eq!(parsed.duplicates, ["b[0].c", "a"]);
+        let parsed = parse_yaml(b"a: 1\nb: {x: yes, 8080: [1.5, null]}\n").unwrap_or_default();
+        assert_eq!(parsed.value, json!({"a": 1, "b": {"x": "yes", "8080": [1.5, null]}}));
+    }
+
+    #[test]
+    fn malformed_bodies_are_rejected() {
+        for body in ["", "{", "{} {}", "[1,]", &"[".repeat(100_000)] {
+            assert!(parse_json(body.as_bytes()).is_err(), "{:?}", &body[..body.len().min(20)]);
+        }
+    }
+
+    #[test]
+    fn number_of_values_is_limited() {
+        let list = |count| format!("[{}]", vec!["0"; count].join(","));
+        assert!(parse_json(list(MAX_VALUES - 1).as_bytes()).is_ok());
+        let error = parse_json(list(MAX_VALUES).as_bytes()).expect_err("too many");
+        assert!(error.contains("values"), "{error}");
+    }
+
+    #[test]
+    fn yaml_that_multiplies_inside_the_parser_is_rejected() {
+        for (body, message) in [
+            (format!("%TAG ! {}\n---\n[{}]", "x".repeat(1000), "!a 0,".repeat(1000)), "%TAG"),
+            ("a: 1\n...\u{85}%TAG ! x\n---\n!a 0".to_owned(), "%TAG"),
+            ("[".repeat(MAX_YAML_INDICATORS + 1), "characters"),
+            (format!("a: &a 0.{}1\nb: [*a, *a]", "0".repeat(MAX_YAML_DIGITS)), "digits"),
+        ] {
+            let error = parse_yaml(body.as_bytes()).expect_err(message);
+            assert!(error.contains(message), "{error}");
+        }
+        assert!(parse_yaml(b"%YAML 1.1\n---\na: |\n  %TAG ! x\n").is_ok());
+    }
+
+    #[test]
+    fn alias_expansion_is_limited() {
+        let items = vec!["x"; 2000].join(",");
+        let few = format!("a: &a [{items}]\nb: [*a, *a]\n");
+        let many = format!("a: &a [{items}]\nb: [{}]\n", vec!["*a"; 2000].join(","));
+        assert_eq!(parse_yaml(few.as_bytes()).unwrap_or_default().value["b"][1][1999], "x");
+        assert!(parse_yaml(many.as_bytes()).is_err());
+    }
+}

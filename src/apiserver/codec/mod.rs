@@ -1,0 +1,5 @@
+//! The JSON, YAML and Kubernetes protobuf encodings of request and response bodies.
+
+pub(crate) mod json;
+pub mod protobuf;
+pub mod yaml;

@@ -1,0 +1,459 @@
+//! Decodes Kubernetes protobuf bodies to `serde_json::Value`.
+
+use std::cell::Cell;
+
+use base64::Engine as _;
+use prost::encoding::{WireType, decode_key, decode_varint};
+use serde_json::{Map, Value};
+
+use super::scalar::decode_scalar;
+use super::schema::{
+    ProtobufFieldDescriptor, ProtobufFieldMode, ProtobufFieldType, ProtobufMessageDescriptor, ProtobufSchema,
+};
+use super::{DecodeBudget, MAGIC};
+use crate::codec::json;
+
+/// The reason why a protobuf body could not be decoded. The message is sent to the client.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ProtobufDecodeError {
+    /// The body is not valid Kubernetes protobuf, or exceeds a decoding limit.
+    #[error("the protobuf body is malformed: {0}")]
+    Malformed(String),
+    /// The envelope names a kind that has no protobuf message.
+    #[error("no kind \"{kind}\" is registered for version \"{api_version}\"")]
+    UnknownKind { api_version: String, kind: String },
+}
+
+impl ProtobufDecodeError {
+    /// Creates the error for a malformed protobuf body.
+    pub fn malformed(reason: impl Into<String>) -> Self {
+        Self::Malformed(reason.into())
+    }
+}
+
+/// The content of a decoded Kubernetes protobuf envelope.
+#[derive(Debug)]
+pub struct DecodedEnvelope {
+    /// The decoded object, with `apiVersion` and `kind` taken from the envelope.
+    pub object: Value,
+}
+
+/// Decodes a complete protobuf body, including its envelope, to JSON.
+///
+/// # Errors
+/// Fails if the body is malformed or its kind is unknown.
+pub fn decode(body: &[u8]) -> Result<Value, ProtobufDecodeError> {
+    let values = Cell::new(json::MAX_VALUES);
+    decode_envelope(body, DecodeBudget { depth: 0, values: &values }).map(|decoded| decoded.object)
+}
+
+/// Decodes a `runtime.Unknown` envelope and the object in it, within the given budget.
+///
+/// # Errors
+/// Fails if the body is malformed or its kind is unknown.
+pub fn decode_envelope(body: &[u8], budget: DecodeBudget<'_>) -> Result<DecodedEnvelope, ProtobufDecodeError> {
+    let rest = body
+        .strip_prefix(MAGIC)
+        .ok_or_else(|| ProtobufDecodeError::malformed("it does not begin with the Kubernetes magic"))?;
+    let (mut api_version, mut kind, mut raw) = (String::new(), String::new(), &[][..]);
+    let mut reader = ProtobufFieldReader::new(rest);
+    while let Some((tag, wire)) = reader.next()? {
+        match (tag, wire) {
+            (1, ProtobufWireValue::Bytes(meta)) => {
+                let mut meta = ProtobufFieldReader::new(meta);
+                while let Some((tag, wire)) = meta.next()? {
+                    match (tag, wire) {
+                        (1, ProtobufWireValue::Bytes(text)) => api_version = utf8(text)?,
+                        (2, ProtobufWireValue::Bytes(text)) => kind = utf8(text)?,
+                        _ => {}
+                    }
+                }
+            }
+            (2, ProtobufWireValue::Bytes(bytes)) => raw = bytes,
+            (3, ProtobufWireValue::Bytes(encoding)) if !encoding.is_empty() => {
+                return Err(ProtobufDecodeError::malformed("an encoding of the inner object is not supported"));
+            }
+            (4, ProtobufWireValue::Bytes(kind))
+                if !kind.is_empty() && kind != b"application/vnd.kubernetes.protobuf" =>
+            {
+                return Err(ProtobufDecodeError::malformed("the inner object is not protobuf"));
+            }
+            _ => {}
+        }
+    }
+    let Some(message) = ProtobufSchema::get().kind(&api_version, &kind) else {
+        return Err(ProtobufDecodeError::UnknownKind { api_version, kind });
+    };
+    let mut object = Map::new();
+    object.insert("kind".into(), kind.into());
+    object.insert("apiVersion".into(), api_version.into());
+    decode_fields(message, raw, &mut object, budget.descend()?)?;
+    Ok(DecodedEnvelope { object: Value::Object(object) })
+}
+
+fn utf8(bytes: &[u8]) -> Result<String, ProtobufDecodeError> {
+    String::from_utf8(bytes.to_vec()).map_err(|_| ProtobufDecodeError::malformed("a string is not UTF-8"))
+}
+
+/// The value of one protobuf field, by wire type.
+pub enum ProtobufWireValue<'a> {
+    /// A varint, which holds an integer or a boolean.
+    Varint(u64),
+    /// A fixed 64-bit value, which holds a double.
+    Fixed64(u64),
+    /// A length-delimited value: a string, bytes, a message or a packed list.
+    Bytes(&'a [u8]),
+    /// A fixed 32-bit value, which the schema never uses.
+    Fixed32,
+}
+
+/// Reads the fields of an encoded protobuf message one by one.
+pub struct ProtobufFieldReader<'a> {
+    rest: &'a [u8],
+}
+
+impl<'a> ProtobufFieldReader<'a> {
+    /// Creates a reader at the first field of an encoded message.
+    pub fn new(bytes: &'a [u8]) -> Self {
+        Self { rest: bytes }
+    }
+
+    /// Returns the tag and value of the next field, or `None` at the end of the message.
+    ///
+    /// # Errors
+    /// Fails if the field is truncated or malformed.
+    #[allow(clippy::should_implement_trait)]
+    pub fn next(&mut self) -> Result<Option<(u32, ProtobufWireValue<'a>)>, ProtobufDecodeError> {
+        if self.rest.is_empty() {
+            return Ok(None);
+        }
+        let (tag, wire) = decode_key(&mut self.rest).map_err(|e| ProtobufDecodeError::malformed(e.to_string()))?;
+        let value = match wire {
+            WireType::Varint => ProtobufWireValue::Varint(self.varint()?),
+            WireType::SixtyFourBit => {
+                let bytes = self.take(8)?;
+                ProtobufWireValue::Fixed64(bytes.iter().rev().fold(0, |all, byte| all << 8 | u64::from(*byte)))
+            }
+            WireType::ThirtyTwoBit => self.take(4).map(|_| ProtobufWireValue::Fixed32)?,
+            WireType::LengthDelimited => {
+                let length = usize::try_from(self.varint()?)
+                    .map_err(|_| ProtobufDecodeError::malformed("a length is too large"))?;
+                ProtobufWireValue::Bytes(self.take(length)?)
+            }
+            WireType::StartGroup | WireType::EndGroup => {
+                return Err(ProtobufDecodeError::malformed("groups are not used"));
+            }
+        };
+        Ok(Some((tag, value)))
+    }
+
+    fn varint(&mut self) -> Result<u64, ProtobufDecodeError> {
+        decode_varint(&mut self.rest).map_err(|e| ProtobufDecodeError::malformed(e.to_string()))
+    }
+
+    fn take(&mut self, length: usize) -> Result<&'a [u8], ProtobufDecodeError> {
+        let (head, tail) = self
+            .rest
+            .split_at_checked(length)
+            .ok_or_else(|| ProtobufDecodeError::malformed("it ends inside a field"))?;
+        self.rest = tail;
+        Ok(head)
+    }
+}
+
+/// Decodes the fields of `message` into `out`. Unknown tags are skipped, as usual in protobuf.
+fn decode_fields(
+    message: &ProtobufMessageDescriptor,
+    bytes: &[u8],
+    out: &mut Map<String, Value>,
+    budget: DecodeBudget<'_>,
+) -> Result<(), ProtobufDecodeError> {
+    let mut reader = ProtobufFieldReader::new(bytes);
+    while let Some((tag, wire)) = reader.next()? {
+        let Some(field) = message.field(tag) else { continue };
+        match (field.mode, field.kind, wire) {
+            (ProtobufFieldMode::Inline, ProtobufFieldType::Message(inner), ProtobufWireValue::Bytes(bytes)) => {
+                decode_fields(&ProtobufSchema::get().messages[inner], bytes, out, budget.descend()?)?;
+            }
+            (ProtobufFieldMode::Map, kind, ProtobufWireValue::Bytes(entry)) => {
+                let (key, value) = decode_map_entry(kind, entry, budget)?;
+                if let Some(Value::Object(map)) =
+                    Some(out.entry(field.name).or_insert_with(|| Value::Object(Map::new())))
+                {
+                    map.insert(key, value);
+                }
+            }
+            (ProtobufFieldMode::Repeated, kind, wire) => {
+                let items = decode_repeated(kind, wire, budget)?;
+                if let Value::Array(array) = out.entry(field.name).or_insert_with(|| Value::Array(Vec::new())) {
+                    array.extend(items);
+                }
+            }
+            (_, _, wire) => {
+                if let Some(value) = decode_singular(field, wire, budget)? {
+                    out.insert(field.name.into(), value);
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+fn decode_singular(
+    field: &ProtobufFieldDescriptor,
+    wire: ProtobufWireValue<'_>,
+    budget: DecodeBudget<'_>,
+) -> Result<Option<Value>, ProtobufDecodeError> {
+    let empty = match &wire {
+        ProtobufWireValue::Bytes(bytes) => {
+            bytes.is_empty()
+                && matches!(field.kind, ProtobufFieldType::String)
+                && field.mode != ProtobufFieldMode::KeepEmpty
+        }
+        ProtobufWireValue::Varint(number) => *number == 0 && field.mode == ProtobufFieldMode::ZeroIsUnset,
+        _ => false,
+    };
+    if empty { Ok(None) } else { decode_value(field.kind, wire, budget) }
+}
+
+fn decode_repeated(
+    kind: ProtobufFieldType,
+    wire: ProtobufWireValue<'_>,
+    budget: DecodeBudget<'_>,
+) -> Result<Vec<Value>, ProtobufDecodeError> {
+    if let (ProtobufFieldType::Integer, ProtobufWireValue::Bytes(packed)) = (kind, &wire) {
+        let mut reader = ProtobufFieldReader::new(packed);
+        let mut out = Vec::new();
+        while !reader.rest.is_empty() {
+            budget.count_value()?;
+            out.push((reader.varint()? as i64).into());
+        }
+        return Ok(out);
+    }
+    Ok(decode_value(kind, wire, budget)?.into_iter().collect())
+}
+
+fn decode_map_entry(
+    kind: ProtobufFieldType,
+    entry: &[u8],
+    budget: DecodeBudget<'_>,
+) -> Result<(String, Value), ProtobufDecodeError> {
+    budget.count_value()?;
+    let (mut key, mut found) = (String::new(), None);
+    let mut reader = ProtobufFieldReader::new(entry);
+    while let Some((tag, wire)) = reader.next()? {
+        match (tag, wire) {
+            (1, ProtobufWireValue::Bytes(text)) => key = utf8(text)?,
+            (2, wire) => found = decode_value(kind, wire, budget)?,
+            _ => {}
+        }
+    }
+    let absent = || match kind {
+        ProtobufFieldType::Message(_) => Value::Object(Map::new()),
+        _ => Value::String(String::new()),
+    };
+    Ok((key, found.unwrap_or_else(absent)))
+}
+
+fn decode_value(
+    kind: ProtobufFieldType,
+    wire: ProtobufWireValue<'_>,
+    budget: DecodeBudget<'_>,
+) -> Result<Option<Value>, ProtobufDecodeError> {
+    budget.count_value()?;
+    Ok(Some(match (kind, wire) {
+        (ProtobufFieldType::String, ProtobufWireValue::Bytes(bytes)) => utf8(bytes)?.into(),
+        (ProtobufFieldType::Bytes, ProtobufWireValue::Bytes(bytes)) => {
+            base64::engine::general_purpose::STANDARD.encode(bytes).into()
+        }
+        (ProtobufFieldType::Integer, ProtobufWireValue::Varint(number)) => (number as i64).into(),
+        (ProtobufFieldType::Bool, ProtobufWireValue::Varint(number)) => (number != 0).into(),
+        (ProtobufFieldType::Double, ProtobufWireValue::Fixed64(bits)) => f64::from_bits(bits).into(),
+        (ProtobufFieldType::Message(at), ProtobufWireValue::Bytes(bytes)) => {
+            return decode_message(&ProtobufSchema::get().messages[at], bytes, budget.descend()?);
+        }
+        _ => return Err(ProtobufDecodeError::malformed("a field has the wrong wire type")),
+    }))
+}
+
+fn decode_message(
+    message: &ProtobufMessageDescriptor,
+    bytes: &[u8],
+    budget: DecodeBudget<'_>,
+) -> Result<Option<Value>, ProtobufDecodeError> {
+    if let Some(result) = decode_scalar(message.name, bytes, budget) {
+        return result;
+    }
+    let mut object = Map::new();
+    decode_fields(message, bytes, &mut object, budget)?;
+    let take = |mut object: Map<String, Value>, name: &str| object.remove(name);
+    Ok(match message.name {
+        // Named Go slice types, which are wrapper messages in protobuf and plain lists in JSON.
+        "authentication/v1.ExtraValue"
+        | "authorization/v1.ExtraValue"
+        | "certificates/v1.ExtraValue"
+        | "meta/v1.Verbs" => Some(take(object, "items").unwrap_or_else(|| Value::Array(Vec::new()))),
+        // The union types of JSON Schema.
+        "apiextensions/v1.JsonSchemaPropsOrBool" => {
+            Some(object.remove("schema").unwrap_or_else(|| object.remove("allows").unwrap_or(Value::Bool(false))))
+        }
+        "apiextensions/v1.JsonSchemaPropsOrArray" | "apiextensions/v1.JsonSchemaPropsOrStringArray" => {
+            let list = message.fields.last().map_or("", |field| field.name);
+            object.remove("schema").or_else(|| object.remove(list))
+        }
+        _ => Some(Value::Object(object)),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use serde_json::json;
+
+    /// Writes one length-delimited field.
+    fn put(out: &mut Vec<u8>, tag: u32, bytes: &[u8]) {
+        prost::encoding::encode_key(tag, WireType::LengthDelimited, out);
+        prost::encoding::encode_varint(bytes.len() as u64, out);
+        out.extend_from_slice(bytes);
+    }
+
+    fn wrap(api_version: &str, kind: &str, raw: &[u8]) -> Vec<u8> {
+        let (mut meta, mut unknown) = (Vec::new(), MAGIC.to_vec());
+        put(&mut meta, 1, api_version.as_bytes());
+        put(&mut meta, 2, kind.as_bytes());
+        put(&mut unknown, 1, &meta);
+        put(&mut unknown, 2, raw);
+        unknown
+    }
+
+    #[test]
+    fn structs_of_k8s_pb_become_the_json_clients_send() {
+        use k8s_pb::api::apps::v1 as apps;
+        use k8s_pb::api::core::v1 as core;
+        use k8s_pb::apimachinery::pkg::apis::meta::v1 as meta;
+        use k8s_pb::apimachinery::pkg::{api::resource::Quantity, util::intstr::IntOrString};
+        use prost::Message as _;
+
+        let metadata = meta::ObjectMeta {
+            name: Some("web".into()),
+            namespace: Some(String::new()),
+            generation: Some(0),
+            creation_timestamp: Some(meta::Time::default()),
+            labels: [("app".to_string(), "web".to_string()), ("empty".to_string(), String::new())].into(),
+            ..Default::default()
+        };
+        let container = core::Container {
+            name: Some("c".into()),
+            image: Some("i:1".into()),
+            tty: Some(false),
+            resources: Some(core::ResourceRequirements {
+                limits: [("cpu".to_string(), Quantity { string: Some("100m".into()) })].into(),
+                ..Default::default()
+            }),
+            readiness_probe: Some(core::Probe {
+                handler: Some(core::ProbeHandler {
+                    http_get: Some(core::HttpGetAction {
+                        path: Some("/".into()),
+                        port: Some(IntOrString { r#type: Some(1), int_val: Some(0), str_val: Some("http".into()) }),
+                        ..Default::default()
+                    }),
+                    ..Default::default()
+                }),
+                period_seconds: Some(0),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let deployment = apps::Deployment {
+            metadata: Some(metadata.clone()),
+            spec: Some(apps::DeploymentSpec {
+                replicas: Some(0),
+                paused: Some(false),
+                template: Some(core::PodTemplateSpec {
+                    metadata: Some(meta::ObjectMeta::default()),
+                    spec: Some(core::PodSpec {
+                        containers: vec![container],
+                        volumes: vec![core::Volume {
+                            name: Some("v".into()),
+                            volume_source: Some(core::VolumeSource {
+                                empty_dir: Some(core::EmptyDirVolumeSource::default()),
+                                ..Default::default()
+                            }),
+                        }],
+                        enable_service_links: Some(false),
+                        host_network: Some(false),
+                        ..Default::default()
+                    }),
+                }),
+                ..Default::default()
+            }),
+            status: Some(apps::DeploymentStatus::default()),
+        };
+        assert_eq!(
+            decode(&wrap("apps/v1", "Deployment", &deployment.encode_to_vec())),
+            Ok(json!({
+                "kind": "Deployment", "apiVersion": "apps/v1",
+                "metadata": {"name": "web", "labels": {"app": "web", "empty": ""}},
+                "spec": {
+                    "replicas": 0,
+                    "template": {"metadata": {}, "spec": {
+                        "volumes": [{"name": "v", "emptyDir": {}}],
+                        "containers": [{
+                            "name": "c", "image": "i:1",
+                            "resources": {"limits": {"cpu": "100m"}},
+                            "readinessProbe": {"httpGet": {"path": "/", "port": "http"}},
+                        }],
+                        "enableServiceLinks": false,
+                    }},
+                },
+                "status": {},
+            }))
+        );
+
+        let secret = core::Secret {
+            metadata: Some(metadata),
+            data: [("k".to_string(), vec![1, 2, 3])].into(),
+            r#type: Some("Opaque".into()),
+            ..Default::default()
+        };
+        let got = decode(&wrap("v1", "Secret", &secret.encode_to_vec())).unwrap_or_default();
+        assert_eq!(got["data"], json!({"k": "AQID"}));
+        let time = meta::Time { seconds: Some(1_700_000_000), nanos: Some(0) };
+        let lease = k8s_pb::api::coordination::v1::Lease {
+            spec: Some(k8s_pb::api::coordination::v1::LeaseSpec {
+                renew_time: Some(meta::MicroTime { seconds: Some(1_700_000_000), nanos: Some(123_456_000) }),
+                ..Default::default()
+            }),
+            metadata: Some(meta::ObjectMeta { creation_timestamp: Some(time), ..Default::default() }),
+        };
+        let got = decode(&wrap("coordination.k8s.io/v1", "Lease", &lease.encode_to_vec())).unwrap_or_default();
+        assert_eq!(got["spec"]["renewTime"], "2023-11-14T22:13:20.123456Z");
+        assert_eq!(got["metadata"]["creationTimestamp"], "2023-11-14T22:13:20Z");
+    }
+
+    #[test]
+    fn meta_kinds_decode_under_any_group() {
+        let mut raw = Vec::new();
+        put(&mut raw, 4, b"Background");
+        for version in ["v1", "apps/v1", "policy/v1"] {
+            assert_eq!(
+                decode(&wrap(version, "DeleteOptions", &raw)),
+                Ok(json!({"kind": "DeleteOptions", "apiVersion": version, "propagationPolicy": "Background"}))
+            );
+        }
+        assert_eq!(
+            decode(&wrap("v1", "Nothing", &[])),
+            Err(ProtobufDecodeError::UnknownKind { api_version: "v1".into(), kind: "Nothing".into() })
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            let _ = decode(&wrap("v1", "Pod", &bytes));
+            let _ = decode(&wrap("apiextensions.k8s.io/v1", "CustomResourceDefinition", &bytes));
+            let _ = decode(&bytes);
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! The list of served API resources: stored kinds, their additional versions, and reviews. Discovery and OpenAPI are
+//! generated from it.
+
+use objects::kinds::reviews::TOKEN_REQUEST;
+use objects::kinds::{COMPONENT_STATUS, UPDATE_SUBRESOURCE_VERBS};
+use objects::schemas::OpenApiType;
+use objects::{Kind, Kinds, ReviewKind, ServedVersion, Subresource};
+
+const VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
+const DELETE_COLLECTION: &str = "deletecollection";
+
+/// One resource of one API group and version, as described in discovery and OpenAPI.
+pub struct ServedResource {
+    /// The API group, empty for the core group.
+    pub group: &'static str,
+    /// The API version, such as `v1`.
+    pub version: &'static str,
+    /// The kind of the resource's objects, such as `Pod`.
+    pub kind: &'static str,
+    /// The plural resource name used in URLs, such as `pods`.
+    pub plural: &'static str,
+    /// The singular resource name, such as `pod`.
+    pub singular: &'static str,
+    /// The abbreviations that kubectl accepts for the resource, such as `po`.
+    pub short_names: &'static [&'static str],
+    /// The categories that include the resource, such as `all`.
+    pub categories: &'static [&'static str],
+    /// Whether the resource's objects belong to a namespace.
+    pub namespaced: bool,
+    /// The verbs that the resource supports.
+    pub verbs: Vec<&'static str>,
+    /// The subresources of the resource, sorted by name.
+    pub subresources: Vec<Subresource>,
+    /// The stored group, version and kind, from which `storageVersionHash` is computed. Empty for a resource that is
+    /// not stored.
+    pub storage: String,
+    /// Identifies the resource's OpenAPI schema.
+    pub schema: OpenApiType,
+}
+
+/// Returns all served resources. The first version listed for a group is its preferred version.
+pub fn all(kinds: &'static Kinds) -> Vec<ServedResource> {
+    let views = kinds
+        .served_versions()
+        .filter_map(|view| Some(from_served_version(view, kinds.by_resource(view.storage_group, view.plural)?)));
+    let shown = ServedResource { verbs: vec!["get", "list"], storage: String::new(), ..from_kind(&COMPONENT_STATUS) };
+    kinds.all().map(from_kind).chain(views).chain(kinds.reviews().map(from_review)).chain([shown]).collect()
+}
+
+/// Returns the schemas of request bodies that have no resource of their own, such as `TokenRequest`.
+pub fn subresource_body_schemas() -> [OpenApiType; 1] {
+    [OpenApiType::Review(&TOKEN_REQUEST)]
+}
+
+impl ServedResource {
+    /// Returns the URL prefix of the resource's group and version, such as `api/v1` or `apis/apps/v1`.
+    pub fn path_prefix(&self) -> String {
+        path_prefix(self.group, self.version)
+    }
+
+    /// Returns whether the resource supports a verb.
+    pub fn supports(&self, verb: &str) -> bool {
+        self.verbs.contains(&verb)
+    }
+
+    /// Returns whether the resource has a `status` subresource.
+    pub fn has_status(&self) -> bool {
+        self.subresources.iter().any(|sub| sub.name == "status")
+    }
+}
+
+/// Returns the URL prefix of a group and version, such as `api/v1` or `apis/apps/v1`.
+pub fn path_prefix(group: &str, version: &str) -> String {
+    if group.is_empty() { format!("api/{version}") } else { format!("apis/{group}/{version}") }
+}
+
+fn from_kind(kind: &'static Kind) -> ServedResource {
+    ServedResource {
+        group: kind.group,
+        version: kind.version,
+        kind: kind.kind,
+        plural: kind.plural,
+        singular: kind.singular,
+        short_names: kind.short_names,
+        categories: kind.categories,
+        namespaced: kind.namespaced,
+        verbs: VERBS
+            .iter()
+            .copied()
+            .filter(|verb| *verb != DELETE_COLLECTION || kind.supports_delete_collection())
+            .collect(),
+        subresources: subresources(kind),
+        storage: format!("{}/{}/{}", kind.group, kind.version, kind.kind),
+        schema: OpenApiType::Kind(kind),
+    }
+}
+
+fn from_served_version(view: &'static ServedVersion, kind: &'static Kind) -> ServedResource {
+    let mut subresources = subresources(kind);
+    for sub in subresources.iter_mut().filter(|sub| (sub.group, sub.version) == (kind.group, kind.version)) {
+        (sub.group, sub.version) = (view.group, view.version);
+    }
+    ServedResource {
+        group: view.group,
+        version: view.version,
+        kind: view.kind,
+        subresources,
+        schema: OpenApiType::View(view),
+        ..from_kind(kind)
+    }
+}
+
+fn from_review(review: &'static ReviewKind) -> ServedResource {
+    ServedResource {
+        group: review.group,
+        version: review.version,
+        kind: review.kind,
+        plural: review.plural,
+        singular: review.singular,
+        short_names: &[],
+        categories: &[],
+        namespaced: review.namespaced,
+        verbs: vec!["create"],
+        subresources: Vec::new(),
+        storage: String::new(),
+        schema: OpenApiType::Review(review),
+    }
+}
+
+fn subresources(kind: &Kind) -> Vec<Subresource> {
+    let mut out = kind.subresources.to_vec();
+    if kind.scale {
+        out.push(Subresource {
+            name: "scale",
+            group: "autoscaling",
+            version: "v1",
+            kind: "Scale",
+            verbs: UPDATE_SUBRESOURCE_VERBS,
+        });
+    }
+    if kind.status {
+        let (group, version, kind) = (kind.group, kind.version, kind.kind);
+        out.push(Subresource { name: "status", group, version, kind, verbs: UPDATE_SUBRESOURCE_VERBS });
+    }
+    out.sort_by_key(|sub| sub.name);
+    out
+}

@@ -1,0 +1,217 @@
+//! Converts the OpenAPI v3 documents to OpenAPI v2. kubectl before 1.29 requests only v2, and later versions fall back
+//! to it before they report that a kind is not served.
+//!
+//! Go clients request the protobuf encoding, which uses gnostic's `openapi.v2` messages. Only the fields that this
+//! server sets are encoded.
+
+use prost::encoding::WireType;
+use prost::encoding::{encode_key, encode_varint, string};
+use serde_json::{Map, Value, json};
+
+/// The media type of OpenAPI v2 in protobuf. Clients also request it by an older name with `@`, which is not a valid
+/// media type.
+pub const PROTOBUF_MEDIA_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
+const LEGACY_PROTOBUF_MEDIA_TYPE: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
+
+/// Returns whether an `Accept` header requests OpenAPI v2 in protobuf.
+pub fn wants_protobuf(accept: &str) -> bool {
+    accept.contains(PROTOBUF_MEDIA_TYPE) || accept.contains(LEGACY_PROTOBUF_MEDIA_TYPE)
+}
+
+/// Merges the OpenAPI v3 documents of all groups and versions into one v2 document.
+pub fn document<'a>(parts: impl Iterator<Item = &'a Value>) -> Value {
+    let (mut paths, mut definitions) = (Map::new(), Map::new());
+    let mut info = Value::Null;
+    for part in parts {
+        info = part["info"].clone();
+        for (path, item) in part["paths"].as_object().into_iter().flatten() {
+            let operations = item.as_object().into_iter().flatten();
+            paths.insert(path.clone(), operations.map(|(verb, it)| (verb.clone(), convert_operation(it))).collect());
+        }
+        for (name, it) in part["components"]["schemas"].as_object().into_iter().flatten() {
+            definitions.entry(name.clone()).or_insert_with(|| convert_schema(it));
+        }
+    }
+    json!({"swagger": "2.0", "info": info, "paths": paths, "definitions": definitions})
+}
+
+/// Converts an operation to v2, where a parameter has its type inline and the request body is a parameter.
+fn convert_operation(source: &Value) -> Value {
+    let mut out = source.clone();
+    let mut parameters: Vec<Value> = Vec::new();
+    for parameter in source["parameters"].as_array().into_iter().flatten() {
+        parameters.push(json!({"name": parameter["name"], "in": parameter["in"], "type": parameter["schema"]["type"]}));
+    }
+    if let Some(map) = out.as_object_mut() {
+        if let Some(body) = map.remove("requestBody") {
+            parameters.push(json!({"name": "body", "in": "body", "required": true, "schema": {"type": "object"}}));
+            let media = body["content"].as_object().into_iter().flatten().map(|(media, _)| media.clone());
+            map.insert("consumes".into(), media.collect());
+        }
+        map.insert("parameters".into(), parameters.into());
+    }
+    out
+}
+
+fn convert_schema(source: &Value) -> Value {
+    let mut out = source.clone();
+    let Some(map) = out.as_object_mut() else { return out };
+    // v3 wraps a reference that has a description in `allOf`; v2 puts `$ref` next to the description.
+    if let Some(wrapped) = map.remove("allOf") {
+        map.insert("$ref".into(), wrapped[0]["$ref"].clone());
+    }
+    if let Some(Value::String(reference)) = map.get_mut("$ref") {
+        *reference = reference.replace("#/components/schemas/", "#/definitions/");
+    }
+    for member in ["items", "additionalProperties"] {
+        if let Some(inner) = map.get_mut(member) {
+            *inner = convert_schema(inner);
+        }
+    }
+    for (_, property) in map.get_mut("properties").and_then(Value::as_object_mut).into_iter().flatten() {
+        *property = convert_schema(property);
+    }
+    out
+}
+
+/// Encodes an OpenAPI v2 document as protobuf.
+pub fn encode(document: &Value) -> Vec<u8> {
+    let info =
+        ProtobufMessageBuilder::default().text(1, &document["info"]["title"]).text(2, &document["info"]["version"]);
+    let paths = ProtobufMessageBuilder::default().named(2, &document["paths"], encode_path);
+    let definitions = ProtobufMessageBuilder::default().named(1, &document["definitions"], encode_schema);
+    ProtobufMessageBuilder::default()
+        .text(1, &document["swagger"])
+        .message(2, info)
+        .message(8, paths)
+        .message(9, definitions)
+        .0
+}
+
+fn encode_path(item: &Value) -> ProtobufMessageBuilder {
+    let verbs = [("get", 2), ("put", 3), ("post", 4), ("delete", 5), ("patch", 8)];
+    let there = verbs.iter().filter(|(verb, _)| item.get(*verb).is_some());
+    there.fold(ProtobufMessageBuilder::default(), |out, (verb, tag)| out.message(*tag, encode_operation(&item[*verb])))
+}
+
+fn encode_operation(operation: &Value) -> ProtobufMessageBuilder {
+    let mut out = ProtobufMessageBuilder::default().texts(7, &operation["consumes"]);
+    for parameter in operation["parameters"].as_array().into_iter().flatten() {
+        let inner = if parameter["in"] == "body" {
+            let body = ProtobufMessageBuilder::default().text(2, &parameter["name"]).text(3, &parameter["in"]);
+            ProtobufMessageBuilder::default().message(1, body.flag(4).message(5, encode_schema(&parameter["schema"])))
+        } else {
+            let query = ProtobufMessageBuilder::default()
+                .text(2, &parameter["in"])
+                .text(4, &parameter["name"])
+                .text(6, &parameter["type"]);
+            ProtobufMessageBuilder::default().message(2, ProtobufMessageBuilder::default().message(3, query))
+        };
+        out = out.message(8, ProtobufMessageBuilder::default().message(1, inner));
+    }
+    out.extensions(13, operation)
+}
+
+fn encode_schema(schema: &Value) -> ProtobufMessageBuilder {
+    let mut out = ProtobufMessageBuilder::default()
+        .text(1, &schema["$ref"])
+        .text(2, &schema["format"])
+        .text(4, &schema["description"]);
+    out = out.texts(19, &schema["required"]);
+    if schema["additionalProperties"].is_object() {
+        let inner = encode_schema(&schema["additionalProperties"]);
+        out = out.message(21, ProtobufMessageBuilder::default().message(1, inner));
+    }
+    if schema["type"].is_string() {
+        out = out.message(22, ProtobufMessageBuilder::default().text(1, &schema["type"]));
+    }
+    if schema["items"].is_object() {
+        out = out.message(23, ProtobufMessageBuilder::default().message(1, encode_schema(&schema["items"])));
+    }
+    if schema["properties"].is_object() {
+        out = out.message(25, ProtobufMessageBuilder::default().named(1, &schema["properties"], encode_schema));
+    }
+    out.extensions(31, schema)
+}
+
+/// Builds the encoded bytes of a protobuf message, field by field.
+#[derive(Default)]
+struct ProtobufMessageBuilder(Vec<u8>);
+
+impl ProtobufMessageBuilder {
+    /// Appends a string field, unless the value is not a string.
+    fn text(mut self, tag: u32, text: &Value) -> Self {
+        if let Value::String(text) = text {
+            string::encode(tag, text, &mut self.0);
+        }
+        self
+    }
+
+    fn texts(self, tag: u32, list: &Value) -> Self {
+        list.as_array().into_iter().flatten().fold(self, |out, text| out.text(tag, text))
+    }
+
+    fn flag(mut self, tag: u32) -> Self {
+        prost::encoding::bool::encode(tag, &true, &mut self.0);
+        self
+    }
+
+    fn message(mut self, tag: u32, inner: ProtobufMessageBuilder) -> Self {
+        encode_key(tag, WireType::LengthDelimited, &mut self.0);
+        encode_varint(inner.0.len() as u64, &mut self.0);
+        self.0.extend(inner.0);
+        self
+    }
+
+    /// Appends a JSON map as a repeated field of name and value pairs.
+    fn named(self, tag: u32, map: &Value, encode: fn(&Value) -> ProtobufMessageBuilder) -> Self {
+        map.as_object().into_iter().flatten().fold(self, |out, (name, value)| {
+            out.message(tag, ProtobufMessageBuilder::default().text(1, &name.as_str().into()).message(2, encode(value)))
+        })
+    }
+
+    /// Appends the `x-` vendor extensions, with their values as YAML text.
+    fn extensions(self, tag: u32, source: &Value) -> Self {
+        let all = source.as_object().into_iter().flatten().filter(|(name, _)| name.starts_with("x-"));
+        all.fold(self, |out, (name, value)| {
+            let yaml = ProtobufMessageBuilder::default().text(2, &value.to_string().into());
+            out.message(tag, ProtobufMessageBuilder::default().text(1, &name.as_str().into()).message(2, yaml))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn v3_document_is_converted_to_v2() {
+        let v3 = json!({
+            "info": {"title": "T", "version": "v1"},
+            "paths": {"/a": {"patch": {
+                "x-kubernetes-group-version-kind": {"kind": "A"},
+                "parameters": [{"name": "dryRun", "in": "query", "schema": {"type": "string"}}],
+                "requestBody": {"content": {"application/json": {}}},
+            }}},
+            "components": {"schemas": {"A": {"properties": {
+                "b": {"description": "a B", "allOf": [{"$ref": "#/components/schemas/B"}]},
+            }}}},
+        });
+        let v2 = document([&v3].into_iter());
+        let b = json!({"description": "a B", "$ref": "#/definitions/B"});
+        assert_eq!(v2["definitions"]["A"]["properties"]["b"], b);
+        let patch = &v2["paths"]["/a"]["patch"];
+        assert_eq!(patch["parameters"][0], json!({"name": "dryRun", "in": "query", "type": "string"}));
+        assert_eq!(
+            (&patch["parameters"][1]["in"], &patch["consumes"][0]),
+            (&json!("body"), &json!("application/json"))
+        );
+        let bytes = encode(&v2);
+        assert_eq!(&bytes[..5], b"\x0a\x032.0");
+        let text = String::from_utf8_lossy(&bytes);
+        assert!(
+            ["#/definitions/B", "a B", "dryRun", "{\"kind\":\"A\"}"].iter().all(|part| text.contains(part)),
+            "{text}"
+        );
+    }
+}

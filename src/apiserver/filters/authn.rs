@@ -1,0 +1,173 @@
+//! Authentication. The user of a request comes from its client certificate, or else from its bearer token (a
+//! ServiceAccount token or a bootstrap token). Other requests are anonymous. This module also serves the OpenID Connect
+//! discovery documents that external verifiers need to check ServiceAccount tokens.
+//!
+//! **Invariant:** a request with an invalid token is rejected; it is never treated as anonymous.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::response::{IntoResponse, Response};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use control::auth::authorizer::{UNAUTHENTICATED_GROUP, UserIdentity};
+use control::auth::bootstrap_tokens;
+use control::auth::tokens::{self, AuthenticatedToken, ISSUER, InvalidTokenError, ServiceAccountTokenClaims};
+use http::{HeaderMap, StatusCode, header};
+use serde_json::json;
+use state::State;
+use tokio::time::Instant;
+
+use crate::config::ServiceAccountTokenKeys;
+use crate::response::status::{Result, StatusError};
+use crate::server::ApiServer;
+
+/// URL path of the OpenID Connect discovery document of the ServiceAccount token issuer.
+pub const OPENID_CONFIGURATION_PATH: &str = "/.well-known/openid-configuration";
+/// URL path of the JSON Web Key Set with the public keys that verify ServiceAccount tokens.
+pub const JWKS_PATH: &str = "/openid/v1/jwks";
+/// Maximum length of a bearer token, in bytes. This cluster never issues a longer one.
+const MAX_TOKEN_BYTES: usize = 16 * 1024;
+/// Prefix of the WebSocket subprotocol that carries a bearer token. Browsers cannot set the `Authorization` header on a
+/// WebSocket.
+pub(crate) const BEARER_PROTOCOL_PREFIX: &str = "base64url.bearer.authorization.k8s.io.";
+
+/// A request extension that is called when the request's bearer token is valid, so that the listener can tell the
+/// connections of token users from anonymous ones.
+#[derive(Clone)]
+pub struct AuthenticationCallback(pub Arc<dyn Fn(&UserIdentity) + Send + Sync>);
+
+/// Returns the user of the connection's client certificate, or `None` if the connection is unauthenticated.
+pub fn certificate_user(user: Option<&UserIdentity>) -> Option<&UserIdentity> {
+    user.filter(|user| !user.is_in_group(UNAUTHENTICATED_GROUP))
+}
+
+/// Authenticates a request by its bearer token, and returns the user and the token's expiry. A request without a token
+/// is anonymous.
+///
+/// # Errors
+/// 401 if the token is invalid, or an error of `verify_token`.
+pub async fn authenticate_bearer(server: &ApiServer, headers: &HeaderMap) -> Result<(UserIdentity, Option<Instant>)> {
+    let Some(token) = bearer_token(headers) else { return Ok((UserIdentity::anonymous(), None)) };
+    match verify_token(server, &token, &[]).await? {
+        Ok(holder) => {
+            let left = holder.valid_until - (server.config.now)().as_second();
+            let left = Duration::from_secs(u64::try_from(left).unwrap_or(0));
+            Ok((holder.user, Instant::now().checked_add(left)))
+        }
+        Err(reason) => {
+            tracing::debug!(target: "audit", reason, "rejected bearer token");
+            Err(StatusError::unauthorized())
+        }
+    }
+}
+
+fn bearer_token(headers: &HeaderMap) -> Option<String> {
+    let text = |value: &http::HeaderValue| value.to_str().map(str::to_owned).ok();
+    let given = headers.get(header::AUTHORIZATION).and_then(text);
+    let (scheme, token) = given.as_deref().and_then(|given| given.trim().split_once(' ')).unwrap_or_default();
+    if scheme.eq_ignore_ascii_case("bearer") && !token.trim().is_empty() {
+        return Some(token.trim().to_owned());
+    }
+    let protocols = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter().filter_map(text).collect::<Vec<_>>();
+    let protocols = protocols.iter().flat_map(|line| line.split(','));
+    let encoded = protocols.filter_map(|protocol| protocol.trim().strip_prefix(BEARER_PROTOCOL_PREFIX)).next()?;
+    URL_SAFE_NO_PAD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok())
+}
+
+/// Verifies a token for one of `audiences` (empty means this API server). The inner result is the token's user, or the
+/// reason why the token is invalid.
+///
+/// # Errors
+/// Fails if the token must be rechecked with a linearizable read, and that read fails or too many rechecks are in
+/// flight.
+pub async fn verify_token(
+    server: &ApiServer,
+    token: &str,
+    audiences: &[String],
+) -> Result<Result<AuthenticatedToken, String>> {
+    let Some(keys) = &server.config.tokens else { return Ok(Err("token authentication is not enabled".to_owned())) };
+    if token.len() > MAX_TOKEN_BYTES {
+        return Ok(Err("the token is too long".to_owned()));
+    }
+    let now = (server.config.now)();
+    let verify = |state: &State| match bootstrap_tokens::parse_token(token) {
+        Some(parts) => {
+            let encryptor = server.config.settings.encryptor.as_deref();
+            bootstrap_tokens::authenticate(parts, audiences, state, encryptor, now)
+        }
+        None => verify_service_account_token(&**keys, token, audiences, state, now),
+    };
+    match verify(&server.config.replica.local_state()) {
+        Err(InvalidTokenError::InCurrentState(_)) => {}
+        verified => return Ok(verified.map_err(|invalid| invalid.to_string())),
+    }
+    // The objects or the key behind the token may just have been created through another master, so check again after a
+    // linearizable read. The request is still unauthenticated, so it uses a separate limit.
+    let _seat = server.limiter.acquire_token_recheck()?;
+    let state = server.config.replica.read().await?;
+    Ok(verify(&state).map_err(|invalid| invalid.to_string()))
+}
+
+fn verify_service_account_token(
+    keys: &dyn ServiceAccountTokenKeys,
+    token: &str,
+    audiences: &[String],
+    state: &State,
+    now: jiff::Timestamp,
+) -> Result<AuthenticatedToken, InvalidTokenError> {
+    let payload = keys.verify(token, state).ok_or_else(|| {
+        InvalidTokenError::InCurrentState("the token is not signed by a key of this cluster".to_owned())
+    })?;
+    let claims: ServiceAccountTokenClaims = serde_json::from_slice(&payload)
+        .map_err(|_| InvalidTokenError::Permanent("the token has no valid ServiceAccount claims".to_owned()))?;
+    tokens::authenticate(&claims, audiences, state, now)
+}
+
+/// Serves the OpenID Connect discovery document and the key set. Returns `None` for any other path.
+pub fn serve_openid_discovery(server: &ApiServer, path: &str) -> Option<Result<Response>> {
+    if !matches!(path, OPENID_CONFIGURATION_PATH | JWKS_PATH) {
+        return None;
+    }
+    let Some(keys) = &server.config.tokens else { return Some(Err(StatusError::no_such_path())) };
+    let (set, algorithm) = keys.public_keys(&server.config.replica.local_state());
+    let (media, body) = if path == JWKS_PATH {
+        ("application/jwk-set+json", set)
+    } else {
+        let configuration = json!({
+            "issuer": ISSUER,
+            "jwks_uri": format!("{ISSUER}{JWKS_PATH}"),
+            "response_types_supported": ["id_token"],
+            "subject_types_supported": ["public"],
+            "id_token_signing_alg_values_supported": [algorithm],
+        });
+        ("application/json", configuration)
+    };
+    let headers = [(header::CONTENT_TYPE, media), (header::CACHE_CONTROL, "public, max-age=3600")];
+    Some(Ok((StatusCode::OK, headers, body.to_string()).into_response()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bearer_token_is_read_from_header_or_websocket_subprotocol() {
+        let name = header::SEC_WEBSOCKET_PROTOCOL;
+        let protocols = format!("v5.channel.k8s.io, {BEARER_PROTOCOL_PREFIX}{}", URL_SAFE_NO_PAD.encode("a.b.c"));
+        for (name, value, expected) in [
+            (header::AUTHORIZATION, "Bearer a.b.c", Some("a.b.c")),
+            (header::AUTHORIZATION, "bearer  a.b.c ", Some("a.b.c")),
+            (header::AUTHORIZATION, "Bearer ", None),
+            (header::AUTHORIZATION, "Basic YTpi", None),
+            (name.clone(), protocols.as_str(), Some("a.b.c")),
+            (name.clone(), "v5.channel.k8s.io", None),
+            (name, "base64url.bearer.authorization.k8s.io.!", None),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert(name, value.parse().expect("a header"));
+            assert_eq!(bearer_token(&headers).as_deref(), expected, "{value}");
+        }
+        assert_eq!(bearer_token(&HeaderMap::new()), None);
+    }
+}

@@ -1,0 +1,531 @@
+//! Limits on concurrent requests, per user and in total; the counterpart of `--max-requests-inflight`. Each limit is a
+//! named setting, and `/metrics` shows its value, usage and rejections under that name.
+//!
+//! - Health and version requests are never limited, because they do not wait for anything.
+//! - Nodes, and administrators who read status or metrics, use reserved permits first and shared permits next.
+//! - All other requests use shared permits, with a limit per user.
+//! - A watch, followed log or exec holds a request permit until it starts, and a permit of its own kind while it runs.
+//!
+//! Administrators have extra permits for when a pool is exhausted. The ServiceAccounts of a namespace count as one
+//! user, because anyone who may create one can create many.
+//!
+//! A permit is held until the last byte of the response is sent, so a slow client uses up only its own share. A request
+//! that gets no permit is rejected at once with 429; there is no queue.
+//!
+//! **Invariant:** no user exceeds the per-user limit, and ordinary users never take the permits reserved for nodes and
+//! administrators.
+
+use std::collections::HashMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::task::{Context, Poll};
+
+use axum::body::Body;
+use axum::response::Response;
+use bytes::Bytes;
+use control::auth::authorizer::{self, MASTERS_GROUP, NODES_GROUP, UserIdentity};
+use http_body::{Frame, SizeHint};
+
+use crate::request::query::QueryParams;
+use crate::request::route::RequestInfo;
+use crate::response::status::{Result, StatusError};
+
+/// Maximum number of requests that wait for a read index because their token is not valid in the local state.
+const MAX_TOKEN_RECHECKS: usize = 128;
+
+/// The size and concurrency limits of the API server, configured by the `api-*` settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ApiServerLimits {
+    /// Maximum size of a request body, in bytes (`api-body`).
+    pub body_bytes: usize,
+    /// Maximum number of in-flight requests with a body over 64 KiB (`api-large-bodies`). One user may hold half of
+    /// them.
+    pub large_bodies: usize,
+    /// Maximum number of in-flight requests (`api-requests`).
+    pub requests: usize,
+    /// Maximum number of in-flight requests of one user (`api-requests-per-user`).
+    pub requests_per_user: usize,
+    /// Additional in-flight requests reserved for nodes and for administrators' status reads (`api-requests-system`).
+    pub requests_system: usize,
+    /// Number of extra permits that administrators get in each exhausted pool (`api-administrators`).
+    pub administrators: usize,
+    /// Maximum number of open watches (`api-watches`).
+    pub watches: usize,
+    /// Maximum number of open watches of one user (`api-watches-per-user`).
+    pub watches_per_user: usize,
+    /// Maximum number of open streams to nodes: followed logs, exec, attach and port-forward (`api-logs`).
+    pub logs: usize,
+    /// Maximum number of open streams to nodes of one user (`api-logs-per-user`).
+    pub logs_per_user: usize,
+}
+
+impl Default for ApiServerLimits {
+    fn default() -> Self {
+        Self {
+            body_bytes: 3 << 20,
+            large_bodies: 100,
+            requests: 600,
+            requests_per_user: 300,
+            requests_system: 200,
+            administrators: 20,
+            watches: 20_000,
+            watches_per_user: 12_000,
+            logs: 1_000,
+            logs_per_user: 200,
+        }
+    }
+}
+
+/// A non-blocking semaphore with a total limit, a limit per key (a user or an address), and permits reserved for system
+/// traffic.
+#[derive(Clone, Debug)]
+pub struct PermitPool(Arc<PermitPoolInner>);
+
+#[derive(Debug)]
+struct PermitPoolInner {
+    total: ConcurrencyLimit,
+    per_key: ConcurrencyLimit,
+    system: ConcurrencyLimit,
+    counts: Mutex<PermitCounts>,
+}
+
+/// One concurrency limit, with the name of its setting and its metrics.
+#[derive(Debug)]
+struct ConcurrencyLimit {
+    setting: &'static str,
+    max: usize,
+    used: metrics::Gauge,
+    rejected: metrics::Counter,
+}
+
+impl ConcurrencyLimit {
+    /// Creates a limit from a setting name and a maximum. A limit with an empty name exports no metrics.
+    fn new((setting, max): (&'static str, usize)) -> Self {
+        if setting.is_empty() {
+            return Self { setting, max, used: metrics::Gauge::noop(), rejected: metrics::Counter::noop() };
+        }
+        metrics::gauge!("hactl_bound", "setting" => setting).set(max as f64);
+        let used = metrics::gauge!("hactl_bound_used", "setting" => setting);
+        let rejected = metrics::counter!("hactl_bound_refused_total", "setting" => setting);
+        Self { setting, max, used, rejected }
+    }
+
+    fn reject(&self) -> ConcurrencyLimitReached {
+        self.rejected.increment(1);
+        ConcurrencyLimitReached(self.setting)
+    }
+}
+
+#[derive(Debug, Default)]
+struct PermitCounts {
+    total: usize,
+    system: usize,
+    per_key: HashMap<String, usize>,
+}
+
+/// The error for a permit that was denied. It holds the name of the setting whose limit was reached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConcurrencyLimitReached(pub &'static str);
+
+/// A permit from a [`PermitPool`], released when dropped.
+#[derive(Debug)]
+pub struct InflightPermit {
+    pool: PermitPool,
+    /// The key that the permit counts against, or `None` for a reserved system permit.
+    key: Option<String>,
+}
+
+impl PermitPool {
+    /// Creates a pool from a total limit and a per-key limit, each with the setting name under which `/metrics` shows
+    /// it. A limit with an empty name exports no metrics.
+    pub fn new(all: (&'static str, usize), each: (&'static str, usize)) -> Self {
+        Self::with_system(all, each, ("", 0))
+    }
+
+    /// Creates a pool with additional reserved permits that only [`PermitPool::try_acquire_system`] hands out.
+    pub fn with_system(all: (&'static str, usize), each: (&'static str, usize), system: (&'static str, usize)) -> Self {
+        let [all, each, system] = [all, each, system].map(ConcurrencyLimit::new);
+        Self(Arc::new(PermitPoolInner { total: all, per_key: each, system, counts: Mutex::default() }))
+    }
+
+    /// Acquires a permit for `key` without waiting.
+    ///
+    /// # Errors
+    /// Fails with the name of the setting whose limit is reached.
+    pub fn try_acquire(&self, key: &str) -> Result<InflightPermit, ConcurrencyLimitReached> {
+        let mut counts = self.lock_counts();
+        let of_key = counts.per_key.get(key).copied().unwrap_or(0);
+        if of_key >= self.0.per_key.max {
+            return Err(self.0.per_key.reject());
+        }
+        if counts.total >= self.0.total.max {
+            return Err(self.0.total.reject());
+        }
+        counts.total += 1;
+        match counts.per_key.get_mut(key) {
+            Some(count) => *count += 1,
+            None => drop(counts.per_key.insert(key.to_owned(), 1)),
+        }
+        self.0.total.used.set(counts.total as f64);
+        Ok(InflightPermit { pool: self.clone(), key: Some(key.to_owned()) })
+    }
+
+    /// Acquires a permit like `try_acquire`, but the last tenth of a pool of 100 or more is reserved for keys that hold
+    /// less than a hundredth of it. A tenant with a few identities therefore cannot lock out the others.
+    fn try_acquire_fair(&self, key: &str) -> Result<InflightPermit, ConcurrencyLimitReached> {
+        let small_share = self.0.total.max / 100;
+        let counts = self.lock_counts();
+        let is_in_reserve = small_share > 0 && counts.total >= self.0.total.max - 10 * small_share;
+        if is_in_reserve && counts.per_key.get(key).is_some_and(|count| *count >= small_share) {
+            return Err(self.0.total.reject());
+        }
+        drop(counts);
+        self.try_acquire(key)
+    }
+
+    /// Acquires one of the permits reserved for system traffic, if one is free.
+    pub fn try_acquire_system(&self) -> Option<InflightPermit> {
+        let mut counts = self.lock_counts();
+        if counts.system >= self.0.system.max {
+            return None;
+        }
+        counts.system += 1;
+        self.0.system.used.set(counts.system as f64);
+        Some(InflightPermit { pool: self.clone(), key: None })
+    }
+
+    /// Returns whether `key` has reached the per-key limit.
+    pub fn is_key_full(&self, key: &str) -> bool {
+        self.lock_counts().per_key.get(key).is_some_and(|count| *count >= self.0.per_key.max)
+    }
+
+    /// Returns the number of permits in use, including system permits.
+    pub fn used(&self) -> usize {
+        let counts = self.lock_counts();
+        counts.total + counts.system
+    }
+
+    fn release(&self, key: Option<&str>) {
+        let mut counts = self.lock_counts();
+        let Some(key) = key else {
+            counts.system -= 1;
+            return self.0.system.used.set(counts.system as f64);
+        };
+        counts.total -= 1;
+        if let Some(count) = counts.per_key.get_mut(key) {
+            *count -= 1;
+            if *count == 0 {
+                counts.per_key.remove(key);
+            }
+        }
+        self.0.total.used.set(counts.total as f64);
+    }
+
+    fn lock_counts(&self) -> MutexGuard<'_, PermitCounts> {
+        self.0.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for InflightPermit {
+    fn drop(&mut self) {
+        self.pool.release(self.key.as_deref());
+    }
+}
+
+/// Enforces the API server's concurrency limits, with one permit pool per kind of request.
+pub(crate) struct InflightLimiter {
+    requests: PermitPool,
+    watches: PermitPool,
+    logs: PermitPool,
+    large_bodies: PermitPool,
+    /// Permits for token rechecks. They are separate from `requests`, so that invalid tokens take no capacity from
+    /// authenticated users.
+    token_rechecks: PermitPool,
+    /// Extra permits for administrators when another pool is exhausted, keyed by that pool's setting name.
+    administrators: PermitPool,
+}
+
+/// The concurrency permits that one request holds while it runs.
+#[derive(Default)]
+pub(crate) struct RequestPermits {
+    request: Option<InflightPermit>,
+    /// The permit of a long-running request: a watch or a stream to a node.
+    long_running: Option<InflightPermit>,
+}
+
+impl InflightLimiter {
+    /// Creates the permit pools and publishes the limits as metrics.
+    pub fn new(limits: &ApiServerLimits) -> Self {
+        metrics::gauge!("hactl_bound", "setting" => "api-body").set(limits.body_bytes as f64);
+        Self {
+            requests: PermitPool::with_system(
+                ("api-requests", limits.requests),
+                ("api-requests-per-user", limits.requests_per_user),
+                ("api-requests-system", limits.requests_system),
+            ),
+            watches: PermitPool::new(
+                ("api-watches", limits.watches),
+                ("api-watches-per-user", limits.watches_per_user),
+            ),
+            logs: PermitPool::new(("api-logs", limits.logs), ("api-logs-per-user", limits.logs_per_user)),
+            large_bodies: PermitPool::new(
+                ("api-large-bodies", limits.large_bodies),
+                ("", limits.large_bodies.div_ceil(2)),
+            ),
+            token_rechecks: PermitPool::new(("", MAX_TOKEN_RECHECKS), ("", MAX_TOKEN_RECHECKS)),
+            administrators: PermitPool::new(("", usize::MAX), ("api-administrators", limits.administrators)),
+        }
+    }
+
+    /// Acquires a permit for rechecking a token with a linearizable read.
+    ///
+    /// # Errors
+    /// 429 if too many rechecks are in flight.
+    pub fn acquire_token_recheck(&self) -> Result<InflightPermit> {
+        let full = |_| StatusError::too_many_requests("too many tokens are being verified, please try again later");
+        self.token_rechecks.try_acquire("").map_err(full)
+    }
+
+    /// Acquires a permit for a request whose body turns out to be large.
+    ///
+    /// # Errors
+    /// 429 if too many large bodies are in flight.
+    pub fn acquire_large_body(&self, user: &UserIdentity) -> Result<InflightPermit> {
+        // The per-user limit is half of the total and has no setting of its own.
+        self.acquire_from(&self.large_bodies, user)
+            .map_err(|_| limit_error(ConcurrencyLimitReached("api-large-bodies")))
+    }
+
+    /// Acquires a permit for an additional stream to a pod within a request, such as a forwarded connection.
+    ///
+    /// # Errors
+    /// 429 if too many streams are open.
+    pub fn acquire_stream(&self, user: &UserIdentity) -> Result<InflightPermit> {
+        self.acquire_from(&self.logs, user).map_err(limit_error)
+    }
+
+    /// Acquires the permits that a request needs. `is_upgrade` is true if the request asks for a protocol upgrade.
+    ///
+    /// # Errors
+    /// 429 if a limit is reached.
+    pub fn acquire_request(
+        &self,
+        route: &RequestInfo,
+        query: &QueryParams,
+        user: &UserIdentity,
+        is_upgrade: bool,
+    ) -> Result<RequestPermits> {
+        if is_probe(route) {
+            return Ok(RequestPermits::default());
+        }
+        let system = if is_system(route, user) { self.requests.try_acquire_system() } else { None };
+        let request = Some(system.map_or_else(|| self.acquire_from(&self.requests, user), Ok).map_err(limit_error)?);
+        let long = match route {
+            RequestInfo::Resource(resource) if resource.verb == "watch" => Some(&self.watches),
+            RequestInfo::Resource(resource) if resource.subresource == "log" && query.flag("follow") => {
+                Some(&self.logs)
+            }
+            RequestInfo::Resource(resource) if resource.opens_stream() => Some(&self.logs),
+            RequestInfo::Resource(resource) if resource.subresource == "proxy" && is_upgrade => Some(&self.logs),
+            _ => None,
+        };
+        let long = long.map(|pool| self.acquire_from(pool, user).map_err(limit_error)).transpose()?;
+        Ok(RequestPermits { request, long_running: long })
+    }
+
+    fn acquire_from(&self, pool: &PermitPool, user: &UserIdentity) -> Result<InflightPermit, ConcurrencyLimitReached> {
+        pool.try_acquire_fair(user_limit_key(user)).or_else(|full| {
+            let reserved =
+                user.is_in_group(MASTERS_GROUP).then(|| self.administrators.try_acquire(pool.0.total.setting));
+            reserved.and_then(Result::ok).ok_or(full)
+        })
+    }
+}
+
+/// Returns the key by which per-user limits are counted. All ServiceAccounts of a namespace have the same key.
+pub fn user_limit_key(user: &UserIdentity) -> &str {
+    match authorizer::split_service_account(&user.name) {
+        Some((_, account)) => user.name.strip_suffix(account).unwrap_or(&user.name),
+        None => &user.name,
+    }
+}
+
+impl RequestPermits {
+    /// Holds the request's permit (the long-running one, if any) until the response body has been sent or the upgraded
+    /// connection has closed.
+    pub fn hold_until_sent(mut self, response: Response) -> Response {
+        let Some(permit) = self.long_running.take().or_else(|| self.request.take()) else { return response };
+        match response.extensions().get::<UpgradePermit>() {
+            // `set` cannot fail: each response has its own slot.
+            Some(slot) => drop(slot.0.set(permit)),
+            None => return hold_until_sent(response, permit),
+        }
+        response
+    }
+}
+
+/// A response extension that holds the request's permit for as long as its upgraded connection is in use.
+#[derive(Clone, Default)]
+pub(crate) struct UpgradePermit(Arc<OnceLock<InflightPermit>>);
+
+/// Returns whether a request is for a health or version endpoint. These respond at once from local data and are never
+/// limited.
+fn is_probe(route: &RequestInfo) -> bool {
+    let RequestInfo::NonResource { path, .. } = route else { return false };
+    let endpoint = path.trim_start_matches('/').split('/').next().unwrap_or("");
+    matches!(endpoint, "healthz" | "livez" | "readyz" | "version")
+}
+
+/// Returns whether a request may use the reserved system permits: any request of a node, or an administrator's request
+/// for a non-resource path or a single Node.
+fn is_system(route: &RequestInfo, user: &UserIdentity) -> bool {
+    match route {
+        _ if user.is_in_group(NODES_GROUP) => true,
+        RequestInfo::NonResource { .. } => user.is_in_group(MASTERS_GROUP),
+        RequestInfo::Resource(resource) => {
+            let is_node_read = resource.verb == "get" && resource.group.is_empty() && resource.resource == "nodes";
+            user.is_in_group(MASTERS_GROUP) && is_node_read
+        }
+    }
+}
+
+fn limit_error(full: ConcurrencyLimitReached) -> StatusError {
+    StatusError::too_many_requests(format!(
+        "too many requests, please try again later: the limit `{}` of this master is reached",
+        full.0
+    ))
+}
+
+/// Keeps a guard alive until the response body has been handed to the connection or dropped. A panic while the body is
+/// produced aborts only this response.
+pub fn hold_until_sent<T: Send + Unpin + 'static>(response: Response, guard: T) -> Response {
+    response.map(|body| Body::new(GuardedBody { body, _guard: guard }))
+}
+
+struct GuardedBody<T> {
+    body: Body,
+    _guard: T,
+}
+
+impl<T: Unpin> http_body::Body for GuardedBody<T> {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        catch_unwind(AssertUnwindSafe(|| Pin::new(&mut self.body).poll_frame(cx))).unwrap_or_else(|_| {
+            crate::record_panic("response body");
+            self.body = Body::empty();
+            Poll::Ready(Some(Err(axum::Error::new("the response could not be completed"))))
+        })
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pool() -> PermitPool {
+        PermitPool::with_system(("all", 3), ("each", 2), ("system", 1))
+    }
+
+    #[test]
+    fn a_tenant_and_its_service_accounts_leave_permits_for_others() {
+        let limiter = InflightLimiter::new(&ApiServerLimits::default());
+        let take =
+            |name: &str| limiter.acquire_from(&limiter.requests, &UserIdentity::authenticated(name, Vec::new())).ok();
+        let tenant = ["tenant", "system:serviceaccount:tenant:default"];
+        let permits = tenant.map(|name| Vec::from_iter((0..600).map_while(|_| take(name))));
+        assert_eq!(permits.each_ref().map(Vec::len), [300, 240]);
+        assert!(take("other").is_some());
+    }
+
+    #[test]
+    fn per_key_and_total_limits_are_enforced() {
+        let pool = pool();
+        let first = pool.try_acquire("a").expect("a permit");
+        let _second = pool.try_acquire("a").expect("a permit");
+        assert_eq!(pool.try_acquire("a").expect_err("full"), ConcurrencyLimitReached("each"));
+        let _third = pool.try_acquire("b").expect("a permit");
+        assert_eq!(pool.try_acquire("c").expect_err("full"), ConcurrencyLimitReached("all"));
+        drop(first);
+        let _again = pool.try_acquire("a").expect("given back");
+        assert_eq!(pool.used(), 3);
+    }
+
+    #[test]
+    fn system_permits_are_reserved() {
+        let pool = pool();
+        let _users: Vec<_> = ["a", "b", "c"].map(|user| pool.try_acquire(user).expect("a permit")).into();
+        let reserved = pool.try_acquire_system().expect("its own");
+        assert!(pool.try_acquire_system().is_none());
+        assert_eq!(pool.used(), 4);
+        drop(reserved);
+        assert_eq!(pool.try_acquire("d").expect_err("not for users"), ConcurrencyLimitReached("all"));
+    }
+
+    #[test]
+    fn invalid_tokens_take_no_capacity_from_users() {
+        let limiter = InflightLimiter::new(&ApiServerLimits { requests: 1, ..ApiServerLimits::default() });
+        let rechecks = Vec::from_iter(std::iter::from_fn(|| limiter.acquire_token_recheck().ok()));
+        assert_eq!(rechecks.len(), MAX_TOKEN_RECHECKS);
+        assert!(limiter.acquire_from(&limiter.requests, &UserIdentity::authenticated("jane", vec![])).is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_panic_in_a_response_body_is_an_error_of_that_body() {
+        let failing = futures::stream::poll_fn(|_| -> Poll<Option<std::io::Result<Bytes>>> { panic!("on purpose") });
+        let response = hold_until_sent(Response::new(Body::from_stream(failing)), ());
+        assert!(axum::body::to_bytes(response.into_body(), usize::MAX).await.is_err());
+    }
+
+    #[test]
+    fn released_keys_are_removed() {
+        let pool = pool();
+        drop((pool.try_acquire("a"), pool.try_acquire_system(), pool.try_acquire("b")));
+        assert_eq!(pool.used(), 0);
+        assert!(pool.lock_counts().per_key.is_empty());
+    }
+
+    #[test]
+    fn service_accounts_share_a_limit_and_administrators_have_a_reserve() {
+        let one = ApiServerLimits {
+            requests: 4,
+            requests_per_user: 2,
+            watches: 2,
+            logs: 2,
+            large_bodies: 2,
+            ..ApiServerLimits::default()
+        };
+        let limiter = InflightLimiter::new(&ApiServerLimits { administrators: 1, ..one });
+        let account = |namespace: &str, name: &str| {
+            UserIdentity::authenticated(authorizer::service_account_username(namespace, name), vec![])
+        };
+        let counts = [("a", "x"), ("a", "y"), ("b", "x"), ("b", "y")].map(|(namespace, name)| {
+            let user = account(namespace, name);
+            [&limiter.requests, &limiter.watches, &limiter.logs, &limiter.large_bodies]
+                .map(|pool| limiter.acquire_from(pool, &user))
+        });
+        assert_eq!(counts.iter().filter(|permits| permits[0].is_ok()).count(), 4);
+        assert_eq!(
+            limiter.acquire_from(&limiter.requests, &account("a", "z")).expect_err("full"),
+            ConcurrencyLimitReached("api-requests-per-user")
+        );
+        let user = UserIdentity::authenticated("jane", vec![]);
+        let admin = UserIdentity::authenticated("admin", vec![MASTERS_GROUP.into()]);
+        for pool in [&limiter.requests, &limiter.watches, &limiter.logs, &limiter.large_bodies] {
+            assert!(limiter.acquire_from(pool, &user).is_err(), "{} is full", pool.0.total.setting);
+            let reserved = limiter.acquire_from(pool, &admin).expect("an administrator's own");
+            assert!(limiter.acquire_from(pool, &admin).is_err(), "the administrators' reserve is limited too");
+            drop(reserved);
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Request metrics, with the names and labels of kube-apiserver, so that existing dashboards and alerting rules work.
+//!
+//! **Invariant:** every label value comes from a fixed set; client input never becomes a label value.
+
+use std::collections::HashMap;
+use std::sync::{PoisonError, RwLock};
+use std::time::Duration;
+
+use http::{HeaderMap, Method, StatusCode};
+use metrics::{Counter, Gauge, Histogram, Label};
+use objects::{Kind, Kinds};
+
+use crate::metrics_api::usage;
+use crate::request::negotiate;
+use crate::request::query::{self, QueryParams};
+use crate::request::route::{RequestInfo, ResourceRequestInfo};
+
+/// The subresources that open a connection to a node. Their requests get the verb label `CONNECT`.
+const CONNECT_SUBRESOURCES: &[&str] = &["attach", "exec", "log", "portforward", "proxy"];
+/// The non-resource paths that get their own label value.
+const PROBE_PATHS: &[&str] = &["/healthz", "/livez", "/readyz"];
+
+/// The label values that identify the metric series of a request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct RequestMetricLabels {
+    verb: &'static str,
+    dry_run: &'static str,
+    group: &'static str,
+    version: &'static str,
+    resource: &'static str,
+    subresource: &'static str,
+    scope: &'static str,
+}
+
+impl RequestMetricLabels {
+    /// Derives the metric labels of a request.
+    pub fn from_request(
+        route: &RequestInfo,
+        method: &Method,
+        query: Option<&QueryParams>,
+        headers: &HeaderMap,
+    ) -> Self {
+        let dry_run = match query.map(|query| query::parse_dry_run(query.all("dryRun"))) {
+            None | Some(Ok(false)) => "",
+            Some(Ok(true)) => "All",
+            Some(Err(_)) => "invalid",
+        };
+        let series = match route {
+            RequestInfo::NonResource { path, .. } => {
+                let probe = PROBE_PATHS.iter().find(|probe| **probe == path.trim_end_matches('/'));
+                Self { subresource: probe.copied().unwrap_or_default(), ..Self::default() }
+            }
+            RequestInfo::Resource(resource) => Self::from_resource(resource),
+        };
+        let verb = match *method {
+            _ if CONNECT_SUBRESOURCES.contains(&series.subresource) => "CONNECT",
+            _ if matches!(route, RequestInfo::Resource(resource) if resource.verb == "watch") => "WATCH",
+            Method::GET | Method::HEAD if matches!(series.scope, "" | "resource") => "GET",
+            Method::GET | Method::HEAD => "LIST",
+            Method::PATCH if negotiate::content_type(headers) == "application/apply-patch+yaml" => "APPLY",
+            Method::PATCH => "PATCH",
+            Method::POST => "POST",
+            Method::PUT => "PUT",
+            Method::DELETE => "DELETE",
+            _ => "other",
+        };
+        Self { verb, dry_run, ..series }
+    }
+
+    /// Drops the labels by which anonymous clients could create thousands of series.
+    pub fn without_resource(self) -> Self {
+        let probe = if self.resource.is_empty() { self.subresource } else { "" };
+        Self { verb: self.verb, subresource: probe, ..Self::default() }
+    }
+
+    /// Derives the metric labels of a resource request. They are empty for a resource that is not served.
+    fn from_resource(request: &ResourceRequestInfo) -> Self {
+        let ResourceRequestInfo { group, version, resource: plural, subresource, .. } = request;
+        let kinds = Kinds::builtin();
+        let served = if let Some((kind, view)) = kinds.by_version(group, version, plural) {
+            let (group, version) = view.map_or((kind.group, kind.version), |view| (view.group, view.version));
+            Some((group, version, kind.plural, subresource_label(kind, subresource)))
+        } else if let Some(review) = kinds.review(group, version, plural) {
+            Some((review.group, review.version, review.plural, ""))
+        } else {
+            let known = usage::MetricsResource::ALL.into_iter().find(|known| known.plural() == plural);
+            known
+                .filter(|_| group == usage::GROUP && version == usage::VERSION)
+                .map(|known| (usage::GROUP, usage::VERSION, known.plural(), ""))
+        };
+        let Some((group, version, resource, subresource)) = served else { return Self::default() };
+        let scope = match () {
+            () if !request.name.is_empty() || request.verb == "create" => "resource",
+            () if !request.namespace.is_empty() => "namespace",
+            () => "cluster",
+        };
+        Self { group, version, resource, subresource, scope, ..Self::default() }
+    }
+
+    /// Returns the common labels of a request, followed by the metric-specific labels in `more`.
+    fn labels(&self, more: &[(&'static str, String)]) -> Vec<Label> {
+        let fixed = [
+            ("verb", self.verb),
+            ("group", self.group),
+            ("version", self.version),
+            ("resource", self.resource),
+            ("subresource", self.subresource),
+            ("scope", self.scope),
+            ("component", "apiserver"),
+        ];
+        let fixed = fixed.into_iter().map(|(name, value)| Label::from_static_parts(name, value));
+        fixed.chain(more.iter().map(|(name, value)| Label::new(*name, value.clone()))).collect()
+    }
+}
+
+fn subresource_label(kind: &'static Kind, request: &str) -> &'static str {
+    let fixed = kind.subresources.iter().map(|subresource| subresource.name).chain(["scale", "status"]);
+    fixed.into_iter().find(|name| *name == request).unwrap_or_default()
+}
+
+/// Counts one open watch in `apiserver_longrunning_requests` until it is dropped.
+pub struct WatchGaugeGuard(Gauge);
+
+impl WatchGaugeGuard {
+    /// Increments the gauge of open watches for the requested resource.
+    pub fn new(request: &ResourceRequestInfo) -> Self {
+        let series = RequestMetricLabels { verb: "WATCH", ..RequestMetricLabels::from_resource(request) };
+        let gauge = metrics::gauge!("apiserver_longrunning_requests", series.labels(&[]));
+        gauge.increment(1.0);
+        Self(gauge)
+    }
+}
+
+impl Drop for WatchGaugeGuard {
+    fn drop(&mut self) {
+        self.0.decrement(1.0);
+    }
+}
+
+/// The counters and latency histograms of completed requests. Metric handles are cached per label set and status code.
+#[derive(Default)]
+pub struct RequestMetrics(RwLock<HashMap<(RequestMetricLabels, u16), RequestMetricHandles>>);
+
+struct RequestMetricHandles {
+    total: Counter,
+    seconds: Histogram,
+    /// Request latency without the time spent in admission webhooks, which SLO rules read. It equals `seconds`, because
+    /// there are no webhooks.
+    sli_seconds: Histogram,
+}
+
+impl RequestMetrics {
+    /// Records the status code and latency of a completed request.
+    pub fn record(&self, series: RequestMetricLabels, status: StatusCode, elapsed: Duration) {
+        // A proxied backend may return any status code, so unknown codes share one label value.
+        let code = if status.canonical_reason().is_some() { status.as_u16() } else { 0 };
+        let key = (series, code);
+        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        if let Some(handles) = known.get(&key) {
+            return handles.record(series, elapsed);
+        }
+        drop(known);
+        let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        all.entry(key).or_insert_with(|| RequestMetricHandles::new(series, code)).record(series, elapsed);
+    }
+}
+
+impl RequestMetricHandles {
+    fn new(series: RequestMetricLabels, code: u16) -> Self {
+        let dry_run = ("dry_run", series.dry_run.to_owned());
+        let coded = series.labels(&[dry_run.clone(), ("code", code.to_string())]);
+        Self {
+            total: metrics::counter!("apiserver_request_total", coded),
+            seconds: metrics::histogram!("apiserver_request_duration_seconds", series.labels(&[dry_run])),
+            sli_seconds: metrics::histogram!("apiserver_request_sli_duration_seconds", series.labels(&[])),
+        }
+    }
+
+    fn record(&self, series: RequestMetricLabels, elapsed: Duration) {
+        self.total.increment(1);
+        // A watch is long-running, so its latency is not recorded.
+        if series.verb != "WATCH" {
+            self.seconds.record(elapsed.as_secs_f64());
+            self.sli_seconds.record(elapsed.as_secs_f64());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::header;
+
+    use super::*;
+
+    #[test]
+    fn anonymous_requests_name_no_resource() {
+        let series = |path| {
+            let route = RequestInfo::parse(&Method::GET, path, false);
+            RequestMetricLabels::from_request(&route, &Method::GET, None, &HeaderMap::new()).without_resource()
+        };
+        assert_eq!(series("/api/v1/namespaces/a/pods/p/status"), series("/api/v1/nodes/n"));
+        assert_eq!(series("/readyz").subresource, "/readyz");
+    }
+
+    #[test]
+    fn requests_are_labelled_as_in_kubernetes() {
+        const POD: &str = "/api/v1/namespaces/a/pods/p";
+        for (method, target, want) in [
+            ("GET", POD, "GET /v1 pods/ resource "),
+            ("GET", "/api/v1/namespaces/a/pods", "LIST /v1 pods/ namespace "),
+            ("GET", "/api/v1/pods?watch=1", "WATCH /v1 pods/ cluster "),
+            ("POST", "/apis/apps/v1/namespaces/a/deployments?dryRun=All", "POST apps/v1 deployments/ resource All"),
+            ("PUT", "/apis/apps/v1/namespaces/a/deployments/d/scale", "PUT apps/v1 deployments/scale resource "),
+            ("PATCH", &format!("{POD}?dryRun=x"), "APPLY /v1 pods/ resource invalid"),
+            ("DELETE", "/api/v1/namespaces/a/pods", "DELETE /v1 pods/ namespace "),
+            ("GET", &format!("{POD}/log"), "CONNECT /v1 pods/log resource "),
+            ("POST", &format!("{POD}/exec"), "CONNECT /v1 pods/exec resource "),
+            ("OPTIONS", "/api/v1/nodes/n/proxy/x", "CONNECT /v1 nodes/proxy resource "),
+            (
+                "GET",
+                "/apis/autoscaling/v1/horizontalpodautoscalers",
+                "LIST autoscaling/v1 horizontalpodautoscalers/ cluster ",
+            ),
+            ("GET", "/apis/metrics.k8s.io/v1beta1/nodes", "LIST metrics.k8s.io/v1beta1 nodes/ cluster "),
+            (
+                "POST",
+                "/apis/authentication.k8s.io/v1/tokenreviews",
+                "POST authentication.k8s.io/v1 tokenreviews/ resource ",
+            ),
+            ("GET", "/readyz/", "GET / //readyz  "),
+            // Resources that are not served produce no label values.
+            ("GET", "/apis/made.up/v1/things", "GET / /  "),
+            ("GET", &format!("{POD}/made-up"), "GET /v1 pods/ resource "),
+            ("BREW", "/made/up", "other / /  "),
+        ] {
+            let uri = target.parse().expect("an address");
+            let query = QueryParams::parse(&uri).expect("a query");
+            let method: Method = method.parse().expect("a method");
+            let route = RequestInfo::parse(&method, uri.path(), query.flag("watch"));
+            let mut headers = HeaderMap::new();
+            headers.insert(header::CONTENT_TYPE, "application/apply-patch+yaml".parse().expect("a header"));
+            let RequestMetricLabels { verb, dry_run, group, version, resource, subresource, scope } =
+                RequestMetricLabels::from_request(&route, &method, Some(&query), &headers);
+            let got = format!("{verb} {group}/{version} {resource}/{subresource} {scope} {dry_run}");
+            assert_eq!(got, want, "{method} {target}");
+        }
+    }
+}

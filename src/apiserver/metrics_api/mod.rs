@@ -1,0 +1,5 @@
+//! The resource, custom and external metrics APIs, which are served from node reports instead of the store.
+
+pub(crate) mod resource_metrics;
+pub(crate) mod traffic;
+pub(crate) mod usage;

@@ -1,0 +1,156 @@
+//! Reads and decodes request bodies, enforces their size limit, and handles unknown and duplicate fields.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::BytesMut;
+use control::auth::authorizer::UserIdentity;
+use http::HeaderMap;
+use http_body::Body as _;
+use http_body_util::BodyExt;
+use objects::kinds::decode_error_message;
+use serde_json::Value;
+
+use crate::codec::json;
+use crate::codec::protobuf;
+use crate::filters::limits::InflightPermit;
+use crate::request::negotiate::{self, RequestEncoding};
+use crate::request::query::FieldValidation;
+use crate::response::status::{Result, StatusError};
+use crate::server::{ApiServer, RequestContext};
+use crate::workers::record_bytes;
+
+/// Time limit for receiving a complete request body.
+const BODY_READ_TIMEOUT: Duration = Duration::from_secs(60);
+/// A request body above this size needs a permit of the `api-large-bodies` limit, so that slow uploads cannot exhaust
+/// memory.
+const LARGE_BODY_BYTES: usize = 64 * 1024;
+/// The size that aliases can add to a small YAML body (see `json`), as bytes of input for the worker pool.
+const ALIAS_BYTES: usize = 128 * 1024;
+/// Maximum number of unknown or duplicate fields that are reported for one request.
+const MAX_FIELD_WARNINGS: usize = 20;
+
+/// A completely read request body. A large body also holds a permit of the `api-large-bodies` limit.
+pub struct BufferedBody {
+    bytes: BytesMut,
+    permit: Option<InflightPermit>,
+}
+
+impl std::ops::Deref for BufferedBody {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// Reads the whole body, and moves the request to the worker pool if the body or the object that it names is large.
+///
+/// # Errors
+/// 413 for a body beyond the setting `api-body`, 429 when too many large requests are in progress.
+pub async fn read(call: &RequestContext, body: Body) -> Result<BufferedBody> {
+    let buffered = read_for_user(&call.server, &call.user, body).await?;
+    let is_named = !call.resource.name.is_empty();
+    let stored = is_named.then(|| call.replica().local_state().get(&call.key()).map(|record| record_bytes(record)));
+    call.work.reserve(decoding_cost(&call.headers, &buffered) + stored.flatten().unwrap_or(0)).await?;
+    Ok(buffered)
+}
+
+/// Returns the cost of decoding a body, as bytes of input for the worker pool.
+pub fn decoding_cost(headers: &HeaderMap, bytes: &[u8]) -> usize {
+    let may_have_aliases =
+        negotiate::content_type(headers).ends_with("yaml") && bytes.contains(&b'&') && bytes.contains(&b'*');
+    bytes.len() + if may_have_aliases { ALIAS_BYTES } else { 0 }
+}
+
+/// Reads the whole body of a request that has no `RequestContext`.
+///
+/// # Errors
+/// 413 if the body is too large, 429 if too many large bodies are in flight, 504 on timeout, 400 if reading fails.
+pub async fn read_for_user(server: &ApiServer, user: &UserIdentity, body: Body) -> Result<BufferedBody> {
+    let read = tokio::time::timeout(BODY_READ_TIMEOUT, collect(server, user, body));
+    read.await.unwrap_or_else(|_| {
+        Err(StatusError::timeout(format!("the request body did not arrive within {} s", BODY_READ_TIMEOUT.as_secs())))
+    })
+}
+
+async fn collect(server: &ApiServer, user: &UserIdentity, mut body: Body) -> Result<BufferedBody> {
+    let bytes_max = server.config.limits.body_bytes;
+    let expected = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX).min(LARGE_BODY_BYTES);
+    let mut buffered = BufferedBody { bytes: BytesMut::with_capacity(expected), permit: None };
+    while let Some(frame) = body.frame().await {
+        let frame =
+            frame.map_err(|error| StatusError::bad_request(format!("the request body could not be read: {error}")))?;
+        // Ignore trailer frames.
+        let Ok(part) = frame.into_data() else { continue };
+        let length = buffered.bytes.len() + part.len();
+        if length > bytes_max {
+            let reason = format!("Request entity too large: limit is {bytes_max} (setting api-body)");
+            return Err(StatusError::too_large(reason));
+        }
+        if length > LARGE_BODY_BYTES && buffered.permit.is_none() {
+            buffered.permit = Some(server.limiter.acquire_large_body(user)?);
+        }
+        buffered.bytes.extend_from_slice(&part);
+    }
+    Ok(buffered)
+}
+
+/// Decodes a JSON, YAML or protobuf body into an object and the paths of its duplicate fields.
+///
+/// # Errors
+/// 415 for an unsupported content type, 400 if the body is malformed or not an object.
+pub fn decode(headers: &HeaderMap, bytes: &[u8]) -> Result<json::ParsedBody> {
+    let parsed = match negotiate::request_encoding(headers)? {
+        RequestEncoding::Json => json::parse_json(bytes)
+            .map_err(|error| StatusError::bad_request(format!("the body of the request is not valid JSON: {error}")))?,
+        RequestEncoding::Yaml => json::parse_yaml(bytes)
+            .map_err(|error| StatusError::bad_request(format!("the body of the request is not valid YAML: {error}")))?,
+        RequestEncoding::Protobuf => {
+            let value = protobuf::decode(bytes).map_err(|error| StatusError::bad_request(error.to_string()))?;
+            json::ParsedBody { value, duplicates: Vec::new() }
+        }
+    };
+    if !parsed.value.is_object() {
+        return Err(StatusError::bad_request("the body of the request is not an object"));
+    }
+    Ok(parsed)
+}
+
+/// Applies the `fieldValidation` parameter to the unknown and duplicate fields of an object, and returns the warnings
+/// to send.
+///
+/// # Errors
+/// 400 if validation is `Strict` and there is such a field.
+pub fn check_field_validation(
+    validation: FieldValidation,
+    (api_version, kind): (&str, &str),
+    duplicates: &[String],
+    unknown: &[String],
+) -> Result<Vec<String>> {
+    let duplicates = duplicates.iter().map(|path| format!("duplicate field {path:?}"));
+    let found: Vec<String> = duplicates
+        .chain(unknown.iter().map(|path| format!("unknown field {path:?}")))
+        .take(MAX_FIELD_WARNINGS)
+        .collect();
+    match validation {
+        FieldValidation::Ignore => Ok(Vec::new()),
+        FieldValidation::Warn => Ok(found),
+        FieldValidation::Strict if found.is_empty() => Ok(found),
+        FieldValidation::Strict => {
+            let reason = format!("strict decoding error: {}", found.join(", "));
+            Err(StatusError::bad_request(decode_error_message(api_version, kind, &reason)))
+        }
+    }
+}
+
+/// Decodes a body that may be empty, such as the `DeleteOptions` of a DELETE request.
+///
+/// # Errors
+/// As for `decode`.
+pub fn decode_optional(headers: &HeaderMap, bytes: &[u8]) -> Result<Option<Value>> {
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    decode(headers, bytes).map(|parsed| Some(parsed.value))
+}

@@ -1,0 +1,71 @@
+//! Builds the response for a single object: the object, its metadata or a Table, as the client requested.
+//!
+//! **Invariant:** an `ObjectResponder` is created before anything is written, so a request that fails content
+//! negotiation has no effect.
+
+use axum::response::Response;
+use http::StatusCode;
+use serde_json::Value;
+
+use crate::request::negotiate::{self, ResponseEncoding};
+use crate::response::render::ObjectRenderer;
+use crate::response::status::{Result, StatusError};
+use crate::server::RequestContext;
+
+/// Builds the response for a single object in the negotiated representation and encoding.
+pub struct ObjectResponder<'a> {
+    call: &'a RequestContext,
+    encoding: ResponseEncoding,
+    renderer: ObjectRenderer,
+}
+
+/// The result of a successful write request: the HTTP status and the resulting object.
+pub struct WriteResult {
+    /// The HTTP status of the response, such as 201 for a created object.
+    pub status: StatusCode,
+    /// The JSON of the object as it is now stored, or as it would be stored after a dry run.
+    pub json: Vec<u8>,
+}
+
+impl<'a> ObjectResponder<'a> {
+    /// Negotiates the representation and encoding of the response.
+    ///
+    /// # Errors
+    /// 406 if the client accepts no supported media type.
+    pub fn new(call: &'a RequestContext) -> Result<Self> {
+        let accepted = negotiate::negotiate_response(&call.headers, true)?;
+        Ok(Self { call, encoding: accepted.encoding, renderer: ObjectRenderer::new(call, accepted.representation)? })
+    }
+
+    /// Responds with 200 and an object, given as its stored JSON.
+    ///
+    /// # Errors
+    /// 500 if the object cannot be encoded.
+    pub fn object(&self, stored: Vec<u8>) -> Result<Response> {
+        self.write_result(WriteResult { status: StatusCode::OK, json: stored })
+    }
+
+    /// Responds with the result of a write.
+    ///
+    /// # Errors
+    /// 500 if the object cannot be encoded.
+    pub fn write_result(&self, written: WriteResult) -> Result<Response> {
+        let json = if self.renderer.is_verbatim() {
+            written.json
+        } else {
+            let mut json = Vec::with_capacity(written.json.len());
+            let object = serde_json::from_slice(&written.json).map_err(StatusError::internal)?;
+            self.renderer.write_parsed(object, true, &mut json);
+            json
+        };
+        self.call.encoder(self.encoding).json(written.status, json)
+    }
+
+    /// Responds with a `Status` object, which is never converted to a Table or to metadata.
+    ///
+    /// # Errors
+    /// 500 if the status cannot be encoded.
+    pub fn status(&self, code: StatusCode, status: &Value) -> Result<Response> {
+        self.call.encoder(self.encoding).json(code, status.to_string().into_bytes())
+    }
+}

@@ -1,0 +1,270 @@
+//! Renders stored records as full objects (by copying their bytes, without parsing), as Table rows, or as metadata
+//! only.
+
+use jiff::Timestamp;
+use objects::kinds::scale;
+use objects::{Kind, ServedVersion, meta};
+use serde_json::{Value, json};
+use state::{Record, Revision};
+
+use crate::request::negotiate::ResponseRepresentation;
+use crate::response::status::{Result, StatusError};
+use crate::server::RequestContext;
+
+/// Copying an object is taken to be this many times cheaper than parsing it.
+const COPY_DISCOUNT: usize = 16;
+
+/// The `includeObject` parameter, which selects how much of the object a Table row contains besides its cells.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IncludeObjectPolicy {
+    /// The row contains only its cells.
+    None,
+    /// The row contains the object's metadata. This is the default.
+    Metadata,
+    /// The row contains the full object.
+    Object,
+}
+
+/// Renders the objects of one kind as JSON, in the version and representation that a request asked for.
+#[derive(Clone, Copy)]
+pub struct ObjectRenderer {
+    /// The kind of the rendered objects, in its storage version.
+    pub kind: &'static Kind,
+    /// The requested API version, or `None` if it is the storage version.
+    pub served_version: Option<&'static ServedVersion>,
+    /// Whether to render each object's `Scale` subresource instead of the object.
+    pub scale: bool,
+    /// Whether to render full objects, a Table or only metadata.
+    pub representation: ResponseRepresentation,
+    /// How much of the object each Table row contains.
+    pub include: IncludeObjectPolicy,
+    /// The current time, from which the ages in a Table are computed.
+    pub now: Timestamp,
+}
+
+/// The `metadata` field of a list response.
+#[derive(Clone, Debug, Default)]
+pub struct ListResponseMeta {
+    /// The revision of the list, sent as its `resourceVersion`.
+    pub revision: Revision,
+    /// The `continue` token, if the list has another page.
+    pub continue_token: Option<String>,
+    /// The `remainingItemCount` of a paginated list, if it is known.
+    pub remaining: Option<usize>,
+}
+
+impl ListResponseMeta {
+    fn to_json(&self) -> Value {
+        let mut out = json!({"resourceVersion": self.revision.to_string()});
+        if let Some(token) = &self.continue_token {
+            out["continue"] = token.as_str().into();
+        }
+        if let Some(remaining) = self.remaining {
+            out["remainingItemCount"] = remaining.into();
+        }
+        out
+    }
+}
+
+impl ObjectRenderer {
+    /// Creates the renderer for a request.
+    ///
+    /// # Errors
+    /// 400 if `includeObject` has an unknown value.
+    pub fn new(call: &RequestContext, representation: ResponseRepresentation) -> Result<Self> {
+        let include = match call.query.get("includeObject") {
+            "" | "Metadata" => IncludeObjectPolicy::Metadata,
+            "None" => IncludeObjectPolicy::None,
+            "Object" => IncludeObjectPolicy::Object,
+            other => return Err(StatusError::bad_request(format!("unrecognized includeObject value: {other:?}"))),
+        };
+        let scale = call.resource.subresource == "scale";
+        Ok(Self {
+            kind: call.kind,
+            served_version: call.served_version,
+            scale,
+            representation,
+            include,
+            now: (call.server.config.now)(),
+        })
+    }
+
+    /// Returns whether objects are written by copying their stored bytes, without conversion.
+    pub fn is_verbatim(&self) -> bool {
+        self.representation == ResponseRepresentation::Object && self.served_version.is_none() && !self.scale
+    }
+
+    /// Returns the cost of writing stored objects of this size as JSON, as bytes of input for the worker pool.
+    pub fn cost(&self, bytes: usize) -> usize {
+        // Secrets are parsed to be decrypted.
+        if self.is_verbatim() && self.kind.plural != "secrets" { bytes / COPY_DISCOUNT } else { bytes }
+    }
+
+    fn api_version(&self) -> String {
+        self.served_version.map_or_else(|| self.kind.api_version(), ServedVersion::api_version)
+    }
+
+    fn kind_name(&self) -> &'static str {
+        self.served_version.map_or(self.kind.kind, |view| view.kind)
+    }
+
+    /// Writes a single object with `revision` as its resourceVersion. If `columns` is set, a Table includes its column
+    /// definitions.
+    pub fn write_object(&self, record: &Record, revision: Revision, columns: bool, out: &mut Vec<u8>) {
+        if self.is_verbatim() {
+            return record.write_json_at(revision, out);
+        }
+        self.write_parsed(parse_at(record, revision), columns, out);
+    }
+
+    /// Writes a single parsed object, given in its storage version. If `columns` is set, a Table includes its column
+    /// definitions.
+    pub fn write_parsed(&self, object: Value, columns: bool, out: &mut Vec<u8>) {
+        let written = match self.representation {
+            ResponseRepresentation::Object => self.convert(object),
+            ResponseRepresentation::Metadata(version) => partial_object_metadata(&self.convert(object), version),
+            ResponseRepresentation::Table(version) => json!({
+                "kind": "Table",
+                "apiVersion": format!("meta.k8s.io/{version}"),
+                "metadata": {"resourceVersion": meta::resource_version(&object)},
+                "columnDefinitions": if columns { self.columns() } else { Value::Null },
+                "rows": [self.row(object, version)],
+            }),
+        };
+        write_value(&written, out);
+    }
+
+    /// Writes the object of a BOOKMARK event, which has only a kind and a revision. `initial_end` marks the end of the
+    /// initial events.
+    pub fn write_bookmark(&self, revision: Revision, initial_end: bool, out: &mut Vec<u8>) {
+        let mut metadata = json!({"resourceVersion": revision.to_string(), "creationTimestamp": null});
+        if initial_end {
+            metadata["annotations"] = json!({"k8s.io/initial-events-end": "true"});
+        }
+        let bookmark = match self.representation {
+            ResponseRepresentation::Object => {
+                json!({"kind": self.kind_name(), "apiVersion": self.api_version(), "metadata": metadata})
+            }
+            ResponseRepresentation::Metadata(version) => json!({
+                "kind": "PartialObjectMetadata", "apiVersion": format!("meta.k8s.io/{version}"), "metadata": metadata,
+            }),
+            ResponseRepresentation::Table(version) => json!({
+                "kind": "Table", "apiVersion": format!("meta.k8s.io/{version}"),
+                "metadata": {"resourceVersion": revision.to_string()},
+                "columnDefinitions": null,
+                "rows": [{"cells": [], "object": {
+                    "kind": "PartialObjectMetadata", "apiVersion": format!("meta.k8s.io/{version}"), "metadata": metadata,
+                }}],
+            }),
+        };
+        write_value(&bookmark, out);
+    }
+
+    /// Writes the JSON that precedes the first item of a list.
+    pub fn write_head(&self, meta: &ListResponseMeta, out: &mut Vec<u8>) {
+        let (kind, api_version) = match self.representation {
+            ResponseRepresentation::Object => (format!("{}List", self.kind_name()), self.api_version()),
+            ResponseRepresentation::Metadata(version) => {
+                ("PartialObjectMetadataList".into(), format!("meta.k8s.io/{version}"))
+            }
+            ResponseRepresentation::Table(version) => ("Table".into(), format!("meta.k8s.io/{version}")),
+        };
+        let mut head = json!({"kind": kind, "apiVersion": api_version, "metadata": meta.to_json()});
+        if let ResponseRepresentation::Table(_) = self.representation {
+            head["columnDefinitions"] = self.columns();
+        }
+        write_value(&head, out);
+        out.pop();
+        out.extend_from_slice(if matches!(self.representation, ResponseRepresentation::Table(_)) {
+            b",\"rows\":["
+        } else {
+            b",\"items\":["
+        });
+    }
+
+    /// Writes one item of a list, or one row of a Table.
+    pub fn write_item(&self, record: &Record, out: &mut Vec<u8>) {
+        match self.representation {
+            ResponseRepresentation::Object if self.is_verbatim() => record.write_json(out),
+            ResponseRepresentation::Object => write_value(&self.convert(control::object::record::parse(record)), out),
+            ResponseRepresentation::Metadata(version) => {
+                write_value(
+                    &partial_object_metadata(&self.convert(control::object::record::parse(record)), version),
+                    out,
+                );
+            }
+            ResponseRepresentation::Table(version) => {
+                write_value(&self.row(control::object::record::parse(record), version), out)
+            }
+        }
+    }
+
+    /// Writes the JSON that follows the last item of a list.
+    pub fn write_tail(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(b"]}");
+    }
+
+    fn columns(&self) -> Value {
+        let columns = if self.scale { scale::COLUMNS } else { self.kind.columns() };
+        columns
+            .iter()
+            .map(|column| {
+                json!({
+                    "name": column.name,
+                    "type": column.kind,
+                    "format": column.format,
+                    "description": column.description,
+                    "priority": column.priority,
+                })
+            })
+            .collect()
+    }
+
+    fn row(&self, object: Value, version: &str) -> Value {
+        let (cells, object) = if self.scale {
+            let scale = self.kind.scale(&object);
+            (scale::row(&scale, self.now), scale)
+        } else {
+            (self.kind.row(&object, self.now), object)
+        };
+        let object = match self.include {
+            IncludeObjectPolicy::None => Value::Null,
+            IncludeObjectPolicy::Metadata => partial_object_metadata(&object, version),
+            IncludeObjectPolicy::Object => self.to_served_version(object),
+        };
+        json!({"cells": cells, "object": object})
+    }
+
+    /// Converts a stored object to the requested version, or to its `Scale`.
+    fn convert(&self, object: Value) -> Value {
+        if self.scale { self.kind.scale(&object) } else { self.to_served_version(object) }
+    }
+
+    fn to_served_version(&self, mut object: Value) -> Value {
+        if let Some(view) = self.served_version {
+            view.convert_from_storage(&mut object);
+        }
+        object
+    }
+}
+
+fn partial_object_metadata(object: &Value, version: &str) -> Value {
+    json!({
+        "kind": "PartialObjectMetadata",
+        "apiVersion": format!("meta.k8s.io/{version}"),
+        "metadata": object.get("metadata").cloned().unwrap_or_else(|| json!({})),
+    })
+}
+
+fn write_value(value: &Value, out: &mut Vec<u8>) {
+    // Writing a `Value` into memory cannot fail.
+    let _ = serde_json::to_writer(out, value);
+}
+
+fn parse_at(record: &Record, revision: Revision) -> Value {
+    let mut object = control::object::record::parse(record);
+    if revision != record.revision {
+        meta::set(&mut object, &["metadata", "resourceVersion"], revision.to_string().into());
+    }
+    object
+}

@@ -1,0 +1,77 @@
+//! Collects warnings for the client and sends them as `Warning` headers, on both successful and failed responses.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use http::{HeaderMap, HeaderValue, header};
+use objects::kinds::annotations::{AT_MOST_ONCE, DESCHEDULE, FENCING_LEASE_SECONDS, FENCING_OPT_IN};
+use objects::kinds::apps::workload::{AUTO_ROLLBACK, OBSERVED_DIGESTS, RESTART_ON_CHANGE, RESTARTED_FOR, START_AFTER};
+use objects::meta;
+use serde_json::Value;
+
+/// Maximum total size of the warnings of one response, in bytes. Proxies reject responses with larger headers.
+const MAX_TOTAL_BYTES: usize = 4096;
+const MAX_WARNING_CHARS: usize = 1024;
+/// Maximum number of warnings per request. More would not fit in the headers.
+const MAX_WARNINGS: usize = 256;
+
+/// Returns a warning for each unknown `hactl.io/` annotation that a write adds to a workload, pod or pod template.
+/// Without it, a user who mistypes an annotation would believe that the pod is protected.
+pub fn unknown_annotations(plural: &str, new: &Value, old: Option<&Value>) -> Vec<String> {
+    let template = ["spec", "template", "metadata", "annotations"];
+    let (pod_annotations, workload_annotations) =
+        ([AT_MOST_ONCE, FENCING_LEASE_SECONDS, DESCHEDULE], [START_AFTER, RESTART_ON_CHANGE, AUTO_ROLLBACK]);
+    let supported = match plural {
+        "pods" => &pod_annotations[..],
+        "deployments" => &workload_annotations,
+        "statefulsets" | "daemonsets" => &workload_annotations[..2],
+        "jobs" | "replicationcontrollers" => &workload_annotations[..1],
+        _ => &[],
+    };
+    let mut warnings = Vec::new();
+    for (path, known) in [(&template[2..], supported), (&template[..], &pod_annotations[..])]
+        .into_iter()
+        .filter(|(_, known)| !known.is_empty())
+    {
+        let before = old.and_then(|old| meta::at(old, path));
+        let keys =
+            meta::at(new, path).and_then(Value::as_object).into_iter().flat_map(|all| all.keys()).map(String::as_str);
+        let unknown = keys.filter(|key| {
+            key.starts_with("hactl.io/")
+                && !known.contains(key)
+                && ![OBSERVED_DIGESTS, RESTARTED_FOR, FENCING_OPT_IN].contains(key)
+        });
+        let new = unknown.filter(|key| before.is_none_or(|before| before.get(key).is_none()));
+        warnings.extend(new.map(|key| format!("{}[{key}]: unknown; there are {}", path.join("."), known.join(", "))));
+    }
+    warnings
+}
+
+/// The warnings for one response, in order and without duplicates. Clones share the same list.
+#[derive(Clone, Debug, Default)]
+pub struct WarningRecorder(Arc<Mutex<Vec<String>>>);
+
+impl WarningRecorder {
+    /// Records warnings, skipping duplicates and any beyond the limit.
+    pub fn add(&self, more: impl IntoIterator<Item = String>) {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        for warning in more {
+            if all.len() < MAX_WARNINGS && !all.contains(&warning) {
+                all.push(warning);
+            }
+        }
+    }
+
+    /// Appends the recorded warnings to the response headers, as far as they fit in the size limit.
+    pub fn write(&self, headers: &mut HeaderMap) {
+        let mut remaining = MAX_TOTAL_BYTES;
+        for warning in self.0.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+            let text: String = warning.chars().filter(|c| !c.is_control()).take(MAX_WARNING_CHARS).collect();
+            let Some(rest) = remaining.checked_sub(text.len()) else { return };
+            remaining = rest;
+            let quoted = text.replace('\\', "\\\\").replace('"', "\\\"");
+            if let Ok(value) = HeaderValue::from_bytes(format!("299 - \"{quoted}\"").as_bytes()) {
+                headers.append(header::WARNING, value);
+            }
+        }
+    }
+}

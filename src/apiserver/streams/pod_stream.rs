@@ -1,0 +1,95 @@
+//! Transport-independent types for a stream to a pod: the request to the node, and the messages in each direction.
+//!
+//! Client framing is in `streams`. The implementation of [`crate::NodeStreams`] carries the stream to the node.
+//!
+//! **Invariant:** dropping a [`PodStream`] kills its command or closes its connection.
+
+use std::pin::Pin;
+
+use bytes::Bytes;
+use futures::Sink;
+use futures::stream::BoxStream;
+
+use crate::NodeStreamError;
+
+/// The operation for which a stream to a node is opened.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PodStreamRequest {
+    /// Runs a command in a container (`pods/exec`).
+    Exec { container: String, command: Vec<String>, stdio: RemoteCommandStdio },
+    /// Attaches to the main process of a container (`pods/attach`).
+    Attach { container: String, stdio: RemoteCommandStdio },
+    /// One connection to a port of the pod.
+    Connect {
+        port: u16,
+        /// Whether to connect to the port with TLS. The server's certificate is not verified.
+        tls: bool,
+        /// The original proxy request, or `None` if the request was `pods/portforward` of this pod.
+        proxy_request: Option<ProxyRequestAttributes>,
+    },
+    /// One connection to the kubelet's own HTTP API. No pod is involved.
+    Node { proxy_request: ProxyRequestAttributes },
+}
+
+/// Selects the standard streams of an exec or attach session. With a TTY there is no separate stderr.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RemoteCommandStdio {
+    /// Whether the client sends standard input.
+    pub stdin: bool,
+    /// Whether the client receives standard output.
+    pub stdout: bool,
+    /// Whether the client receives standard error.
+    pub stderr: bool,
+    /// Whether the process runs in a terminal.
+    pub tty: bool,
+}
+
+/// The attributes of a request to the `proxy` subresource of a pod, Service or node, so that a relaying master can
+/// authorize it again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProxyRequestAttributes {
+    /// The Kubernetes verb of the proxy request, such as `get`.
+    pub verb: String,
+    /// The proxied resource: `pods`, `services` or `nodes`.
+    pub resource: String,
+    /// The object name as it appears in the URL path, including any scheme and port.
+    pub name: String,
+}
+
+/// A message from the client to a pod.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PodStreamInput {
+    /// Bytes for standard input or for the connected port.
+    Data(Bytes),
+    /// The client has closed its sending side; no more data follows.
+    End,
+    /// The client's terminal changed its size, given in characters.
+    Resize { width: u16, height: u16 },
+}
+
+/// A message from a pod to the client. The end of the message stream means that the connection is closed in both
+/// directions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PodStreamOutput {
+    /// Bytes from standard output or from the connected port.
+    Data(Bytes),
+    /// Bytes from standard error.
+    Stderr(Bytes),
+    /// The pod has closed its sending side, but may still read.
+    End,
+    /// The process exited with this code. No message follows.
+    Exit(i32),
+}
+
+/// The sending half of a stream to a pod.
+pub type PodInputSink = Pin<Box<dyn Sink<PodStreamInput, Error = NodeStreamError> + Send>>;
+/// The receiving half of a stream to a pod.
+pub type PodOutputStream = BoxStream<'static, Result<PodStreamOutput, NodeStreamError>>;
+
+/// An open bidirectional stream to a pod, for exec, attach or port forwarding.
+pub struct PodStream {
+    /// Sends messages to the pod.
+    pub input: PodInputSink,
+    /// Receives messages from the pod.
+    pub output: PodOutputStream,
+}

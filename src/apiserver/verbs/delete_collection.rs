@@ -1,0 +1,57 @@
+//! The deletecollection verb: deletes each matching object like a single DELETE, and returns the list of objects as
+//! they were before.
+
+use axum::body::Body;
+use axum::response::Response;
+use futures::{StreamExt, stream};
+
+use super::delete::{self, DeleteOptions};
+use super::list;
+use crate::request::query::ListOptions;
+use crate::request::{body, negotiate};
+use crate::response::encode::ListItems;
+use crate::response::render::ObjectRenderer;
+use crate::response::status::Result;
+use crate::server::RequestContext;
+use crate::workers::{MAX_USER_BYTES, record_bytes};
+
+/// Maximum number of concurrent deletions of one request.
+const MAX_CONCURRENT_DELETES: usize = 16;
+
+/// Deletes all objects of a collection that match the selectors.
+///
+/// # Errors
+/// Fails for invalid options, or if a deletion fails for any reason other than NotFound.
+pub async fn delete(call: RequestContext, body: Body) -> Result<Response> {
+    let accepted = negotiate::negotiate_response(&call.headers, true)?;
+    let renderer = ObjectRenderer::new(&call, accepted.representation)?;
+    let bytes = body::read(&call, body).await?;
+    let options = DeleteOptions::parse(&call.query, body::decode_optional(&call.headers, &bytes)?.as_ref())?;
+    let page = list::read_page(&call, &ListOptions::parse(&call, false)?).await?;
+    let largest = page.records.iter().map(|record| record_bytes(record)).max().unwrap_or(0);
+    let parallel = (MAX_USER_BYTES / largest.max(1)).clamp(1, MAX_CONCURRENT_DELETES);
+    call.work.reserve(largest * parallel.min(page.records.len())).await?;
+    let keys: Vec<_> = page
+        .records
+        .iter()
+        .map(|record| {
+            let field = |name: &str| record.header.fields.get(name).unwrap_or("");
+            control::object::record::key(call.kind, field("metadata.namespace"), field("metadata.name"))
+        })
+        .collect();
+    let call_ref = &call;
+    let options_ref = &options;
+    let results: Vec<_> = stream::iter(keys)
+        .map(|key| async move { delete::delete_object(call_ref, &key, options_ref).await.map(drop) })
+        .buffer_unordered(parallel)
+        .collect()
+        .await;
+    for result in results {
+        match result {
+            // Another request deleted the object first, which is the desired result.
+            Err(error) if error.code == 404 => {}
+            result => result?,
+        }
+    }
+    call.encoder(accepted.encoding).list(&call, renderer, &page.meta, ListItems::Page(page.records.into_iter())).await
+}

@@ -1,0 +1,8 @@
+//! Handlers for subresources with their own behaviour, such as `log`, `exec`, `proxy`, `eviction` and `token`.
+
+pub(crate) mod log;
+pub(crate) mod pods;
+pub(crate) mod proxy;
+pub(crate) mod streams;
+pub(crate) mod target;
+pub(crate) mod token;

@@ -1,0 +1,152 @@
+//! The pod subresources `binding`, `eviction` and `why`.
+
+use axum::body::Body;
+use axum::response::Response;
+use http::StatusCode;
+use objects::meta;
+use serde_json::{Value, json};
+use state::{ApplyError, CommandOp, Precondition};
+
+use crate::request::body;
+use crate::request::query::{self, WriteOptions, WriteVerb};
+use crate::response::object::ObjectResponder;
+use crate::response::status::{Result, StatusError};
+use crate::reviews;
+use crate::server::RequestContext;
+use crate::verbs::delete::{self, DeleteOptions};
+use crate::verbs::write::{self, MAX_ATTEMPTS};
+use crate::workers::record_bytes;
+
+/// Binds an unscheduled pod to a node (POST of `pods/binding` or `bindings`). External schedulers use this.
+///
+/// # Errors
+/// 400 for an invalid Binding, 404 for a missing pod, 409 if the pod cannot be bound.
+pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
+    let responder = ObjectResponder::new(call)?;
+    let options = WriteOptions::parse(&call.query, &call.headers, WriteVerb::Create)?;
+    let bytes = body::read(call, body).await?;
+    let parsed = body::decode(&call.headers, &bytes)?;
+    let kind = call.server.kinds.review("", "v1", "bindings").ok_or_else(StatusError::no_such_path)?;
+    let (binding, unknown) = reviews::decode(kind, parsed.value)?;
+    let of = (kind.api_version(), kind.kind);
+    call.warnings.add(body::check_field_validation(
+        options.field_validation,
+        (&of.0, of.1),
+        &parsed.duplicates,
+        &unknown,
+    )?);
+    let name = match (call.resource.name.as_str(), meta::name(&binding)) {
+        ("", name) | (name, "") => name,
+        (url_name, name) if url_name == name => name,
+        _ => return Err(StatusError::bad_request("name in URL does not match name in Binding object")),
+    };
+    let target = meta::text(&binding, &["target", "kind"]);
+    if meta::text(&binding, &["target", "name"]).is_empty() || !matches!(target, "" | "Node") {
+        return Err(StatusError::bad_request("a Binding must have a target of kind Node with a name"));
+    }
+    let key = control::object::record::key(call.kind, &call.resource.namespace, name);
+    for attempt in 1.. {
+        let state = write::read_state(call, true).await?;
+        let record = state.get(&key).ok_or_else(|| StatusError::not_found(call.kind, name))?;
+        call.work.reserve(record_bytes(record)).await?;
+        let cx = call.server.context();
+        let pod = apply_binding(&state, control::object::record::parse(record), &binding, &cx)
+            .map_err(|reason| StatusError::conflict_on("pods/binding", name, &reason))?;
+        let put = write::encode_put(call.kind, &pod)?;
+        if options.dry_run {
+            break;
+        }
+        let preconditions = vec![Precondition::revision(key.clone(), record.revision)];
+        match write::propose(call, &cx, preconditions, vec![CommandOp::put(put)]).await?.rejection {
+            None => break,
+            Some(ApplyError::Conflict(_)) if attempt < MAX_ATTEMPTS => {}
+            Some(rejection) => return Err(write::rejection_error(call, name, rejection)),
+        }
+    }
+    created(&responder)
+}
+
+/// Returns the pod with the binding applied, or the reason why it cannot be bound.
+fn apply_binding(
+    state: &state::State,
+    mut pod: Value,
+    binding: &Value,
+    cx: &control::ReconcileContext,
+) -> Result<Value, String> {
+    let name = meta::name(&pod).to_owned();
+    if !meta::list(&pod, &["spec", "schedulingGates"]).is_empty() {
+        return Err(format!("pod {name} has non-empty .spec.schedulingGates"));
+    }
+    for (field, what) in [("uid", "UID"), ("resourceVersion", "ResourceVersion")] {
+        let (expected, current) = (meta::text(binding, &["metadata", field]), meta::text(&pod, &["metadata", field]));
+        if !expected.is_empty() && expected != current {
+            return Err(format!(
+                "Precondition failed: {what} in precondition: {expected}, {what} in object meta: {current}"
+            ));
+        }
+    }
+    if meta::is_deleting(&pod) {
+        return Err(format!("pod {name} is being deleted, cannot be assigned to a host"));
+    }
+    let node = meta::text(&pod, &["spec", "nodeName"]);
+    if !node.is_empty() {
+        return Err(format!("pod {name} is already assigned to node {node:?}"));
+    }
+    control::storage::check_access_modes(state, &pod, meta::text(binding, &["target", "name"]))?;
+    meta::set(&mut pod, &["spec", "nodeName"], binding["target"]["name"].clone());
+    for (key, value) in meta::annotations(binding) {
+        if objects::kinds::annotations::IMMUTABLE.contains(&key.as_str()) && value != meta::annotation(&pod, &key) {
+            return Err(format!("a binding cannot change the annotation {key}"));
+        }
+        meta::set(&mut pod, &["metadata", "annotations", &key], value.into());
+    }
+    let mut conditions = meta::list(&pod, &["status", "conditions"]).to_vec();
+    conditions.retain(|condition| condition["type"] != "PodScheduled");
+    conditions.push(json!({"type": "PodScheduled", "status": "True", "lastTransitionTime": cx.time()}));
+    meta::set(&mut pod, &["status", "conditions"], conditions.into());
+    Ok(pod)
+}
+
+/// Evicts a pod (POST of `pods/eviction`): a deletion that must respect PodDisruptionBudgets.
+///
+/// # Errors
+/// 429 if a budget blocks the eviction, or any error of a deletion.
+pub async fn evict(call: &RequestContext, body: Body) -> Result<Response> {
+    let responder = ObjectResponder::new(call)?;
+    let bytes = body::read(call, body).await?;
+    let eviction = body::decode(&call.headers, &bytes)?.value;
+    let name = meta::name(&eviction);
+    if !name.is_empty() && name != call.resource.name {
+        return Err(StatusError::bad_request("name in URL does not match name in Eviction object"));
+    }
+    let inner = meta::at(&eviction, &["deleteOptions"]).cloned().unwrap_or_else(|| json!({}));
+    let mut options = DeleteOptions::parse(&call.query, Some(&inner))?;
+    options.dry_run |= query::parse_dry_run(call.query.all("dryRun"))?;
+    options.is_eviction = true;
+    delete::delete_object(call, &call.key(), &options).await?;
+    created(&responder)
+}
+
+fn created(responder: &ObjectResponder<'_>) -> Result<Response> {
+    let body = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
+    responder.status(StatusCode::CREATED, &body)
+}
+
+/// Serves hactl's own `pods/why` subresource, which explains for each node why the pod cannot be scheduled there.
+///
+/// # Errors
+/// 404 if the pod does not exist.
+pub async fn explain_scheduling(call: &RequestContext) -> Result<Response> {
+    // Run one explanation at a time, because each builds a scheduler view of the whole cluster.
+    static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let guard = ONE_AT_A_TIME.lock().await;
+    let (state, key) = (call.replica().read().await?, call.key());
+    let pod = state.get(&key).cloned().ok_or_else(|| StatusError::not_found(call.kind, &key.name))?;
+    let explanation = tokio::task::spawn_blocking(move || {
+        let _turn = guard;
+        serde_json::json!(control::scheduler::explain(&state, &key, &pod)).to_string()
+    })
+    .await;
+    call.encoder(crate::request::negotiate::ResponseEncoding::Json)
+        .json(http::StatusCode::OK, explanation.map_err(|error| StatusError::internal(error.to_string()))?.into_bytes())
+}

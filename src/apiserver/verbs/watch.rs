@@ -1,0 +1,359 @@
+//! The watch verb: streams the changes after a revision that match a filter, as JSON watch events.
+//!
+//! ```text
+//! initial objects (ADDED) ─▶ [BOOKMARK initial-events-end] ─▶ changes, periodic BOOKMARKs ────▶ end of stream
+//!                 from the state at revision R                    every change after R, once, in order
+//! ```
+//!
+//! Over a WebSocket, each event is one message.
+//!
+//! A watch holds a position instead of a queue, so a slow client uses no extra memory. At worst it gets an ERROR event
+//! with code 410.
+//!
+//! **Invariant:** a bookmark's revision is sent only after every matching change up to it.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::response::Response;
+use bytes::Bytes;
+use control::object::encryption::{self, SecretEncryptor};
+use futures::{Stream, StreamExt, stream};
+use http::request::Parts;
+use http::{HeaderValue, header};
+use replica::watch::{StateWatcher, WatchFilter};
+use state::{ChangeEvent, CompactedError, Record, Revision};
+use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::filters::request_metrics::WatchGaugeGuard;
+use crate::request::negotiate;
+use crate::request::query::{ListOptions, ListSelectors, ReadConsistency};
+use crate::response::list_cursor::ListCursor;
+use crate::response::render::ObjectRenderer;
+use crate::response::stale_reads::close_when_compacted;
+use crate::response::status::{Result, StatusError};
+use crate::server::RequestContext;
+use crate::streams::{PendingUpgrade, UpgradedConnection, messages};
+use crate::verbs::read;
+use crate::workers::{WorkerHandle, record_bytes};
+
+/// A watch without `timeoutSeconds` ends after a random time between this and twice this, so that clients do not all
+/// reconnect at once.
+const DEFAULT_TIMEOUT_SECONDS: u64 = 1800;
+/// Maximum `timeoutSeconds` of a watch. Larger values are reduced to this.
+const MAX_TIMEOUT_SECONDS: u64 = 365 * 24 * 3600;
+const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
+/// A final bookmark is sent this long before a watch times out, so that the client can resume from it.
+const BOOKMARK_BEFORE_END: Duration = Duration::from_secs(2);
+/// Minimum object size for which a watch event is encoded once and shared by all watches. Smaller objects are cheaper
+/// to copy than to look up.
+const MIN_CACHED_EVENT_BYTES: usize = 16 * 1024;
+/// Maximum number of encoded watch events that are cached for slower watches.
+const MAX_CACHED_EVENTS: usize = 16;
+
+/// Serves a watch request, over HTTP or a WebSocket.
+///
+/// # Errors
+/// Fails for invalid options, an unsupported media type, or if the requested revision cannot be read.
+pub async fn watch(call: RequestContext, parts: Parts) -> Result<Response> {
+    let representation = negotiate::negotiate_watch(&call.headers)?;
+    let options = ListOptions::parse(&call, true)?;
+    let renderer = ObjectRenderer::new(&call, representation)?;
+    let state = read::state_for(call.replica(), options.consistency).await?;
+    let start = match options.consistency {
+        ReadConsistency::NotOlderThan(revision) | ReadConsistency::Exact(revision)
+            if options.initial_events != Some(true) =>
+        {
+            revision
+        }
+        _ => state.revision(),
+    };
+    if start < state.compacted() {
+        // Send the error as an event: some clients relist only on an ERROR event, and would retry an HTTP error
+        // forever.
+        let mut out = Vec::new();
+        write_error_event(&expired(CompactedError { requested: start, compacted: state.compacted() }), &mut out);
+        return stream_response(&call, parts, stream::once(std::future::ready(Ok(Bytes::from(out))))).await;
+    }
+    let initial = match (options.initial_events, options.consistency) {
+        (Some(initial), _) => initial,
+        (None, version) => matches!(version, ReadConsistency::MostRecent | ReadConsistency::Any),
+    };
+    let mut context = call.server.context();
+    let seconds = options
+        .timeout_seconds
+        .filter(|seconds| *seconds > 0)
+        .unwrap_or_else(|| DEFAULT_TIMEOUT_SECONDS + context.next_random() % DEFAULT_TIMEOUT_SECONDS)
+        .min(MAX_TIMEOUT_SECONDS);
+    let now = Instant::now();
+    let end = now + Duration::from_secs(seconds);
+    let end = call.token_expiry.map_or(end, |token_expiry| token_expiry.min(end));
+    let namespace = call.resource.namespace.as_str();
+    let mut leadership = call.replica().leadership();
+    let frames = WatchEventStream {
+        stopped_serving: Box::pin(async move { drop(leadership.wait_for(|now| !now.serving).await) }),
+        watcher: call.replica().watch(replica_filter(&call, &options.selectors), start),
+        now: call.server.config.now.clone(),
+        shutdown: call.server.config.shutdown.clone(),
+        initial_guard: initial.then(|| close_when_compacted(&call, state.revision())),
+        initial: if initial {
+            ListCursor::new(state, call.kind, namespace, options.selectors.clone())
+        } else {
+            ListCursor::empty(call.kind, options.selectors.clone())
+        },
+        work: call.work.clone(),
+        ready: VecDeque::new(),
+        cache: call.server.watch_event_cache.clone(),
+        initial_end: (options.initial_events == Some(true) && options.bookmarks).then_some(start),
+        encryptor: call.server.config.settings.encryptor.clone(),
+        selectors: options.selectors,
+        bookmarks: options.bookmarks,
+        next_bookmark: bookmark_time(now, end),
+        needs_columns: true,
+        renderer,
+        deadline: end,
+        done: false,
+        _gauge: WatchGaugeGuard::new(&call.resource),
+    };
+    let body = stream::unfold(frames, |mut frames| async {
+        let chunk = frames.next().await?;
+        Some((Ok::<_, Infallible>(chunk), frames))
+    });
+    stream_response(&call, parts, body).await
+}
+
+/// Sends watch events as a streaming HTTP body, or as WebSocket messages.
+async fn stream_response(
+    call: &RequestContext,
+    parts: Parts,
+    frames: impl Stream<Item = std::result::Result<Bytes, Infallible>> + Send + 'static,
+) -> Result<Response> {
+    if let Some((upgrade, _)) = PendingUpgrade::negotiate_send_only(call, parts, &[]).await? {
+        return Ok(upgrade.accept(|upgraded| async {
+            let UpgradedConnection::WebSocket(socket) = upgraded else { return };
+            let messages =
+                frames.flat_map(|Ok(chunk)| stream::iter(messages::line_messages(&chunk)).map(Ok::<_, Infallible>));
+            messages::send(socket, messages).await;
+        }));
+    }
+    let mut response = Response::new(Body::from_stream(frames));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
+    Ok(response)
+}
+
+/// Builds the part of the selectors that the replica can evaluate, so that it wakes only the affected watches.
+fn replica_filter(call: &RequestContext, selectors: &ListSelectors) -> WatchFilter {
+    let exact = |field: &str| selectors.fields.exact_match(field).filter(|value| !value.is_empty()).map(str::to_owned);
+    let namespace = match call.resource.namespace.as_str() {
+        "" => exact("metadata.namespace"),
+        namespace => Some(namespace.to_owned()),
+    };
+    WatchFilter {
+        group: call.kind.group.to_owned(),
+        resource: call.kind.plural.to_owned(),
+        namespace,
+        name: exact("metadata.name"),
+        node: exact("spec.nodeName").filter(|_| call.kind.group.is_empty() && call.kind.plural == "pods"),
+    }
+}
+
+fn expired(compacted: CompactedError) -> StatusError {
+    StatusError::expired(compacted.to_string(), None)
+}
+
+fn bookmark_time(now: Instant, end: Instant) -> Instant {
+    let last = end.checked_sub(BOOKMARK_BEFORE_END).unwrap_or(end);
+    if now >= last { end } else { (now + BOOKMARK_INTERVAL).min(last) }
+}
+
+/// Produces the encoded events of one watch, one chunk at a time.
+struct WatchEventStream {
+    watcher: StateWatcher,
+    now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
+    shutdown: CancellationToken,
+    /// Completes when this master stops serving. The watch must then end, because silence would suggest that nothing
+    /// changes.
+    stopped_serving: futures::future::BoxFuture<'static, ()>,
+    encryptor: Option<Arc<dyn SecretEncryptor>>,
+    selectors: ListSelectors,
+    renderer: ObjectRenderer,
+    initial: ListCursor,
+    /// Held while `initial` keeps its state in memory.
+    initial_guard: Option<DropGuard>,
+    work: WorkerHandle,
+    /// Encoded chunks that have not been sent yet. A large event is a chunk of its own.
+    ready: VecDeque<Bytes>,
+    cache: WatchEventCache,
+    /// The revision of the bookmark that must follow the initial events, until it is sent.
+    initial_end: Option<Revision>,
+    bookmarks: bool,
+    next_bookmark: Instant,
+    /// Whether the next Table event must include the column definitions, which only the first one does.
+    needs_columns: bool,
+    deadline: Instant,
+    done: bool,
+    _gauge: WatchGaugeGuard,
+}
+
+impl WatchEventStream {
+    /// Returns the next chunk of events, or `None` at the clean end of the stream.
+    async fn next(&mut self) -> Option<Bytes> {
+        if let Some(chunk) = self.ready.pop_front() {
+            return Some(chunk);
+        }
+        let mut out = self.next_initial().await;
+        while out.is_empty() && self.ready.is_empty() {
+            if self.done {
+                return None;
+            }
+            tokio::select! {
+                biased;
+                () = self.shutdown.cancelled() => return None,
+                () = &mut self.stopped_serving => self.done = true,
+                () = tokio::time::sleep_until(self.deadline) => return None,
+                () = tokio::time::sleep_until(self.next_bookmark), if self.bookmarks => {
+                    self.next_bookmark = bookmark_time(Instant::now(), self.deadline);
+                    self.write_bookmark(&mut out);
+                }
+                batch = self.watcher.next() => {
+                    self.renderer.now = (self.now)();
+                    match batch {
+                        Ok(batch) => self.write_changes(&batch.events, &mut out).await,
+                        Err(compacted) => {
+                            self.done = true;
+                            write_error_event(&expired(compacted), &mut out);
+                        }
+                    }
+                }
+            }
+        }
+        if !out.is_empty() {
+            self.ready.push_back(out.into());
+        }
+        self.ready.pop_front()
+    }
+
+    async fn next_initial(&mut self) -> Vec<u8> {
+        let mut out = Vec::new();
+        let batch = self.initial.next_batch(&self.work).await;
+        self.initial_guard.take_if(|_| self.initial.is_exhausted());
+        let (renderer, columns, encryptor) = (&self.renderer, &mut self.needs_columns, self.encryptor.as_deref());
+        let write = || -> std::result::Result<(), String> {
+            for record in &batch.records {
+                let record = encryption::decrypt_record(record, encryptor)?;
+                let columns = std::mem::take(columns);
+                write_event("ADDED", &mut out, |out| renderer.write_object(&record, record.revision, columns, out));
+            }
+            Ok(())
+        };
+        let decrypt_error = self.work.run(renderer.cost(batch.bytes), write).await.err();
+        if let Some(reason) = decrypt_error {
+            self.fail(reason, &mut out);
+            return out;
+        }
+        if self.initial.is_exhausted()
+            && let Some(revision) = self.initial_end.take()
+        {
+            write_event("BOOKMARK", &mut out, |out| self.renderer.write_bookmark(revision, true, out));
+        }
+        out
+    }
+
+    async fn write_changes(&mut self, events: &[Arc<ChangeEvent>], out: &mut Vec<u8>) {
+        let records = events.iter().filter_map(|event| event.new.as_ref().or(event.old.as_ref()));
+        let bytes: usize = records.map(|record| record_bytes(record)).sum();
+        let (work, cost) = (self.work.clone(), self.renderer.cost(bytes).max(self.selectors.cost));
+        work.run(cost, || events.iter().for_each(|event| self.write_change(event, out))).await;
+    }
+
+    /// Writes the event for one change. An object that starts or stops matching the selectors is reported as ADDED or
+    /// DELETED.
+    fn write_change(&mut self, event: &ChangeEvent, out: &mut Vec<u8>) {
+        let old = event.old.as_ref().filter(|record| self.selectors.matches(record));
+        let new = event.new.as_ref().filter(|record| self.selectors.matches(record));
+        match (old, new) {
+            (None, Some(new)) => self.write_object_event("ADDED", new, event.revision, out),
+            (Some(_), Some(new)) => self.write_object_event("MODIFIED", new, event.revision, out),
+            (Some(old), None) => self.write_object_event("DELETED", old, event.revision, out),
+            (None, None) => {}
+        }
+    }
+
+    /// Ends the watch with an ERROR event after a decryption failure. The client then reconnects, probably to a master
+    /// that has the key.
+    fn fail(&mut self, reason: String, out: &mut Vec<u8>) {
+        self.done = true;
+        write_error_event(&StatusError::internal(reason), out);
+    }
+
+    fn write_object_event(&mut self, kind: &'static str, record: &Record, revision: Revision, out: &mut Vec<u8>) {
+        let encryptor = self.encryptor.clone();
+        let record = match encryption::decrypt_record(record, encryptor.as_deref()) {
+            Ok(record) => record,
+            Err(reason) => return self.fail(reason, out),
+        };
+        let columns = std::mem::take(&mut self.needs_columns);
+        let renderer = &self.renderer;
+        let write =
+            |out: &mut Vec<u8>| write_event(kind, out, |out| renderer.write_object(&record, revision, columns, out));
+        if !renderer.is_verbatim() || record.body.len() < MIN_CACHED_EVENT_BYTES {
+            return write(out);
+        }
+        let frame = self.cache.get_or_encode(revision, kind, write);
+        if !out.is_empty() {
+            self.ready.push_back(std::mem::take(out).into());
+        }
+        self.ready.push_back(frame);
+    }
+
+    /// Writes a bookmark at the latest revision up to which all changes have been sent.
+    fn write_bookmark(&mut self, out: &mut Vec<u8>) {
+        let revision = self.watcher.advance_if_idle();
+        write_event("BOOKMARK", out, |out| self.renderer.write_bookmark(revision, false, out));
+    }
+}
+
+fn write_event(kind: &str, out: &mut Vec<u8>, object: impl FnOnce(&mut Vec<u8>)) {
+    out.extend_from_slice(b"{\"type\":\"");
+    out.extend_from_slice(kind.as_bytes());
+    out.extend_from_slice(b"\",\"object\":");
+    object(out);
+    out.extend_from_slice(b"}\n");
+}
+
+fn write_error_event(status: &StatusError, out: &mut Vec<u8>) {
+    write_event("ERROR", out, |out| out.extend_from_slice(status.to_status().to_string().as_bytes()));
+}
+
+/// A cache of encoded watch events for large objects, so that a change is encoded only once for all watches.
+#[derive(Clone, Default)]
+pub struct WatchEventCache(Arc<Mutex<VecDeque<CachedWatchEvent>>>);
+
+struct CachedWatchEvent {
+    revision: Revision,
+    kind: &'static str,
+    bytes: Bytes,
+}
+
+impl WatchEventCache {
+    fn get_or_encode(&self, revision: Revision, kind: &'static str, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+        let mut frames = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // A revision identifies one change of one object.
+        if let Some(known) = frames.iter().rev().find(|frame| (frame.revision, frame.kind) == (revision, kind)) {
+            return known.bytes.clone();
+        }
+        let mut bytes = Vec::new();
+        write(&mut bytes);
+        let bytes = Bytes::from(bytes);
+        if frames.len() == MAX_CACHED_EVENTS {
+            frames.pop_front();
+        }
+        frames.push_back(CachedWatchEvent { revision, kind, bytes: bytes.clone() });
+        bytes
+    }
+}

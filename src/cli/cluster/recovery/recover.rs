@@ -1,0 +1,284 @@
+//! `hactl cluster recover`: turns one surviving master into a single-member cluster after a majority of the masters is
+//! permanently lost.
+
+use std::io::{BufRead, IsTerminal};
+use std::path::Path;
+
+use anyhow::{Context, Result, bail};
+use master::membership::epoch::{self, MemberProbeResult, OfflineState};
+use rpc::pki::{CertificateLifetimes, PeerCertSubject};
+
+use crate::cli::cluster::DataDirFlag;
+use crate::cli::credentials::{ADMIN_KUBECONFIG, KubeconfigFlags};
+use crate::cli::installation::{MachineInstallation, MasterRole};
+use crate::cli::progress::{ProgressLine, pluralize};
+use crate::cli::run;
+use crate::cli::settings::SettingFlags;
+
+const NEEDS_YES: &str = "nothing was changed, and there is no terminal for confirmation: add --yes if the other masters are permanently lost";
+
+const CONSEQUENCES: &str = "What may be lost: writes that the others acknowledged and this member had not received when they were lost.\n\
+     What happens: a new epoch begins with this member alone. The other masters are locked out until `hactl cluster replace`\n\
+     is run on them. The revision increases by 1000000000 and history is compacted (watches relist). Objects, kubeconfigs,\n\
+     certificates, nodes and volumes stay, and containers keep running.\n";
+
+/// Continue with only this master after a majority of masters is permanently lost
+#[derive(Debug, clap::Args)]
+pub struct ClusterRecoverArgs {
+    /// Make this machine's master the only member, with the data that it has
+    #[arg(long, required = true)]
+    from_this_member: bool,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    data_dir: DataDirFlag,
+}
+
+impl ClusterRecoverArgs {
+    /// Checks that the quorum is really lost, asks for confirmation, and starts a new epoch with this master as the
+    /// only member.
+    pub async fn run(self) -> Result<()> {
+        let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
+        let installation = MachineInstallation::load(&data_dir)?;
+        let role =
+            installation.master.clone().context("this machine is not a master; run this on one that survived")?;
+        let lifetimes = run::lifetimes(&SettingFlags::default().resolve(&installation.settings)?)?;
+        run::reject_interrupted_restore(&data_dir)?;
+        let known_epoch = master::known_epoch(&data_dir)?;
+        if known_epoch > installation.epoch {
+            bail!(
+                "the cluster went on in epoch {known_epoch} without this member, and a recovery would undo all changes since. \
+                 Rejoin it with `hactl cluster replace --data-dir {}`; if its masters are all lost, restore a snapshot. Nothing \
+                 was changed",
+                data_dir.display()
+            );
+        }
+        let was_running = run::is_daemon_running(&data_dir)?;
+        if was_running {
+            self.stop(&data_dir, &installation, &role).await?;
+        }
+        let lock = run::lock_data_dir(&data_dir).context("cannot recover a running master")?;
+        let survey = match self.inspect_and_confirm(&data_dir, &installation, &role, &lifetimes).await {
+            Ok(survey) => survey,
+            Err(error) if was_running => {
+                // Nothing has been changed yet, so undo the stop too.
+                drop(lock);
+                return Err(super::next_steps::restart_after_error(&data_dir, error).await);
+            }
+            Err(error) => return Err(error),
+        };
+        recover(&data_dir, installation, &role, survey, lifetimes).await?;
+        drop(lock);
+        let started = if was_running { super::next_steps::start_now(&data_dir).await } else { Ok(false) };
+        if matches!(started, Ok(false)) {
+            super::next_steps::print_start_command(&data_dir);
+        }
+        super::next_steps::print_rejoin_commands(&data_dir, &role.advertise_api);
+        started.map(drop).context("the recovery succeeded (do not repeat it), but the master does not start")
+    }
+
+    /// Reads this member's data, probes the other members and asks for confirmation. Fails if a recovery is unsafe or
+    /// unnecessary.
+    async fn inspect_and_confirm(
+        &self,
+        data_dir: &Path,
+        installation: &MachineInstallation,
+        role: &MasterRole,
+        lifetimes: &CertificateLifetimes,
+    ) -> Result<OfflineState> {
+        let interrupted = epoch::is_recovery_interrupted(data_dir);
+
+        let progress = ProgressLine::start("reading this member's data");
+        let (dir, cluster_id, member_id) = (data_dir.to_owned(), installation.cluster_id.clone(), role.member_id);
+        let survey =
+            tokio::task::spawn_blocking(move || epoch::read_offline_state(&dir, &cluster_id, member_id)).await??;
+        progress.done("intact");
+        let progress = ProgressLine::start("probing the other members");
+        let me = PeerCertSubject {
+            cluster_id: installation.cluster_id.clone(),
+            epoch: installation.epoch,
+            member: role.member_id,
+        };
+        let others = epoch::probe_other_members(data_dir, &me, &survey, lifetimes).await?;
+        progress.done("done");
+
+        print!("{}", describe(installation, role, &survey, &others));
+        if interrupted {
+            println!("\nA recovery of this member was interrupted; this completes it.");
+            super::replace::reject_if_another_leads(data_dir, installation).await?;
+        } else {
+            reject_if_quorum_is_reachable(&survey, &others)?;
+        }
+        self.confirm()?;
+        Ok(survey)
+    }
+
+    /// Stops the master that runs on this machine, after checking that the cluster has no leader.
+    async fn stop(&self, data_dir: &Path, installation: &MachineInstallation, role: &MasterRole) -> Result<()> {
+        let Ok(status) =
+            crate::cli::cluster::status_with_leader(&KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG))).await
+        else {
+            bail!("the master of {} is running but does not respond; stop it, then run this again", data_dir.display());
+        };
+        if let Some(leader) = crate::cli::cluster::leader_name(&status) {
+            bail!(
+                "{leader} is the leader, so a majority of the masters is alive and no recovery is needed. Nothing was changed"
+            );
+        }
+        if !self.can_confirm() {
+            print!("{}", describe_running(installation, role, &status));
+            bail!("{NEEDS_YES}");
+        }
+        run::reject_container_init(data_dir)?;
+        let progress = ProgressLine::start("no leader: stopping the local master");
+        crate::cli::cluster::systemd::stop(data_dir)?;
+        run::stop_daemon(data_dir).await?;
+        progress.done("stopped");
+        Ok(())
+    }
+
+    /// Returns whether `--yes` was given or a terminal is available to ask for confirmation.
+    fn can_confirm(&self) -> bool {
+        self.yes || std::io::stdin().is_terminal()
+    }
+
+    fn confirm(&self) -> Result<()> {
+        if self.yes {
+            return Ok(());
+        }
+        if !self.can_confirm() {
+            bail!("{NEEDS_YES}");
+        }
+        eprint!("\nContinue? Only if the other masters are permanently lost (yes/no): ");
+        let mut response = String::new();
+        std::io::stdin().lock().read_line(&mut response)?;
+        if response.trim() != "yes" {
+            bail!("nothing was changed");
+        }
+        Ok(())
+    }
+}
+
+/// Fails if a majority of the masters is reachable, or this is the only master: then no recovery is needed.
+fn reject_if_quorum_is_reachable(survey: &OfflineState, others: &[MemberProbeResult]) -> Result<()> {
+    let alive: Vec<&str> =
+        others.iter().filter(|other| other.voter && other.alive).map(|other| other.member.name.as_str()).collect();
+    // The others may already be a majority; with this member started, they certainly are.
+    if (alive.len() + 1) * 2 > survey.voters.len() && !alive.is_empty() {
+        bail!(
+            "{} can be reached: with this member that is a majority of the {} masters, which can continue without data loss. Start this \
+             one (`hactl run`, `systemctl start hactl`), and replace only what is lost. Nothing was changed",
+            alive.join(", "),
+            survey.voters.len()
+        );
+    }
+    if survey.voters.len() == 1 && others.is_empty() {
+        bail!(
+            "this is the only master of its cluster: there is nothing to recover from. Start it (`hactl run`). Nothing was changed"
+        );
+    }
+    Ok(())
+}
+
+fn describe(
+    installation: &MachineInstallation,
+    role: &MasterRole,
+    survey: &OfflineState,
+    others: &[MemberProbeResult],
+) -> String {
+    let mut text = format!(
+        "This member: {} (id {}) of cluster {}, epoch {}\n  it holds {} at revision {}, up to log entry {}\n",
+        installation.name,
+        role.member_id,
+        installation.cluster_id,
+        installation.epoch,
+        pluralize(survey.state.len(), "object"),
+        survey.state.revision(),
+        survey.last_index
+    );
+    if survey.unconfirmed > 0 {
+        text.push_str(&format!(
+            "  of these, {} it does not know to be committed: all are kept, since they may have been acknowledged\n",
+            match survey.unconfirmed {
+                1 => "1 log entry".to_owned(),
+                many => format!("{many} log entries"),
+            }
+        ));
+    }
+    text.push_str("The other members:\n");
+    for other in others {
+        let vote = if other.voter { "" } else { ", does not vote" };
+        let state = if other.alive { "LIVES" } else { "lost" };
+        let message = if other.message.is_empty() { String::new() } else { format!(" ({})", other.message) };
+        text.push_str(&format!(
+            "  {} (id {}{vote}) at {}: {state}{message}\n",
+            other.member.name, other.member.id, other.member.peer_address
+        ));
+    }
+    text.push_str(CONSEQUENCES);
+    text
+}
+
+/// Describes a running member like `describe`, but from its reported status, because it holds the lock on its data
+/// directory.
+fn describe_running(
+    installation: &MachineInstallation,
+    role: &MasterRole,
+    status: &rpc::pb::ClusterStatusResponse,
+) -> String {
+    let all = || status.members.iter().filter_map(|one| Some((one, one.member.as_ref()?)));
+    let mut text = format!(
+        "This member: {} (id {}) of cluster {}, epoch {}; it runs, and would be stopped\n",
+        installation.name, role.member_id, installation.cluster_id, installation.epoch
+    );
+    let own = all().find(|(_, info)| info.id == role.member_id).and_then(|(one, _)| one.status.as_ref());
+    if let Some(own) = own {
+        text.push_str(&format!(
+            "  it is at revision {}, and holds up to log entry {}\n",
+            own.revision, own.last_log_index
+        ));
+    }
+    text.push_str("The other members:\n");
+    for (one, info) in all().filter(|(_, info)| info.id != role.member_id) {
+        let vote = if one.voter { "" } else { ", does not vote" };
+        let state = if one.reachable { "LIVES" } else { "lost (cannot be reached)" };
+        text.push_str(&format!("  {} (id {}{vote}) at {}: {state}\n", info.name, info.id, info.peer_address));
+    }
+    text.push_str(CONSEQUENCES);
+    text
+}
+
+async fn recover(
+    data_dir: &Path,
+    mut installation: MachineInstallation,
+    role: &MasterRole,
+    survey: OfflineState,
+    lifetimes: CertificateLifetimes,
+) -> Result<()> {
+    let progress = ProgressLine::start("recovering");
+    let before = (installation.epoch, survey.state.revision());
+    let member = epoch::RaftMember {
+        id: role.member_id,
+        name: installation.name.clone(),
+        peer_address: role.advertise_peer.clone(),
+        api_address: role.advertise_api.clone(),
+    };
+    let (dir, cluster_id, epoch) = (data_dir.to_owned(), installation.cluster_id.clone(), installation.epoch);
+    let recovered =
+        tokio::task::spawn_blocking(move || epoch::recover(&dir, epoch, member, survey, &cluster_id, &lifetimes));
+    let new_epoch = recovered.await?.context("the recovery did not complete; run this again")?;
+    installation.epoch = new_epoch.epoch;
+    installation.save(data_dir)?;
+    epoch::complete_recovery(data_dir)?;
+    progress.done("recovered");
+    println!(
+        "\nepoch {} (was {}), revision {} (was {}), {}",
+        new_epoch.epoch,
+        before.0,
+        new_epoch.revision,
+        before.1,
+        pluralize(new_epoch.objects, "object")
+    );
+    Ok(())
+}

@@ -1,0 +1,405 @@
+//! `hactl cluster replace`: replaces a failed master with this machine, as a new member with a new ID. On the machine
+//! whose database is corrupt it needs no arguments; on an empty machine it needs a master's address and a token.
+//!
+//! It is also how a master of an earlier epoch rejoins after a recovery or a restore. The machine's node is not touched.
+//!
+//! The old database is moved aside, not deleted, because it may hold the last copy of some data.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use k8s_openapi::api::core::v1::Node;
+use rpc::pb;
+use rpc::pb::cluster_client::ClusterClient;
+use rpc::pki;
+
+use super::next_steps;
+use crate::cli::cluster::{DataDirFlag, init, join, prepare, systemd};
+use crate::cli::credentials::{self, ADMIN_KUBECONFIG, KubeconfigFlags};
+use crate::cli::installation::{self, MachineInstallation, MasterRole, NodeRole};
+use crate::cli::progress::{ProgressLine, note};
+use crate::cli::settings::SettingFlags;
+use crate::cli::{cleanup, run};
+
+const TOKEN_TTL: Duration = Duration::from_secs(600);
+const TOKEN_TIMEOUT: Duration = Duration::from_secs(20);
+const TOKEN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the check that the cluster knows this machine's node may take.
+const NODE_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The data directory entries that make up a member's database, including its quarantine marker.
+pub(crate) const DATABASE_ENTRIES: [&str; 6] = ["log", "log.synced", "state", "members", "snapshots", "quarantine"];
+
+/// Replace a failed master with this machine
+#[derive(Debug, clap::Args)]
+pub struct ReplaceMasterArgs {
+    /// Name or ID of the failed master [default: the master of this data dir]
+    dead: Option<String>,
+    /// `host:port` of a running master [default: one from this machine's kubeconfig]
+    #[arg(long, value_name = "ADDRESS")]
+    from: Option<String>,
+    /// Join token for masters [default: one created with this machine's kubeconfig]
+    #[arg(long, value_name = "TOKEN", env = "HACTL_TOKEN", hide_env = true, hide_env_values = true)]
+    token: Option<String>,
+    /// The new master's name [default: that of this data dir, else the host name]
+    #[arg(long, value_name = "NAME")]
+    node_name: Option<String>,
+    /// Address or name at which others reach this machine [default: unchanged, or the address of its default route]
+    #[arg(long, value_name = "HOST")]
+    advertise: Option<String>,
+    /// Run in the foreground instead of installing a systemd unit (the default without systemd)
+    #[arg(long)]
+    foreground: bool,
+    /// Only prepare the data dir, and leave starting `hactl run` to you
+    #[arg(long, conflicts_with = "foreground")]
+    no_start: bool,
+    #[command(flatten)]
+    data_dir: DataDirFlag,
+    #[command(flatten)]
+    flags: SettingFlags,
+}
+
+impl ReplaceMasterArgs {
+    /// Joins this machine as a new member in place of the failed one, and starts it unless `--no-start` is given.
+    pub async fn run(self) -> Result<()> {
+        if let Some(token) = &self.token {
+            rpc::token::JoinToken::parse(token)?;
+        }
+        let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
+        let installation = if MachineInstallation::exists(&data_dir) {
+            self.repair(&data_dir, MachineInstallation::load(&data_dir)?).await?
+        } else {
+            self.join_from_empty_data_dir(&data_dir).await?
+        };
+        if self.no_start {
+            return Ok(());
+        }
+        if !self.foreground
+            && next_steps::find_local_cluster(&data_dir).is_some()
+            && next_steps::start_now(&data_dir).await?
+        {
+            return Ok(());
+        }
+        let announce = join::announce(&data_dir, &installation);
+        init::serve(&data_dir, &installation, self.foreground, &self.flags, announce).await
+    }
+
+    /// Joins from an empty data directory. The failed member is removed before the new one is added.
+    async fn join_from_empty_data_dir(&self, data_dir: &Path) -> Result<MachineInstallation> {
+        let settings = self.flags.resolve(&Default::default())?;
+        let (Some(dead), Some(from), Some(token)) = (&self.dead, &self.from, &self.token) else {
+            bail!(
+                "{} is empty, so name the master to replace, a running master, and a token from `hactl cluster token create --master`: \
+                 hactl cluster replace <dead> --from <host:port> --token hactl-…",
+                data_dir.display()
+            );
+        };
+        let progress = ProgressLine::start(format!("replacing {dead}"));
+        let installation = prepare::join(prepare::JoinOptions {
+            data_dir: data_dir.to_owned(),
+            name: init::machine_name(self.node_name.as_deref())?,
+            address: from.clone(),
+            token: token.clone(),
+            master: Some(init::addresses(self.advertise.as_deref(), &settings)?),
+            node: None,
+            replaces: Some(dead.clone()),
+            flags: self.flags.clone(),
+        })
+        .await?;
+        progress.done("joined as a new member");
+        Ok(installation)
+    }
+
+    /// Rejoins a machine whose database is lost or corrupt. Its node, name, addresses and settings are kept.
+    async fn repair(&self, data_dir: &Path, current: MachineInstallation) -> Result<MachineInstallation> {
+        let Some(role) = current.master.clone() else {
+            bail!(
+                "{} belongs to a machine that is only a node. To make it a master too, run `hactl cluster leave`, which removes its pods \
+                 and keeps volume data, then `hactl cluster join … --master --node`",
+                data_dir.display()
+            );
+        };
+        let name = self.node_name.clone().unwrap_or_else(|| current.name.clone());
+        let settings = self.flags.resolve(&current.settings)?;
+        let (advertise_api, advertise_peer) = match &self.advertise {
+            Some(_) => init::addresses(self.advertise.as_deref(), &settings)?,
+            None => (role.advertise_api.clone(), role.advertise_peer.clone()),
+        };
+        run::check_snapshot_dir(data_dir, &settings)?;
+        let mut access = known_masters(data_dir, &current).await?;
+        access.extra_masters.extend(self.from.clone());
+        let was_running = run::is_daemon_running(data_dir)?;
+        if was_running {
+            reject_if_healthy(data_dir, &access, &current).await?;
+            run::reject_container_init(data_dir)?;
+        }
+        // Before anything is stopped, so that the node is not down while the masters are searched for.
+        let known_epoch = current.epoch.max(master::known_epoch(data_dir)?);
+        let (address, token) = self.find_master_with_retries(&access, &role, known_epoch).await?;
+        // A member of an earlier epoch has been removed already, and its id may be another member's now.
+        let own_id = (known_epoch == current.epoch).then(|| role.member_id.to_string());
+        let join = master::ClusterJoinOptions {
+            data_dir: data_dir.to_owned(),
+            address,
+            token,
+            master: Some(master::MasterJoinOptions {
+                name: name.clone(),
+                advertise_api: advertise_api.clone(),
+                advertise_peer: advertise_peer.clone(),
+                kubeconfig: data_dir.join(ADMIN_KUBECONFIG),
+            }),
+            node: None,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            nonce: installation::load_or_create_nonce(data_dir)?,
+            replaces: self.dead.clone().or(own_id),
+            epoch: known_epoch,
+        };
+        let progress = ProgressLine::start("stopping hactl");
+        systemd::stop(data_dir)?;
+        run::stop_daemon(data_dir).await?;
+        progress.done("stopped");
+
+        let progress = ProgressLine::start(format!("replacing {}", self.dead.as_deref().unwrap_or(&current.name)));
+        let checked_join = async {
+            master::check_peer_ports(&join, settings.text("listen-peer").unwrap_or_default()).await?;
+            anyhow::Ok(master::join(&join).await?)
+        };
+        let joined = match checked_join.await {
+            // The database is unchanged.
+            Err(error) if was_running => return Err(next_steps::restart_after_error(data_dir, error).await),
+            joined => joined?,
+        };
+        if self.foreground || self.no_start {
+            // The systemd unit must not also start this master.
+            systemd::remove(data_dir)?;
+        }
+        let member_id = joined.member_id.context("the masters gave no member id")?;
+        let previous_keys = pki::PkiDir::new(&data_dir.join(aside_name(&current)));
+        if current.node.is_some() && previous_keys.path().exists() {
+            // An interrupted restore has moved the node's certificate aside.
+            pki::PkiDir::new(data_dir)
+                .write_credential(pki::files::NODE, &previous_keys.credential(pki::files::NODE)?)?;
+        }
+        let aside = move_aside(data_dir, &aside_name(&current), &DATABASE_ENTRIES)?;
+        let mut given = current.settings.clone();
+        given.extend(self.flags.given());
+        let installation = MachineInstallation {
+            cluster_id: joined.cluster_id,
+            epoch: joined.epoch,
+            name,
+            master: Some(MasterRole { member_id, advertise_api, advertise_peer }),
+            settings: prepare::settings_to_record(given, joined.settings),
+            ..current
+        };
+        // Saved last, so that rerunning the command resumes after any earlier failure.
+        installation.save(data_dir)?;
+        cleanup::remove(&data_dir.join(cleanup::RESTORE_MARKER))?;
+        if master::membership::epoch::is_recovery_interrupted(data_dir) {
+            master::membership::epoch::complete_recovery(data_dir)?;
+        }
+        let _ = std::fs::remove_file(data_dir.join(installation::JOIN_NONCE_FILE));
+        progress.done(&format!("joined as member {member_id}"));
+        if let Some(aside) = aside {
+            note(format!("the old database is in {}; remove it when the new member votes", aside.display()));
+        }
+        if let Some(node) = &installation.node {
+            let (name, address) = (&node.name, &join.address);
+            match is_registered(data_dir, address, node).await {
+                Ok(true) => {}
+                Ok(false) => note(format!(
+                    "warning: the cluster does not know this machine's node {name}, so it is rejected and gets no pods. When this \
+                     master votes, run `hactl cluster leave` here, which removes the pods and keeps volume data, and then `hactl \
+                     cluster join {address} --master --node --node-name {name} --token …` with the same data dir"
+                )),
+                Err(error) => note(format!("cannot check that the cluster knows node {name}: {error:#}")),
+            }
+        }
+        Ok(installation)
+    }
+
+    /// Returns the address of a running master in `known_epoch` or later, and a join token for it. Retries for a short
+    /// time.
+    async fn find_master_with_retries(
+        &self,
+        access: &KubeconfigFlags,
+        role: &MasterRole,
+        known_epoch: u64,
+    ) -> Result<(String, String)> {
+        if let (Some(from), Some(token)) = (&self.from, &self.token) {
+            return Ok((from.clone(), token.clone()));
+        }
+        // With a member down, a leader election may be in progress.
+        let since = Instant::now();
+        loop {
+            match self.find_master(access, role, known_epoch).await {
+                Ok(found) => return Ok(found),
+                Err(error) if since.elapsed() > TOKEN_TIMEOUT => {
+                    return Err(error.context(
+                        "nothing was changed; give --from <host:port> and --token (`hactl cluster token create --master` on \
+                         another master)",
+                    ));
+                }
+                Err(_) => tokio::time::sleep(TOKEN_RETRY_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Makes one attempt to find a running master in `known_epoch` or later and to get a join token for it.
+    async fn find_master(
+        &self,
+        access: &KubeconfigFlags,
+        role: &MasterRole,
+        known_epoch: u64,
+    ) -> Result<(String, String)> {
+        let mut statuses = crate::cli::cluster::all_statuses(access).await?.into_iter();
+        let found = statuses.find(|(address, status)| {
+            status.epoch >= known_epoch
+                && self.from.as_ref().map_or(*address != role.advertise_api, |from| from == address)
+        });
+        let (address, _) = found.context("no other master responds")?;
+        if let Some(token) = &self.token {
+            return Ok((address, token.clone()));
+        }
+        let mut client =
+            ClusterClient::new(crate::cli::cluster::masters_client(access).await?.connect_to(&address).await?);
+        let request = pb::CreateTokenRequest {
+            master: true,
+            node: false,
+            ttl_seconds: TOKEN_TTL.as_secs(),
+            nodes_max: 0,
+            description: "for `hactl cluster replace`".to_owned(),
+        };
+        let created = client
+            .create_token(crate::cli::cluster::with_timeout(request))
+            .await
+            .map_err(crate::cli::cluster::rpc_error);
+        Ok((address, created.context("cannot create a token")?.into_inner().token))
+    }
+}
+
+/// Returns this machine's credentials with the address of every master that it has recorded, including those from
+/// before an interrupted restore or recovery.
+async fn known_masters(data_dir: &Path, current: &MachineInstallation) -> Result<KubeconfigFlags> {
+    // The kubeconfig lists only the masters that existed when it was written; on the first master, only itself.
+    let (dir, aside) = (data_dir.to_owned(), data_dir.join(aside_name(current)));
+    let noted = move || {
+        let mut all = if dir.join("kubelet").exists() { kubelet::checkpointed_masters(&dir) } else { Vec::new() };
+        for dir in [&dir, &aside].into_iter().filter(|dir| dir.exists()) {
+            all.extend(master::last_known_masters(dir));
+            all.extend(master::membership::epoch::masters_before_recovery(dir));
+        }
+        all
+    };
+    let also = tokio::task::spawn_blocking(noted).await?;
+    Ok(KubeconfigFlags { extra_masters: also, ..KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG)) })
+}
+
+/// Returns the cluster status from each other master that responds, with its `host:port`. If this machine has no usable
+/// credentials, prints a note and returns nothing, so that disaster recovery stays possible.
+pub(crate) async fn other_masters(
+    data_dir: &Path,
+    current: &MachineInstallation,
+) -> Result<Vec<(String, pb::ClusterStatusResponse)>> {
+    let access = known_masters(data_dir, current).await?;
+    let mut statuses = crate::cli::cluster::all_statuses(&access).await.unwrap_or_else(|error| {
+        note(format!("cannot ask the other masters: {error:#}"));
+        Vec::new()
+    });
+    statuses.retain(|(address, _)| current.master.as_ref().is_none_or(|role| role.advertise_api != *address));
+    Ok(statuses)
+}
+
+/// Fails if other masters have a leader that this machine can rejoin, because completing an interrupted restore or
+/// recovery would undo their changes.
+pub(crate) async fn reject_if_another_leads(data_dir: &Path, present: &MachineInstallation) -> Result<()> {
+    let statuses = other_masters(data_dir, present).await?;
+    let mut current = statuses.iter().filter(|(_, status)| status.epoch >= present.epoch);
+    if let Some(leader) = current.find_map(|(_, status)| crate::cli::cluster::leader_name(status)) {
+        bail!(
+            "{leader} is the leader, so the cluster has kept serving since the interruption, and completing this would undo its \
+             changes. Rejoin it with `hactl cluster replace --data-dir {}`; a snapshot can be restored after that. Nothing was \
+             changed",
+            data_dir.display()
+        );
+    }
+    Ok(())
+}
+
+/// Whether the master at `address` has this machine's Node, under its uid. A restored snapshot may be older than the node.
+async fn is_registered(data_dir: &Path, address: &str, node: &NodeRole) -> Result<bool> {
+    let mut config = KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG)).config().await?;
+    config.cluster_url = format!("https://{address}").parse()?;
+    let nodes: kube::Api<Node> = kube::Api::all(credentials::client(config)?);
+    let found = tokio::time::timeout(NODE_CHECK_TIMEOUT, nodes.get_opt(&node.name)).await.context("no response")??;
+    Ok(found.is_some_and(|found| found.metadata.uid.as_ref() == Some(&node.uid)))
+}
+
+/// Fails if this machine's master is running and healthy. If its health cannot be determined, the replacement is
+/// allowed.
+async fn reject_if_healthy(data_dir: &Path, access: &KubeconfigFlags, current: &MachineInstallation) -> Result<()> {
+    let statuses = crate::cli::cluster::all_statuses(access).await.unwrap_or_default();
+    let (Some((_, status)), Some(role)) = (statuses.first(), &current.master) else { return Ok(()) };
+    let own = status.members.iter().find(|one| one.member.as_ref().is_some_and(|info| info.id == role.member_id));
+    let is_healthy =
+        own.filter(|one| one.reachable).and_then(|one| one.status.as_ref()).is_some_and(|one| one.problems.is_empty());
+    if is_healthy && status.epoch == current.epoch && crate::cli::cluster::leader_name(status).is_some() {
+        bail!(
+            "the master of {} is running and healthy; `hactl cluster leave` removes it from the cluster. Nothing was changed",
+            data_dir.display()
+        );
+    }
+    Ok(())
+}
+
+/// Returns the name of the directory that this machine's current database is moved to. Member IDs can repeat after a
+/// restore, but not within one epoch.
+pub(crate) fn aside_name(current: &MachineInstallation) -> String {
+    let member = current.master.as_ref().map_or(0, |role| role.member_id);
+    match current.epoch {
+        1 => format!("replaced-{member}"),
+        epoch => format!("replaced-{member}-epoch-{epoch}"),
+    }
+}
+
+/// Moves `entries` of the data dir into the directory `aside_name` in it. Can be repeated after an interruption.
+pub(crate) fn move_aside(data_dir: &Path, aside_name: &str, entries: &[&str]) -> Result<Option<PathBuf>> {
+    let aside = data_dir.join(aside_name);
+    let mut moved = false;
+    for name in entries {
+        let (from, to) = (data_dir.join(name), aside.join(name));
+        if !from.exists() {
+            continue;
+        }
+        std::fs::create_dir_all(&aside).with_context(|| format!("cannot create {}", aside.display()))?;
+        if to.exists() {
+            // An earlier attempt ended before the new member was recorded, so the current files were never used.
+            std::fs::remove_dir_all(&from)
+                .or_else(|_| std::fs::remove_file(&from))
+                .with_context(|| format!("cannot remove {}", from.display()))?;
+            continue;
+        }
+        std::fs::rename(&from, &to).with_context(|| format!("cannot move {} aside", from.display()))?;
+        moved = true;
+    }
+    Ok((moved || aside.exists()).then_some(aside))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_old_database_is_moved_aside_once() {
+        let dir = tempfile::tempdir().expect("dir");
+        assert_eq!(move_aside(dir.path(), "replaced-2", &DATABASE_ENTRIES).expect("nothing to do"), None);
+        std::fs::create_dir_all(dir.path().join("log")).expect("log");
+        std::fs::write(dir.path().join("log/000001.log"), "old").expect("write");
+        std::fs::write(dir.path().join("log.synced"), "7").expect("write");
+        std::fs::create_dir(dir.path().join("pki")).expect("pki");
+        let aside = move_aside(dir.path(), "replaced-2", &DATABASE_ENTRIES).expect("moved").expect("somewhere");
+        assert_eq!(std::fs::read_to_string(aside.join("log/000001.log")).expect("there"), "old");
+        assert!(!dir.path().join("log").exists() && !dir.path().join("log.synced").exists());
+        assert!(dir.path().join("pki").exists());
+        assert_eq!(move_aside(dir.path(), "replaced-2", &DATABASE_ENTRIES).expect("again"), Some(aside));
+    }
+}

@@ -1,0 +1,539 @@
+//! `hactl cluster snapshot …`: saves the whole cluster to one encrypted file, verifies such a file, and restores from
+//! it.
+
+use std::fs::File;
+use std::io::{BufReader, IsTerminal, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use master::membership::epoch;
+use master::snapshot::{self, DecryptedSnapshot, SnapshotChunkTotals, SnapshotFileHeader};
+use rpc::{pb, pki};
+use serde_json::json;
+
+use super::{recovery_key, replace};
+use crate::cli::cluster::{DataDirFlag, init, prepare, systemd};
+use crate::cli::credentials::{ADMIN_KUBECONFIG, KubeconfigFlags};
+use crate::cli::installation::{self, MachineInstallation, MasterRole, NodeRole, PendingDataDir};
+use crate::cli::progress::{ProgressLine, note, pluralize};
+use crate::cli::settings::SettingFlags;
+use crate::cli::{cleanup, run};
+
+/// Time without data from the master after which a snapshot download fails.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for a restored master to load its whole state and become leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The entries that a restore moves aside, including the keys: the database can be read only with these keys.
+const DATABASE_KEYS: [&str; 2] = ["pki", "master.json"];
+/// Warning about restoring a snapshot that was saved under other certificate authorities than the cluster has now.
+const REJOIN_WARNING: &str = "The snapshot has other issuers than the cluster had last, so present certificates and kubeconfigs may be \
+     rejected. Every other machine must rejoin: `hactl cluster leave --force` there, which removes its pods and keeps volume \
+     data, `kubectl delete node NAME`, and `hactl cluster join` under the same name";
+
+/// The subcommands of `hactl cluster snapshot`.
+#[derive(Debug, clap::Subcommand)]
+pub enum SnapshotCommand {
+    /// Save the whole cluster to one file, encrypted to the recovery key
+    Save(SnapshotSaveArgs),
+    /// Verify a snapshot's checksums, and with the recovery key also its contents
+    Verify(SnapshotVerifyArgs),
+    /// Restore the cluster from a snapshot, with this machine as its only master
+    Restore(Box<SnapshotRestoreArgs>),
+}
+
+impl SnapshotCommand {
+    /// Runs the selected `hactl cluster snapshot` subcommand.
+    pub async fn run(self) -> Result<()> {
+        match self {
+            SnapshotCommand::Save(command) => command.run().await,
+            SnapshotCommand::Verify(command) => command.run().await,
+            SnapshotCommand::Restore(command) => command.run().await,
+        }
+    }
+}
+
+/// Save the whole cluster to one file
+#[derive(Debug, clap::Args)]
+pub struct SnapshotSaveArgs {
+    /// File to write [default: a name with the cluster ID and the time, in the current directory]
+    file: Option<PathBuf>,
+    /// Output format: `json`
+    #[arg(short, long, value_parser = ["json"])]
+    output: Option<String>,
+    #[command(flatten)]
+    access: KubeconfigFlags,
+}
+
+impl SnapshotSaveArgs {
+    async fn run(self) -> Result<()> {
+        if let Some(file) = self.file.as_ref().filter(|file| file.exists()) {
+            bail!("{} exists; a snapshot is not overwritten, give another name", file.display());
+        }
+        let dir = match self.file.as_ref().and_then(|file| file.parent()) {
+            Some(dir) if dir != Path::new("") => dir.to_owned(),
+            _ => PathBuf::from("."),
+        };
+        cleanup::reject_owned_path(self.file.as_deref().unwrap_or(&dir), None)?;
+        // Write next to the destination, so that the rename stays on one file system. Open the file before contacting
+        // the masters.
+        let pending = PartialSnapshotFile(dir.join(format!(".hactl-{}.partial", std::process::id())));
+        if !dir.exists() {
+            bail!("there is no directory {}; create it first (`mkdir -p`)", dir.display());
+        }
+        let file = File::options().create_new(true).write(true).mode(0o600).open(&pending.0);
+        let file = file.with_context(|| format!("cannot write in {}", dir.display()))?;
+        self.receive(file, &pending.0).await?;
+        let (header, sums) = check(&pending.0).context("the received snapshot is incomplete; try again")?;
+        let file = self.file.clone().unwrap_or_else(|| dir.join(default_file_name(&header)));
+        if file.exists() {
+            bail!("{} exists; a snapshot is not overwritten, give another name", file.display());
+        }
+        std::fs::rename(&pending.0, &file)
+            .and_then(|()| File::open(&dir)?.sync_all())
+            .with_context(|| format!("cannot write {}", file.display()))?;
+        if self.output.is_some() {
+            println!("{}", serde_json::to_string_pretty(&to_json(&file, &header, sums))?);
+        } else {
+            println!(
+                "saved {} ({} at revision {}, {})",
+                file.display(),
+                pluralize(header.objects, "object"),
+                header.revision,
+                size(&file)
+            );
+        }
+        Ok(())
+    }
+
+    async fn receive(&self, mut file: File, pending: &Path) -> Result<()> {
+        let mut client = crate::cli::cluster::connect(&self.access).await?;
+        let mut progress = ProgressLine::start("saving a snapshot");
+        let mut parts = client
+            .save_snapshot(pb::SaveSnapshotRequest {})
+            .await
+            .map_err(crate::cli::cluster::rpc_error)?
+            .into_inner();
+        let write_failed = || format!("cannot write {}", pending.display());
+        let mut bytes = 0;
+        loop {
+            let part = tokio::time::timeout(RECEIVE_TIMEOUT, parts.message()).await;
+            let part = part.context("timed out waiting for the master; try again")?;
+            let Some(part) = part.map_err(crate::cli::cluster::rpc_error)? else { break };
+            file.write_all(&part.data).with_context(write_failed)?;
+            bytes += part.data.len() as u64;
+            progress.update(&format!("{} KiB", bytes >> 10));
+        }
+        file.sync_all().with_context(write_failed)?;
+        progress.done("received");
+        Ok(())
+    }
+}
+
+/// A partially written snapshot file that is deleted on drop unless it was renamed.
+struct PartialSnapshotFile(PathBuf);
+
+impl Drop for PartialSnapshotFile {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.0);
+    }
+}
+
+/// Returns the default file name of a snapshot, such as `hactl-1b4e28ba-20261121T051500Z.snapshot`.
+fn default_file_name(header: &SnapshotFileHeader) -> String {
+    let cluster: String = header.cluster_id.chars().take(8).collect();
+    format!("hactl-{cluster}-{}.snapshot", snapshot::compact_time(header.created))
+}
+
+fn size(file: &Path) -> String {
+    let bytes = std::fs::metadata(file).map_or(0, |metadata| metadata.len());
+    if bytes < 10 << 20 { format!("{} KiB", bytes.div_ceil(1024)) } else { format!("{} MiB", bytes >> 20) }
+}
+
+fn to_json(file: &Path, header: &SnapshotFileHeader, sums: SnapshotChunkTotals) -> serde_json::Value {
+    json!({
+        "file": file, "clusterId": header.cluster_id, "epoch": header.epoch, "revision": header.revision,
+        "created": header.created, "objects": header.objects, "stateHash": header.state_hash,
+        "recipient": header.recipient, "version": header.version, "chunks": sums.chunks, "bytes": sums.bytes,
+    })
+}
+
+fn open(file: &Path) -> Result<BufReader<File>> {
+    let opened = File::open(file).with_context(|| format!("cannot read {}", file.display()))?;
+    Ok(BufReader::with_capacity(256 << 10, opened))
+}
+
+fn check(file: &Path) -> Result<(SnapshotFileHeader, SnapshotChunkTotals)> {
+    snapshot::check(open(file)?).with_context(|| format!("{} cannot be used", file.display()))
+}
+
+/// Verify a snapshot file
+#[derive(Debug, clap::Args)]
+pub struct SnapshotVerifyArgs {
+    file: PathBuf,
+    #[command(flatten)]
+    key: recovery_key::RecoveryKeyFlag,
+    /// Output format: `json`
+    #[arg(short, long, value_parser = ["json"])]
+    output: Option<String>,
+}
+
+impl SnapshotVerifyArgs {
+    async fn run(self) -> Result<()> {
+        let key = self.key.find()?;
+        let file = self.file.clone();
+        let (header, sums, opened) = blocking(move || {
+            let (header, sums) = check(&file)?;
+            let opened = match &key {
+                Some(key) => Some(snapshot::open(open(&file)?, key).context("the content cannot be used")?),
+                None => None,
+            };
+            Ok((header, sums, opened.is_some()))
+        })
+        .await?;
+        if self.output.is_some() {
+            let mut document = to_json(&self.file, &header, sums);
+            document["contentVerified"] = json!(opened);
+            println!("{}", serde_json::to_string_pretty(&document)?);
+            return Ok(());
+        }
+        println!("cluster     {} (epoch {})", header.cluster_id, header.epoch);
+        println!("saved       {} by hactl {}", snapshot::display_time(header.created), header.version);
+        println!(
+            "state       {} at revision {}, hash {}",
+            pluralize(header.objects, "object"),
+            header.revision,
+            header.state_hash
+        );
+        println!("recipient   {}", header.recipient);
+        println!("checksums   {} and the whole file: valid", pluralize(sums.chunks, "chunk"));
+        if opened {
+            println!("content     decrypted; every row is valid and the recomputed state hash matches");
+        } else {
+            println!("content     not checked; --recovery-key-file checks it too");
+        }
+        Ok(())
+    }
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    tokio::task::spawn_blocking(work).await.context("the background task failed")?
+}
+
+/// Restore the cluster from a snapshot, with this machine as its only master
+#[derive(Debug, clap::Args)]
+pub struct SnapshotRestoreArgs {
+    file: PathBuf,
+    #[command(flatten)]
+    key: recovery_key::RecoveryKeyFlag,
+    #[command(flatten)]
+    data_dir: DataDirFlag,
+    /// Address or name at which users, nodes and other masters reach this machine [default: unchanged, or the address
+    /// of its default route]
+    #[arg(long, value_name = "HOST")]
+    advertise: Option<String>,
+    /// Also run pods, as the node of this name in the snapshot [default: only if this machine is already a node]
+    #[arg(long)]
+    node: bool,
+    /// Name of this master and its node [default: unchanged, or the host name]
+    #[arg(long, value_name = "NAME")]
+    node_name: Option<String>,
+    /// Start the master afterwards, as `init` does: as a systemd unit, or in the foreground without systemd
+    #[arg(long)]
+    start: bool,
+    /// Do not ask for confirmation before replacing the cluster state on this machine
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    flags: SettingFlags,
+}
+
+impl SnapshotRestoreArgs {
+    async fn run(self) -> Result<()> {
+        let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
+        // A master of a local cluster keeps its name and ports, and is started like the others there.
+        let local = super::next_steps::local_master(&data_dir);
+        if self.start && local.is_none() {
+            init::check_can_install(&data_dir, false)?;
+        }
+        let current =
+            if MachineInstallation::exists(&data_dir) { Some(MachineInstallation::load(&data_dir)?) } else { None };
+        let former_name = current.as_ref().map(|current| &current.name).or(local.as_ref().map(|master| &master.name));
+        let name = init::machine_name(self.node_name.as_ref().or(former_name).map(String::as_str))?;
+        let pending = if current.is_none() { Some(PendingDataDir::begin(&data_dir)?) } else { None };
+        let key = self.key.require()?;
+        let progress = ProgressLine::start("reading and checking the snapshot");
+        let file = self.file.clone();
+        let opened = blocking(move || {
+            check(&file)?;
+            snapshot::open(open(&file)?, &key).with_context(|| format!("{} cannot be used", file.display()))
+        })
+        .await?;
+        progress.done("intact");
+
+        let mut flags = self.flags.clone();
+        apply_snapshot_settings(&mut flags, &opened)?;
+        if self.node && current.as_ref().is_none_or(|current| current.node.is_none()) {
+            crate::cli::docker_host::select(&mut flags)?;
+        }
+        if let Some(master) = &local {
+            for (setting, port) in [("listen-api", master.api), ("listen-peer", master.peer)] {
+                if !flags.given().contains_key(setting) {
+                    flags.set(setting, format!("127.0.0.1:{port}"));
+                }
+            }
+        }
+        let mut recorded = current.as_ref().map(|current| current.settings.clone()).unwrap_or_default();
+        let settings = flags.resolve(&recorded)?;
+        run::check_snapshot_dir(&data_dir, &settings)?;
+        recorded.extend(flags.given());
+        let advertise = self.advertise.as_deref().or(local.as_ref().map(|_| "127.0.0.1"));
+        let (advertise_api, advertise_peer) = match current.as_ref().and_then(|current| current.master.as_ref()) {
+            Some(role) if self.advertise.is_none() => (role.advertise_api.clone(), role.advertise_peer.clone()),
+            _ => init::addresses(advertise, &settings)?,
+        };
+        let present_node = current.as_ref().and_then(|current| current.node.as_ref());
+        let node_name = present_node.map(|node| node.name.clone()).or_else(|| self.node.then(|| name.clone()));
+        let saved = opened.header.clone();
+        let options = epoch::SnapshotRestoreOptions {
+            data_dir: data_dir.clone(),
+            kubeconfig: data_dir.join(ADMIN_KUBECONFIG),
+            name: name.clone(),
+            advertise_api: advertise_api.clone(),
+            advertise_peer: advertise_peer.clone(),
+            api_names: run::api_names(),
+            node: node_name.clone(),
+            node_uid: present_node.map(|node| node.uid.clone()),
+            known_epoch: master::known_epoch(&data_dir)?.max(current.as_ref().map_or(0, |current| current.epoch)),
+            settings: run::control_settings(&settings)?,
+            lifetimes: run::lifetimes(&settings)?,
+        };
+        let issuers_differ = current.as_ref().is_some_and(|current| has_other_issuers(&data_dir, current, &opened));
+        let in_place = match &current {
+            Some(current) => {
+                self.confirm(&data_dir, current, &opened, issuers_differ).await?;
+                Some(InPlaceRestore::begin(&data_dir, current).await?)
+            }
+            None => None,
+        };
+        let progress = ProgressLine::start(format!("restoring into {}", data_dir.display()));
+        let new_epoch = blocking(move || Ok(epoch::restore(&options, opened)?)).await?;
+        let node = node_name.zip(new_epoch.node_uid.clone()).map(|(name, uid)| NodeRole {
+            name,
+            uid,
+            masters: vec![advertise_api.clone()],
+        });
+        let installation = MachineInstallation {
+            cluster_id: new_epoch.cluster_id.clone(),
+            epoch: new_epoch.epoch,
+            name,
+            master: Some(MasterRole {
+                member_id: new_epoch.member_id,
+                advertise_api: advertise_api.clone(),
+                advertise_peer,
+            }),
+            node,
+            settings: prepare::settings_to_record(recorded, settings.immutable_values()),
+        };
+        installation.save(&data_dir)?;
+        if let Some(pending) = pending {
+            pending.commit();
+        }
+        progress.done("restored");
+        let was_running = in_place.map(|restore| restore.finish(&data_dir)).transpose()? == Some(true);
+
+        println!(
+            "cluster {} as of {}: {}",
+            new_epoch.cluster_id,
+            snapshot::display_time(saved.created),
+            pluralize(new_epoch.objects, "object")
+        );
+        println!(
+            "epoch {} (was {}), revision {} (was {})",
+            new_epoch.epoch, saved.epoch, new_epoch.revision, saved.revision
+        );
+        if issuers_differ {
+            println!("this machine is its only master (id {})", new_epoch.member_id);
+        } else {
+            println!(
+                "this machine is its only master (id {}); existing kubeconfigs and node certificates still work",
+                new_epoch.member_id
+            );
+            println!(
+                "\nThe other masters are locked out until they are replaced. Nodes that know {advertise_api} reconnect automatically and keep"
+            );
+            println!(
+                "their volumes and the pods that the snapshot knows. Changes to objects after it was saved are gone."
+            );
+        }
+        let print_next_steps = || {
+            if issuers_differ {
+                println!("{REJOIN_WARNING}.")
+            } else {
+                super::next_steps::print_rejoin_commands(&data_dir, &advertise_api)
+            }
+        };
+        let announce = async {
+            println!();
+            print_next_steps();
+            Ok(())
+        };
+        let started = if self.start || was_running { super::next_steps::start_now(&data_dir).await } else { Ok(false) };
+        match started {
+            Ok(false) if self.start => init::serve(&data_dir, &installation, false, &self.flags, announce).await,
+            Ok(false) => {
+                super::next_steps::print_start_command(&data_dir);
+                print_next_steps();
+                Ok(())
+            }
+            started => {
+                announce.await?;
+                let serves = async {
+                    started?;
+                    wait_for_leader(&data_dir).await
+                };
+                serves.await.context("the restore succeeded (do not repeat it), but the master does not start")
+            }
+        }
+    }
+
+    /// Checks that the snapshot can be restored over the current installation, and asks the user for confirmation.
+    async fn confirm(
+        &self,
+        data_dir: &Path,
+        current: &MachineInstallation,
+        opened: &DecryptedSnapshot,
+        issuers_differ: bool,
+    ) -> Result<()> {
+        let belongs =
+            format!("{} already belongs to cluster {} as `{}`", data_dir.display(), current.cluster_id, current.name);
+        if current.cluster_id != opened.header.cluster_id {
+            bail!("{belongs}, and the snapshot is of cluster {}; give another --data-dir", opened.header.cluster_id);
+        }
+        if opened.state.version() > state::VERSION {
+            bail!("the snapshot needs a newer hactl; use the one that saved it. Nothing was changed");
+        }
+        let device = data_dir.metadata()?.dev();
+        for path in replace::DATABASE_ENTRIES.iter().chain(&DATABASE_KEYS).map(|name| data_dir.join(name)) {
+            if path.symlink_metadata().is_ok_and(|entry| entry.is_symlink() || entry.dev() != device) {
+                bail!(
+                    "{} is a mount point or a symbolic link and cannot be moved aside; restore on another master",
+                    path.display()
+                );
+            }
+        }
+        if data_dir.join(cleanup::RESTORE_MARKER).exists() {
+            replace::reject_if_another_leads(data_dir, current).await?;
+        }
+        if issuers_differ {
+            // They could not verify the restored master, so they would never learn of its epoch and would keep their majority.
+            let others = replace::other_masters(data_dir, current).await?;
+            let addresses: Vec<String> = others.into_iter().map(|(address, _)| address).collect();
+            if !addresses.is_empty() {
+                bail!(
+                    "the masters at {} would not notice the restore and would keep serving: stop hactl there first. {REJOIN_WARNING}. \
+                     Nothing was changed",
+                    addresses.join(", ")
+                );
+            }
+            note(format!("{REJOIN_WARNING}."));
+        }
+        if self.yes {
+            return Ok(());
+        }
+        let effect = format!(
+            "{belongs}. Restoring undoes all changes to objects since {} and locks out the other masters. This machine's node, pods \
+             and volumes are kept",
+            snapshot::display_time(opened.header.created)
+        );
+        if !std::io::stdin().is_terminal() {
+            bail!("{effect}. Add --yes to do that; nothing was changed");
+        }
+        eprint!("{effect}.\nContinue? (yes/no): ");
+        match std::io::stdin().lines().next().transpose()?.as_deref().map(str::trim) {
+            Some("yes") => Ok(()),
+            _ => bail!("nothing was changed"),
+        }
+    }
+}
+
+/// Returns whether the snapshot has other certificate authorities than this machine, as after `rotate-issuers`. Returns
+/// `false` if this machine's cannot be read, because the restore also replaces corrupt keys.
+fn has_other_issuers(data_dir: &Path, current: &MachineInstallation, opened: &DecryptedSnapshot) -> bool {
+    let manifest = &opened.manifest;
+    let saved = pki::CaBundles {
+        peer: manifest.peer_issuer_pem.clone(),
+        node: manifest.node_issuer_pem.clone(),
+        client: manifest.client_issuer_pem.clone(),
+    };
+    // An interrupted restore has moved them aside.
+    let aside = pki::PkiDir::new(&data_dir.join(replace::aside_name(current)));
+    let own = aside.bundles().or_else(|_| pki::PkiDir::new(data_dir).bundles());
+    own.and_then(|own| own.pin()).is_ok_and(|own| saved.pin().is_ok_and(|saved| saved != own))
+}
+
+/// A restore into the data dir of a machine of the same cluster. Until it is finished, `hactl run` rejects the data dir.
+struct InPlaceRestore {
+    _lock: nix::fcntl::Flock<File>,
+    was_running: bool,
+    aside: Option<PathBuf>,
+}
+
+impl InPlaceRestore {
+    /// Stops hactl and moves the database and its keys aside. The node's files and containers are not touched.
+    async fn begin(data_dir: &Path, current: &MachineInstallation) -> Result<Self> {
+        let was_running = run::is_daemon_running(data_dir)?;
+        if was_running {
+            run::reject_container_init(data_dir)?;
+        }
+        let progress = ProgressLine::start("stopping hactl");
+        systemd::stop(data_dir)?;
+        run::stop_daemon(data_dir).await?;
+        let lock = run::lock_data_dir(data_dir)?;
+        progress.done("stopped");
+        installation::write_private(&data_dir.join(cleanup::RESTORE_MARKER), b"")?;
+        File::open(data_dir)?.sync_all()?;
+        // The restore takes the place of an interrupted recovery too.
+        let entries = [&replace::DATABASE_ENTRIES[..], &DATABASE_KEYS, &["recovery.json"]].concat();
+        let aside = replace::move_aside(data_dir, &replace::aside_name(current), &entries)?;
+        Ok(Self { _lock: lock, was_running, aside })
+    }
+
+    /// Lets hactl start again. Returns whether it ran before.
+    fn finish(self, data_dir: &Path) -> Result<bool> {
+        cleanup::remove(&data_dir.join(cleanup::RESTORE_MARKER))?;
+        if let Some(aside) = &self.aside {
+            println!("the previous database and its keys are in {}; remove them when all is well", aside.display());
+        }
+        Ok(self.was_running)
+    }
+}
+
+/// Waits until the restored master is leader, so that the next command on another machine finds the new epoch.
+async fn wait_for_leader(data_dir: &Path) -> Result<()> {
+    let (access, since) = (KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG)), Instant::now());
+    while !crate::cli::cluster::fetch_status(&access).await.is_ok_and(|status| status.leader != 0) {
+        if since.elapsed() > LEADER_TIMEOUT {
+            bail!("this master is not leader after {} s; check `journalctl -u hactl`", LEADER_TIMEOUT.as_secs());
+        }
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Applies the snapshot's settings to `flags`. Fails if a flag conflicts with an immutable setting.
+fn apply_snapshot_settings(flags: &mut SettingFlags, opened: &DecryptedSnapshot) -> Result<()> {
+    for (name, value) in &opened.manifest.settings {
+        let Some(setting) = crate::cli::settings::find(name) else { continue };
+        match flags.given().get(name) {
+            Some(_) if !crate::cli::settings::IMMUTABLE_SETTINGS.contains(&setting.name) => {}
+            Some(given) if given != value => {
+                bail!("--{name} {given}: the snapshot's cluster has {value}, which cannot be changed; leave it out")
+            }
+            _ => flags.set(setting.name, value.clone()),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,98 @@
+//! `hactl cluster kubeconfig`: prints the path of the kubeconfig in use, or writes a new one. Writing needs a master,
+//! because its CA keys sign the administrator's certificate.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+
+use crate::cli::credentials::KubeconfigFlags;
+use crate::cli::installation::MachineInstallation;
+use crate::cli::progress::note;
+use crate::cli::run;
+use crate::cli::settings::SettingFlags;
+
+/// Print the path of the kubeconfig that commands use, or write a new one
+#[derive(Debug, clap::Args)]
+pub struct ClusterKubeconfigArgs {
+    /// On a master: write a new kubeconfig with a new certificate to this file (mode 0600)
+    #[arg(short, long, value_name = "FILE")]
+    output: Option<PathBuf>,
+    /// Server URL for the new kubeconfig, such as a DNS name with several addresses [default: virtual-ip, or this
+    /// master]
+    #[arg(long, value_name = "URL", requires = "output")]
+    server: Option<String>,
+    #[command(flatten)]
+    access: KubeconfigFlags,
+}
+
+impl ClusterKubeconfigArgs {
+    /// Prints the path of the kubeconfig in use, or of the new one that it writes to `--output`.
+    pub fn run(self) -> Result<()> {
+        let Some(output) = &self.output else {
+            // This command is how a user repairs a `$KUBECONFIG` that names a missing file.
+            let used = if self.access.kubeconfig_env_is_dangling() {
+                note("$KUBECONFIG names no file that exists, and is ignored");
+                self.access.default_path()?
+            } else {
+                self.access.path()?
+            };
+            std::fs::metadata(&used).with_context(|| format!("cannot use {}", used.display()))?;
+            println!("{}", std::path::absolute(used)?.display());
+            return Ok(());
+        };
+        let data_dir = &self.access.data_dir();
+        let installation = MachineInstallation::load(data_dir)?;
+        let master = installation.master.context("this machine is not a master; run this on a master")?;
+        let settings = SettingFlags::default().resolve(&installation.settings)?;
+        let address = run::virtual_api(&settings).map_or(master.advertise_api, |address| address.to_string());
+        if let Some(url) = &self.server {
+            check_server(url, data_dir, settings.hosts("tls-san"))?;
+        }
+        let url = self.server.unwrap_or_else(|| format!("https://{address}"));
+        let server = rpc::pki::kubeconfig::KubeconfigServer {
+            context: "hactl".to_owned(),
+            url,
+            // Every master's certificate carries this name, whatever address a user reaches it by.
+            tls_name: Some(rpc::tls::API_NAME.to_owned()),
+        };
+        let lifetimes = run::lifetimes(&settings)?;
+        master::write_kubeconfig(data_dir, output, &[server], &lifetimes)?;
+        println!("{}", std::path::absolute(output)?.display());
+        Ok(())
+    }
+}
+
+/// Warns if the certificate of this master does not cover the host of `url`. `tls_sans` is the current value of `tls-san`.
+fn check_server(url: &str, data_dir: &std::path::Path, tls_sans: Vec<String>) -> Result<()> {
+    let uri: http::Uri = url.parse().with_context(|| format!("--server {url} is not a URL"))?;
+    let host = uri.host().filter(|_| uri.scheme_str() == Some("https"));
+    let host = host.with_context(|| format!("--server {url} must start with https://"))?;
+    let certificate = rpc::pki::PkiDir::new(data_dir).credential(rpc::pki::files::API)?.certificate_pem;
+    if !is_covered(host, &rpc::pki::inspect::server_names(&certificate, "the API's certificate")?) {
+        eprintln!(
+            "warning: the API's certificate does not cover {host}. This kubeconfig works in clients that honour \
+             `tls-server-name`, as kubectl does. For others, set `{}` in {} on every master (create the file if it is \
+             missing) and restart hactl. That list replaces the names given to `init` or `join`, so keep all of them",
+            tls_san_line(tls_sans, host),
+            crate::cli::settings::DEFAULT_CONFIG_FILE
+        );
+    }
+    Ok(())
+}
+
+/// Returns the line of the settings file that keeps `names` and adds the host of a URL.
+fn tls_san_line(mut names: Vec<String>, host: &str) -> String {
+    let host = host.trim_start_matches('[').trim_end_matches(']').to_ascii_lowercase();
+    if !names.contains(&host) {
+        names.push(host);
+    }
+    format!("tls-san: ['{}']", names.join("', '"))
+}
+
+/// Whether a certificate with these subject alternative names is valid for the host of a URL.
+fn is_covered(host: &str, names: &[String]) -> bool {
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let wildcard = host.split_once('.').map(|(_, domain)| format!("*.{domain}"));
+    let matches = |host: &str| names.iter().any(|name| name.eq_ignore_ascii_case(host));
+    matches(host) || wildcard.is_some_and(|wildcard| matches(&wildcard))
+}

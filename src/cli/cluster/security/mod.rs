@@ -1,0 +1,7 @@
+//! The `hactl cluster` subcommands that manage credentials and keys: certificates, kubeconfigs, join tokens and
+//! encryption keys.
+
+pub(crate) mod certs;
+pub mod kubeconfig;
+pub(crate) mod secrets;
+pub(crate) mod token;

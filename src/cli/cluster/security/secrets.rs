@@ -1,0 +1,70 @@
+//! `hactl cluster secrets rotate-key` and `rotate-token-key`, and the progress output shared by all rotations.
+
+use anyhow::Result;
+use rpc::pb;
+use rpc::pb::rotate_request::What;
+
+use crate::cli::credentials::KubeconfigFlags;
+use crate::cli::progress::note;
+
+/// The subcommands of `hactl cluster secrets`.
+#[derive(Debug, clap::Subcommand)]
+pub enum SecretsCommand {
+    /// Re-encrypt every Secret with a new key; the old key is deleted once it is unused
+    RotateKey(RotateEncryptionKeyArgs),
+    /// Sign ServiceAccount tokens with a new key; existing tokens stay valid until they expire
+    RotateTokenKey(RotateTokenKeyArgs),
+}
+
+/// Re-encrypt every Secret with a new key
+#[derive(Debug, clap::Args)]
+pub struct RotateEncryptionKeyArgs {
+    #[command(flatten)]
+    access: KubeconfigFlags,
+}
+
+/// Sign ServiceAccount tokens with a new key; existing tokens stay valid until they expire
+#[derive(Debug, clap::Args)]
+pub struct RotateTokenKeyArgs {
+    /// Delete the previous keys, which invalidates every token that they signed. Pods have new tokens one hour after
+    /// the rotation
+    #[arg(long)]
+    finish: bool,
+    #[command(flatten)]
+    access: KubeconfigFlags,
+}
+
+impl SecretsCommand {
+    /// Runs the selected key rotation and prints its progress.
+    pub async fn run(self) -> Result<()> {
+        match self {
+            SecretsCommand::RotateKey(command) => {
+                run_rotation(&command.access, What::DataKey).await?;
+                println!("Secrets are encrypted with a new key");
+            }
+            SecretsCommand::RotateTokenKey(command) if command.finish => {
+                run_rotation(&command.access, What::TokenKeyFinish).await?;
+                println!("Only tokens signed with the newest key are valid");
+            }
+            SecretsCommand::RotateTokenKey(command) => {
+                run_rotation(&command.access, What::TokenKey).await?;
+                println!("Tokens are signed with a new key");
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Requests a key or CA rotation and prints its steps until it completes.
+pub async fn run_rotation(access: &KubeconfigFlags, what: What) -> Result<()> {
+    let mut client = crate::cli::cluster::connect(access).await?;
+    let request = pb::RotateRequest { what: what.into() };
+    let mut steps = client.rotate(request).await.map_err(crate::cli::cluster::rpc_error)?.into_inner();
+    while let Some(progress) = steps.message().await.map_err(crate::cli::cluster::rpc_error)? {
+        if progress.done {
+            return Ok(());
+        }
+        note(&progress.step);
+    }
+    anyhow::bail!("the leader was lost during the rotation; run the same command again to resume")
+}

@@ -1,0 +1,195 @@
+//! `hactl cluster token create|list|revoke`.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use rpc::pb;
+use serde_json::json;
+
+use crate::cli::credentials::KubeconfigFlags;
+use crate::cli::progress::note;
+use crate::cli::settings::units;
+
+/// Shown as the validity of a token that is unusable because the certificate authorities were rotated.
+const OUTDATED: &str = "nothing: other issuers";
+
+/// The subcommands of `hactl cluster token`.
+#[derive(Debug, clap::Subcommand)]
+pub enum TokenCommand {
+    /// Create a join token and print the command that uses it
+    Create(TokenCreateArgs),
+    /// List the join tokens, without their secrets
+    List(TokenListArgs),
+    /// Revoke a join token
+    Revoke(TokenRevokeArgs),
+}
+
+/// Create a join token
+#[derive(Debug, clap::Args)]
+pub struct TokenCreateArgs {
+    /// Allow masters to join with the token
+    #[arg(long)]
+    master: bool,
+    /// Allow nodes to join with the token (the default without --master)
+    #[arg(long)]
+    node: bool,
+    /// Lifetime of the token
+    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = duration)]
+    ttl: Duration,
+    /// Maximum number of nodes that may join with the token [default: unlimited]
+    #[arg(long, value_name = "NODES", value_parser = clap::value_parser!(u32).range(1..))]
+    max_nodes: Option<u32>,
+    /// Description of the token's purpose
+    #[arg(long, value_name = "TEXT", default_value = "")]
+    description: String,
+    /// Output format: `json`
+    #[arg(short, long, value_parser = ["json"])]
+    output: Option<String>,
+    #[command(flatten)]
+    access: KubeconfigFlags,
+}
+
+/// List the join tokens
+#[derive(Debug, clap::Args)]
+pub struct TokenListArgs {
+    /// Output format: `json`
+    #[arg(short, long, value_parser = ["json"])]
+    output: Option<String>,
+    #[command(flatten)]
+    access: KubeconfigFlags,
+}
+
+/// Revoke a join token
+#[derive(Debug, clap::Args)]
+pub struct TokenRevokeArgs {
+    /// ID of the token, as shown by `list`
+    id: String,
+    #[command(flatten)]
+    access: KubeconfigFlags,
+}
+
+fn duration(text: &str) -> Result<Duration, String> {
+    units::duration(text)
+}
+
+impl TokenCommand {
+    /// Runs the selected `hactl cluster token` subcommand.
+    pub async fn run(self) -> Result<()> {
+        match self {
+            TokenCommand::Create(command) => command.run().await,
+            TokenCommand::List(command) => command.run().await,
+            TokenCommand::Revoke(command) => command.run().await,
+        }
+    }
+}
+
+impl TokenCreateArgs {
+    async fn run(self) -> Result<()> {
+        let node = self.node || !self.master;
+        let request = pb::CreateTokenRequest {
+            master: self.master,
+            node,
+            ttl_seconds: self.ttl.as_secs(),
+            description: self.description,
+            nodes_max: self.max_nodes.unwrap_or(0),
+        };
+        let token = crate::cli::cluster::request_token(&self.access, request).await?;
+        if self.output.is_some() {
+            println!(
+                "{}",
+                json!({ "token": token, "master": self.master, "node": node, "ttlSeconds": self.ttl.as_secs() })
+            );
+            return Ok(());
+        }
+        let masters = self.access.masters().await?;
+        let address = masters.addresses.first().map_or("<address of a master>:6443", String::as_str);
+        let roles = match (self.master, node) {
+            (true, true) => "--master --node",
+            (true, false) => "--master",
+            _ => "--node",
+        };
+        println!("hactl cluster join {address} {roles} --token {token}");
+        Ok(())
+    }
+}
+
+impl TokenListArgs {
+    async fn run(self) -> Result<()> {
+        let mut client = crate::cli::cluster::connect(&self.access).await?;
+        let response = client
+            .list_tokens(crate::cli::cluster::with_timeout(pb::ListTokensRequest {}))
+            .await
+            .map_err(crate::cli::cluster::rpc_error)?;
+        let tokens = response.into_inner().tokens;
+        if self.output.is_some() {
+            let rows: Vec<_> = tokens
+                .iter()
+                .map(|token| {
+                    json!({
+                        "id": token.id, "master": token.master, "node": token.node, "expires": token.expires,
+                        "description": token.description, "outdated": token.outdated,
+                    })
+                })
+                .collect();
+            println!("{}", serde_json::to_string_pretty(&rows)?);
+            return Ok(());
+        }
+        if tokens.is_empty() {
+            note("No tokens; `hactl cluster token create` creates one.");
+            return Ok(());
+        }
+        let now = rpc::pki::unix_now();
+        let mut rows = vec![["ID", "FOR", "VALID FOR", "DESCRIPTION"].map(str::to_owned).to_vec()];
+        for token in tokens {
+            let roles = match (token.master, token.node) {
+                (true, true) => "masters, nodes",
+                (true, false) => "masters",
+                _ => "nodes",
+            };
+            let left = if token.outdated { OUTDATED.to_owned() } else { format_lifetime(token.expires - now) };
+            rows.push(vec![token.id, roles.to_owned(), left, token.description]);
+        }
+        print!("{}", crate::cli::cluster::status::table(&rows));
+        Ok(())
+    }
+}
+
+/// Formats a remaining lifetime in its two largest units: `24h`, `23h59m`, `9m30s`.
+fn format_lifetime(seconds: i64) -> String {
+    if seconds <= 0 {
+        return "expired".to_owned();
+    }
+    let parts = [(seconds / 86_400, "d"), (seconds / 3600 % 24, "h"), (seconds / 60 % 60, "m"), (seconds % 60, "s")];
+    // Up to two days are shown in hours, because that is how users specify them.
+    let parts = if seconds <= 2 * 86_400 { [(0, "d"), (seconds / 3600, "h"), parts[2], parts[3]] } else { parts };
+    let begin = parts.iter().position(|(count, _)| *count > 0).unwrap_or(3);
+    let shown = parts[begin..].iter().take(2).filter(|(count, _)| *count > 0);
+    shown.map(|(count, unit)| format!("{count}{unit}")).collect()
+}
+
+impl TokenRevokeArgs {
+    async fn run(self) -> Result<()> {
+        crate::cli::cluster::revoke_token(&self.access, &self.id).await?;
+        println!("token {} revoked", self.id);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn lifetimes_are_formatted_in_two_units() {
+        for (seconds, text) in [
+            (86_400, "24h"),
+            (86_399, "23h59m"),
+            (3600, "1h"),
+            (570, "9m30s"),
+            (59, "59s"),
+            (0, "expired"),
+            (-5, "expired"),
+            (30 * 86_400 + 7200, "30d2h"),
+        ] {
+            assert_eq!(super::format_lifetime(seconds), text);
+        }
+    }
+}

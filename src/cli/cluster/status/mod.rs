@@ -1,0 +1,292 @@
+//! `hactl cluster status`: prints the masters, the nodes, the leader and any problems.
+
+pub(crate) mod round_trips;
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use rpc::pb;
+use serde_json::json;
+
+use super::super::credentials::KubeconfigFlags;
+
+/// Time to wait for a leader election in progress; a healthy cluster elects a leader sooner.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Show the masters, the nodes, the leader and any problems
+#[derive(Debug, clap::Args)]
+pub struct ClusterStatusArgs {
+    /// Output format: `json`
+    #[arg(short, long, value_parser = ["json"])]
+    output: Option<String>,
+    /// Exit with 1 on any problem, not only when there is no leader
+    #[arg(long)]
+    strict: bool,
+    #[command(flatten)]
+    access: KubeconfigFlags,
+}
+
+impl ClusterStatusArgs {
+    /// Prints the cluster status.
+    ///
+    /// # Errors
+    /// Fails if there is no leader or, with `--strict`, if the cluster reports any problem.
+    pub async fn run(mut self) -> Result<()> {
+        self.access = self.access.with_local_master();
+        let mut status = self.fetch_after_election().await?;
+        mark_unconfirmed_nodes(&mut status);
+        if self.output.is_some() {
+            println!("{}", serde_json::to_string_pretty(&to_json(&status))?);
+        } else {
+            print!("{}", render(&status, rpc::pki::unix_now()));
+        }
+        anyhow::ensure!(super::leader_name(&status).is_some(), "no master leads, so nothing can be changed now");
+        anyhow::ensure!(!self.strict || status.problems.is_empty(), "the cluster has problems");
+        Ok(())
+    }
+}
+
+impl ClusterStatusArgs {
+    /// Fetches the cluster status, and waits briefly if an election is in progress. Does not wait if the majority is
+    /// lost.
+    async fn fetch_after_election(&self) -> Result<pb::ClusterStatusResponse> {
+        let started = Instant::now();
+        loop {
+            let status = super::status_with_leader(&self.access).await?;
+            if super::leader_name(&status).is_some() || !has_majority(&status) || started.elapsed() > ELECTION_TIMEOUT {
+                return Ok(status);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Marks the readiness of all nodes as unknown if there is no leader, because only the leader records node failures.
+fn mark_unconfirmed_nodes(status: &mut pb::ClusterStatusResponse) {
+    if super::leader_name(status).is_none() {
+        status.nodes.iter_mut().for_each(|node| node.ready = "unknown".to_owned());
+    }
+}
+
+/// Returns whether enough voters are reachable to elect a leader.
+fn has_majority(status: &pb::ClusterStatusResponse) -> bool {
+    let voters = || status.members.iter().filter(|member| member.voter);
+    voters().filter(|member| member.reachable).count() > voters().count() / 2
+}
+
+fn to_json(status: &pb::ClusterStatusResponse) -> serde_json::Value {
+    let members: Vec<_> = status
+        .members
+        .iter()
+        .map(|member| {
+            let info = member.member.clone().unwrap_or_default();
+            let own = member.status.clone().unwrap_or_default();
+            json!({
+                "id": info.id, "name": info.name, "api": info.api_address, "peer": info.peer_address,
+                "leader": info.id == status.leader && info.id != 0, "voter": member.voter, "reachable": member.reachable,
+                "role": own.role, "term": own.term, "appliedIndex": own.applied_index, "revision": own.revision,
+                "lag": member.lag, "diskBytes": own.disk_bytes, "diskFreeBytes": own.disk_free_bytes, "version": own.version,
+                "disk": disk_to_json(&own.disk.unwrap_or_default()),
+                "certificateExpires": own.certificate_expires, "stateHash": own.state_hash, "sealingKey": own.sealing_key,
+                "stateVersion": own.state_version, "supportedVersion": own.supported_version,
+                "wireVersion": own.wire_version, "problems": own.problems,
+                "roundTripUs": round_trips::member_round_trip(status, info.id),
+                "electionTimeoutUs": own.timing.map(|timing| timing.election_timeout_us),
+            })
+        })
+        .collect();
+    let node_round_trips = round_trips::by_node(status);
+    let nodes: Vec<_> = status
+        .nodes
+        .iter()
+        .map(|node| {
+            json!({
+                "name": node.name, "ready": node.ready, "version": node.version, "pods": node.pods,
+                "certificateExpires": node.certificate_expires, "roundTripUs": node_round_trips.get(node.name.as_str()),
+            })
+        })
+        .collect();
+    json!({
+        "clusterId": status.cluster_id, "epoch": status.epoch, "leader": super::leader_name(status),
+        "members": members, "nodes": nodes, "problems": status.problems,
+    })
+}
+
+fn disk_to_json(disk: &pb::DiskStatus) -> serde_json::Value {
+    json!({
+        "logBytes": disk.log_bytes, "stateBytes": disk.state_bytes, "snapshotBytes": disk.snapshot_bytes, "full": disk.full,
+        "syncs": disk.syncs, "syncP50Us": disk.sync_p50_us, "syncP99Us": disk.sync_p99_us, "syncMaxUs": disk.sync_max_us,
+        "storeBytes": disk.store_bytes, "storeQuotaBytes": disk.store_quota_bytes, "historyBytes": disk.history_bytes,
+    })
+}
+
+fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
+    let mut rows = vec![
+        ["MASTER", "ROLE", "TERM", "REVISION", "LAG", "LOG", "STATE", "SNAPSHOTS", "VERSION", "CERTIFICATE", "ADDRESS"]
+            .map(str::to_owned)
+            .to_vec(),
+    ];
+    for member in &status.members {
+        let info = member.member.clone().unwrap_or_default();
+        let own = member.status.clone().unwrap_or_default();
+        let disk = own.disk.unwrap_or_default();
+        let role = match (member.reachable, member.voter) {
+            (false, _) => "unreachable".to_owned(),
+            (true, false) => "learner".to_owned(),
+            (true, true) => own.role.clone(),
+        };
+        let known = |text: String| if member.reachable { text } else { "-".to_owned() };
+        rows.push(vec![
+            info.name,
+            role,
+            known(own.term.to_string()),
+            known(own.revision.to_string()),
+            known(member.lag.to_string()),
+            known(size(disk.log_bytes)),
+            known(size(disk.state_bytes)),
+            known(size(disk.snapshot_bytes)),
+            known(own.version),
+            known(format_time_left(own.certificate_expires, now)),
+            info.api_address,
+        ]);
+    }
+    let mut text = table(&rows);
+    if !status.nodes.is_empty() {
+        let node_round_trips = round_trips::by_node(status);
+        let mut rows =
+            vec![["NODE", "READY", "PODS", "VERSION", "CERTIFICATE", "ROUND TRIP"].map(str::to_owned).to_vec()];
+        for node in &status.nodes {
+            rows.push(vec![
+                node.name.clone(),
+                readiness(&node.ready),
+                node.pods.to_string(),
+                node.version.clone(),
+                format_time_left(node.certificate_expires, now),
+                node_round_trips
+                    .get(node.name.as_str())
+                    .map_or_else(|| "-".to_owned(), |micros| round_trips::format(*micros)),
+            ]);
+        }
+        text.push('\n');
+        text.push_str(&table(&rows));
+    }
+    text.push('\n');
+    text.push_str(&round_trips::summary(status));
+    match super::leader_name(status) {
+        Some(name) => text.push_str(&format!("{name} leads.")),
+        None => text.push_str("Nobody leads."),
+    }
+    if status.problems.is_empty() {
+        text.push_str(" Nothing is wrong.\n");
+    } else {
+        text.push_str(" What is wrong:\n");
+        for problem in &status.problems {
+            text.push_str(&format!("- {}\n", printable(problem)));
+        }
+    }
+    text
+}
+
+/// Replaces control characters, with which a node could forge lines or send commands to the terminal.
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
+/// Formats a node's Ready status as `yes`, `no` or the raw value.
+fn readiness(ready: &str) -> String {
+    match ready {
+        "true" | "True" => "yes".to_owned(),
+        "false" | "False" => "no".to_owned(),
+        other => other.to_owned(),
+    }
+}
+
+/// Formats rows as a table, with each column padded to its widest cell.
+pub fn table(rows: &[Vec<String>]) -> String {
+    let count = rows.first().map_or(0, Vec::len);
+    let widths: Vec<usize> = (0..count)
+        .map(|column| rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max().unwrap_or(0))
+        .collect();
+    let mut text = String::new();
+    for row in rows {
+        let line: String = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}   ")).collect();
+        text.push_str(printable(&line).trim_end());
+        text.push('\n');
+    }
+    text
+}
+
+fn size(bytes: u64) -> String {
+    match bytes {
+        0..1_048_576 => format!("{} KiB", bytes / 1024),
+        1_048_576..1_073_741_824 => format!("{} MiB", bytes / 1_048_576),
+        _ => format!("{:.1} GiB", bytes as f64 / 1_073_741_824.0),
+    }
+}
+
+/// Formats the time until a certificate expires. Both arguments are Unix seconds; an `expires` of 0 means unknown.
+pub fn format_time_left(expires: i64, now: i64) -> String {
+    match expires - now {
+        _ if expires == 0 => "-".to_owned(),
+        left if left <= 0 => "expired".to_owned(),
+        left if left < 120 => format!("{left} s left"),
+        left if left < 7200 => format!("{} min left", left / 60),
+        left if left < 86_400 => format!("{} h left", left / 3600),
+        left => format!("{} d left", left / 86_400),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_from_nodes_cannot_control_the_terminal() {
+        let status = pb::ClusterStatusResponse {
+            nodes: vec![pb::NodeSummary { version: "v1\x1b[2J".into(), ..Default::default() }],
+            problems: vec!["node a: \x1b[1A\u{9b}2K\nforged".into()],
+            ..Default::default()
+        };
+        let text = render(&status, 0);
+        assert!(!text.contains(['\x1b', '\u{9b}']) && !text.contains("\nforged"), "{text:?}");
+    }
+
+    #[test]
+    fn no_node_is_ready_without_a_leader() {
+        let member =
+            pb::MemberStatus { member: Some(pb::MemberInfo { id: 1, ..Default::default() }), ..Default::default() };
+        for (leader, expected) in [(1, "true"), (0, "unknown")] {
+            let nodes = vec![pb::NodeSummary { ready: "true".into(), ..Default::default() }];
+            let mut status =
+                pb::ClusterStatusResponse { leader, members: vec![member.clone()], nodes, ..Default::default() };
+            mark_unconfirmed_nodes(&mut status);
+            assert_eq!(status.nodes[0].ready, expected);
+        }
+    }
+
+    #[test]
+    fn status_shows_the_leader_and_the_problems() {
+        let member = |id, name: &str, role: &str, reachable| pb::MemberStatus {
+            member: Some(pb::MemberInfo { id, name: name.into(), ..Default::default() }),
+            voter: true,
+            reachable,
+            status: Some(pb::MemberStatusResponse { role: role.into(), term: 3, ..Default::default() }),
+            lag: 0,
+        };
+        let status = pb::ClusterStatusResponse {
+            leader: 2,
+            members: vec![member(1, "a", "follower", false), member(2, "b", "leader", true)],
+            problems: vec!["master a does not answer".into()],
+            ..Default::default()
+        };
+        let text = render(&status, 0);
+        assert!(text.contains("a        unreachable   -"), "{text}");
+        assert!(text.contains("b        leader        3"), "{text}");
+        assert!(text.ends_with("b leads. What is wrong:\n- master a does not answer\n"), "{text}");
+        assert_eq!(to_json(&status)["leader"], "b");
+        assert!(!has_majority(&status), "one of two is not a majority");
+        let three = [true, true, false].map(|reachable| member(3, "c", "follower", reachable)).to_vec();
+        assert!(has_majority(&pb::ClusterStatusResponse { members: three, ..Default::default() }));
+    }
+}

@@ -1,0 +1,77 @@
+//! Extracts and formats the round-trip times that `hactl cluster status` shows.
+
+use std::collections::BTreeMap;
+
+use rpc::pb;
+
+/// Returns the round-trip time from the leader to a member, in microseconds, if it is known.
+pub fn member_round_trip(status: &pb::ClusterStatusResponse, id: u64) -> Option<u64> {
+    let leader = member_statuses(status).find(|own| own.id == status.leader)?;
+    leader.timing.as_ref()?.round_trips.iter().find(|round_trip| round_trip.member == id).map(|found| found.micros)
+}
+
+/// Returns the round-trip time from each node to the master that holds its session, in microseconds, where it is known.
+pub fn by_node(status: &pb::ClusterStatusResponse) -> BTreeMap<&str, u64> {
+    let all = member_statuses(status).flat_map(|own| own.nodes.iter().zip(&own.node_round_trips_us));
+    all.filter(|(_, micros)| **micros > 0).map(|(name, micros)| (name.as_str(), u64::from(*micros))).collect()
+}
+
+/// Formats microseconds as human-readable milliseconds.
+pub fn format(micros: u64) -> String {
+    match micros {
+        0..10_000 => format!("{:.1} ms", micros as f64 / 1000.0),
+        _ => format!("{} ms", micros / 1000),
+    }
+}
+
+/// Returns a line with the leader's round-trip times, and one with the election timeout if it was raised. Empty for a
+/// single master.
+pub fn summary(status: &pb::ClusterStatusResponse) -> String {
+    let members = status.members.iter().filter_map(|member| member.member.as_ref());
+    let each: Vec<String> = members
+        .filter_map(|info| Some(format!("{} {}", info.name, format(member_round_trip(status, info.id)?))))
+        .collect();
+    let mut text = String::new();
+    if !each.is_empty() {
+        text.push_str(&format!("Round trips to the other masters: {}.\n", each.join(", ")));
+    }
+    let raised = member_statuses(status).filter_map(|own| own.timing.as_ref()).filter(|timing| timing.raised);
+    if let Some(micros) = raised.map(|timing| timing.election_timeout_us).max() {
+        text.push_str(&format!("The election timeout is raised to {} for these links.\n", format(micros)));
+    }
+    text
+}
+
+fn member_statuses(status: &pb::ClusterStatusResponse) -> impl Iterator<Item = &pb::MemberStatusResponse> {
+    status.members.iter().filter_map(|member| member.status.as_ref())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn round_trips_and_raised_timers_are_shown() {
+        let member = |id, name: &str, timing| pb::MemberStatus {
+            member: Some(pb::MemberInfo { id, name: name.into(), ..Default::default() }),
+            status: Some(pb::MemberStatusResponse {
+                id,
+                timing,
+                nodes: vec![format!("node-{id}")],
+                node_round_trips_us: if id == 1 { vec![300_000] } else { Vec::new() },
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let round_trips = [(2, 420), (3, 200_300)].map(|(member, micros)| pb::RoundTrip { member, micros }).to_vec();
+        let timing = pb::TimingStatus { round_trips, election_timeout_us: 2_500_000, raised: true };
+        let members = vec![member(1, "a", Some(timing)), member(2, "b", None), member(3, "c", None)];
+        let status = pb::ClusterStatusResponse { leader: 1, members, ..Default::default() };
+        assert_eq!(
+            summary(&status),
+            "Round trips to the other masters: b 0.4 ms, c 200 ms.\nThe election timeout is raised to 2500 ms for these links.\n"
+        );
+        assert_eq!(by_node(&status), BTreeMap::from([("node-1", 300_000)]));
+        assert_eq!(summary(&pb::ClusterStatusResponse::default()), "");
+    }
+}

@@ -1,0 +1,260 @@
+//! `hactl describe`: prints one object's state, its problems, its owners, its dependents and its Events.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result};
+use serde_json::{Map, Value, json};
+
+use super::get::{ACCEPT_TABLE, render};
+use crate::cli::workload::discovery::{DiscoveredResource, ResourceCatalog};
+use crate::cli::workload::{NamespaceFlags, json as request_json, label_selector, percent_encode, read, request};
+
+/// The resources that are searched for dependents. Each comes after the resources that may own it.
+const DEPENDENT_RESOURCES: [&str; 4] = ["replicasets.apps", "jobs.batch", "pods", "endpointslices.discovery.k8s.io"];
+
+/// Show the details of an object
+#[derive(Debug, clap::Args)]
+pub struct DescribeArgs {
+    /// Objects to show: `deployment/web`, `pod web-1`
+    #[arg(required = true, value_name = "RESOURCE NAME")]
+    what: Vec<String>,
+    #[command(flatten)]
+    scope: NamespaceFlags,
+}
+
+/// Builds the output of `hactl describe` for objects in one namespace.
+struct ObjectDescriber<'a> {
+    client: &'a kube::Client,
+    catalog: &'a ResourceCatalog,
+    namespace: &'a str,
+}
+
+impl DescribeArgs {
+    /// Prints the description of each named object.
+    pub async fn run(self) -> Result<()> {
+        let client = self.scope.client().await?;
+        let catalog = ResourceCatalog::load(&client).await?;
+        let describer =
+            ObjectDescriber { client: &client, catalog: &catalog, namespace: self.scope.namespace(&client) };
+        let mut pages = Vec::new();
+        for (resource, name) in catalog.resolve_objects(&self.what)? {
+            let page = describer.page(resource, name).await;
+            pages.push(page.with_context(|| format!("cannot describe {}", resource.display_name(name)))?);
+        }
+        print!("{}", pages.join("\n\n"));
+        Ok(())
+    }
+}
+
+impl ObjectDescriber<'_> {
+    async fn page(&self, resource: &DiscoveredResource, name: &str) -> Result<String> {
+        let path = resource.object_path(self.namespace, name);
+        let object = read(self.client, &path).await?;
+        let row = self.table(&path).await?;
+        let mut page = format!("{}\n", resource.display_name(name));
+        for (title, text) in [("Namespace", resource.namespaced.then(|| self.namespace.to_owned()))]
+            .into_iter()
+            .chain(cells(&row))
+            .chain([("Labels", labels(&object["metadata"]["labels"])), ("Owned by", self.owners(&object).await?)])
+        {
+            if let Some(text) = text.filter(|text| !text.is_empty()) {
+                page.push_str(&format!("{:<19} {text}\n", format!("{title}:")));
+            }
+        }
+        let dependents = self.dependents(resource, &object).await?;
+        for (title, text) in [
+            ("Waits", bullets(&pending_reasons(&object))),
+            ("Conditions", conditions(&object)),
+            ("Below it", dependents),
+            ("Events", self.events(&object).await?),
+        ] {
+            if !text.is_empty() {
+                page.push_str(&format!("\n{title}:\n"));
+                text.lines().for_each(|line| page.push_str(&format!("  {line}\n")));
+            }
+        }
+        Ok(page)
+    }
+
+    async fn table(&self, path: &str) -> Result<Value> {
+        request_json(self.client, request("GET", path, ACCEPT_TABLE, None)?).await
+    }
+
+    /// Returns the chain of an object's owners, starting with its direct controller.
+    async fn owners(&self, object: &Value) -> Result<Option<String>> {
+        let (mut names, mut owned) = (Vec::new(), object.clone());
+        // Limit the depth, so that an ownership cycle ends. No real chain is that long.
+        for _ in 0..DEPENDENT_RESOURCES.len() {
+            let references = owned["metadata"]["ownerReferences"].as_array().map_or(&[][..], Vec::as_slice);
+            let Some(owner) = references.iter().find(|owner| owner["controller"] == true).or(references.first()) else {
+                break;
+            };
+            let Ok(resource) = self.catalog.for_manifest(owner) else { break };
+            let name = owner["name"].as_str().unwrap_or_default().to_owned();
+            names.push(resource.display_name(&name));
+            // It may be gone already.
+            let Ok(next) = read(self.client, &resource.object_path(self.namespace, &name)).await else { break };
+            owned = next;
+        }
+        Ok((!names.is_empty()).then(|| names.join(", of ")))
+    }
+
+    /// Returns tables of an object's direct and indirect dependents, or of the pods on a node.
+    async fn dependents(&self, resource: &DiscoveredResource, object: &Value) -> Result<String> {
+        if resource.plural == "nodes" {
+            let name = object["metadata"]["name"].as_str().unwrap_or_default();
+            let selector = percent_encode(&format!("spec.nodeName={name}"));
+            let table = self.table(&format!("/api/v1/pods?fieldSelector={selector}")).await?;
+            return Ok(render(&table, false, true, None, true));
+        }
+        let labels = object["spec"]["selector"]["matchLabels"].as_object();
+        let selector = labels
+            .map_or_else(String::new, |labels| format!("?labelSelector={}", percent_encode(&label_selector(labels))));
+        let mut uids: BTreeSet<String> = object["metadata"]["uid"].as_str().map(str::to_owned).into_iter().collect();
+        let mut text = Vec::new();
+        for kind in DEPENDENT_RESOURCES {
+            let Ok(resource) = self.catalog.find(kind) else { continue };
+            let mut table =
+                self.table(&format!("{}{selector}", resource.collection_path(Some(self.namespace)))).await?;
+            let rows = table["rows"].as_array_mut().map(std::mem::take).unwrap_or_default();
+            let rows: Vec<Value> = rows.into_iter().filter(|row| is_owned(row, &uids)).collect();
+            uids.extend(rows.iter().filter_map(|row| row["object"]["metadata"]["uid"].as_str()).map(str::to_owned));
+            table["rows"] = rows.into();
+            text.push(render(&table, false, false, Some(&resource.display_name("")), true));
+        }
+        text.retain(|table| !table.is_empty());
+        Ok(text.join("\n"))
+    }
+
+    async fn events(&self, object: &Value) -> Result<String> {
+        let Some(uid) = object["metadata"]["uid"].as_str() else { return Ok(String::new()) };
+        let events = self.catalog.find("events")?;
+        let selector = percent_encode(&format!("involvedObject.uid={uid}"));
+        let collection = events.collection_path(object["metadata"]["namespace"].as_str());
+        let mut table = self.table(&format!("{collection}?includeObject=Object&fieldSelector={selector}")).await?;
+        if let Some(rows) = table["rows"].as_array_mut() {
+            rows.sort_by_key(|row| super::events::last_seen(&row["object"]));
+        }
+        Ok(render(&table, false, false, None, true))
+    }
+}
+
+fn is_owned(row: &Value, uids: &BTreeSet<String>) -> bool {
+    let owners = row["object"]["metadata"]["ownerReferences"].as_array().map_or(&[][..], Vec::as_slice);
+    owners.iter().any(|owner| owner["uid"].as_str().is_some_and(|uid| uids.contains(uid)))
+}
+
+/// Returns the column names and values of a single-row Table, without the name column.
+fn cells(table: &Value) -> Vec<(&str, Option<String>)> {
+    let columns = table["columnDefinitions"].as_array().map_or(&[][..], Vec::as_slice);
+    let cells = columns.iter().enumerate().skip(1).map(|(at, column)| {
+        let text = match &table["rows"][0]["cells"][at] {
+            Value::Null => None,
+            Value::String(text) => Some(text.clone()),
+            other => Some(other.to_string()),
+        };
+        (column["name"].as_str().unwrap_or_default(), text.filter(|text| text != "<none>"))
+    });
+    cells.collect()
+}
+
+fn labels(labels: &Value) -> Option<String> {
+    let none = Map::new();
+    Some(label_selector(labels.as_object().unwrap_or(&none)))
+}
+
+fn bullets(lines: &[String]) -> String {
+    lines.iter().map(|line| format!("- {line}\n")).collect()
+}
+
+fn conditions(object: &Value) -> String {
+    let conditions = object["status"]["conditions"].as_array().map_or(&[][..], Vec::as_slice);
+    let cell = |condition: &Value, field: &str| condition[field].as_str().unwrap_or_default().to_owned();
+    let row = |condition: &Value| {
+        let cells = ["type", "status", "reason", "message"].map(|field| cell(condition, field));
+        json!({"cells": cells})
+    };
+    let columns = ["Type", "Status", "Reason", "Message"].map(|name| json!({"name": name}));
+    let rows: Vec<Value> = conditions.iter().map(row).collect();
+    render(&json!({"columnDefinitions": columns, "rows": rows}), false, false, None, true)
+}
+
+/// Returns the reasons why an object is not in its desired state, from its finalizers, conditions and container
+/// statuses.
+fn pending_reasons(object: &Value) -> Vec<String> {
+    let mut why = Vec::new();
+    if let Some(since) = object["metadata"]["deletionTimestamp"].as_str() {
+        let holders = object["metadata"]["finalizers"].as_array().map_or(&[][..], Vec::as_slice);
+        let holders: Vec<&str> = holders.iter().filter_map(Value::as_str).collect();
+        let held = if holders.is_empty() { String::new() } else { format!("; held by {}", holders.join(", ")) };
+        why.push(format!("it is being deleted since {since}{held}"));
+    }
+    for condition in object["status"]["conditions"].as_array().into_iter().flatten() {
+        // For most conditions True is healthy; for pressure and failure conditions it is False.
+        let kind = condition["type"].as_str().unwrap_or_default();
+        let bad = if kind.ends_with("Pressure") || kind.ends_with("Failure") { "True" } else { "False" };
+        let succeeded = object["status"]["phase"] == "Succeeded";
+        if condition["status"] == bad && !succeeded {
+            let text = |field: &str| condition[field].as_str().unwrap_or_default();
+            let message = if text("message").is_empty() { text("reason") } else { text("message") };
+            why.push(format!("{kind}: {message}"));
+        }
+    }
+    for list in ["initContainerStatuses", "containerStatuses"] {
+        for container in object["status"][list].as_array().into_iter().flatten() {
+            let waiting = &container["state"]["waiting"];
+            let Some(reason) = waiting["reason"].as_str() else { continue };
+            let message = waiting["message"].as_str().map_or_else(String::new, |message| format!(": {message}"));
+            why.push(format!("container {}: {reason}{message}", container["name"].as_str().unwrap_or_default()));
+        }
+    }
+    why
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pending_reasons_come_from_conditions_containers_and_finalizers() {
+        let pod = json!({
+            "metadata": {"name": "p"},
+            "status": {
+                "phase": "Pending",
+                "conditions": [
+                    {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "0/2 nodes are available"},
+                    {"type": "Initialized", "status": "True"},
+                ],
+                "containerStatuses": [
+                    {"name": "c", "state": {"waiting": {"reason": "ImagePullBackOff", "message": "no such image"}}},
+                    {"name": "d", "state": {"running": {}}},
+                ],
+            },
+        });
+        assert_eq!(
+            pending_reasons(&pod),
+            ["PodScheduled: 0/2 nodes are available", "container c: ImagePullBackOff: no such image"]
+        );
+        let node = json!({"status": {"conditions": [
+            {"type": "MemoryPressure", "status": "False", "message": "enough"},
+            {"type": "Ready", "status": "True"},
+        ]}});
+        assert!(pending_reasons(&node).is_empty());
+        let held = json!({"metadata": {"deletionTimestamp": "t", "finalizers": ["a", "b"]}});
+        assert_eq!(pending_reasons(&held), ["it is being deleted since t; held by a, b"]);
+        let done = json!({"status": {"phase": "Succeeded", "conditions": [{"type": "Ready", "status": "False"}]}});
+        assert!(pending_reasons(&done).is_empty());
+    }
+
+    #[test]
+    fn cells_become_lines() {
+        let table = json!({
+            "columnDefinitions": [{"name": "Name"}, {"name": "Ready"}, {"name": "IP"}, {"name": "Restarts"}],
+            "rows": [{"cells": ["p", "1/1", "<none>", 3]}],
+        });
+        assert_eq!(
+            cells(&table),
+            [("Ready", Some("1/1".to_owned())), ("IP", None), ("Restarts", Some("3".to_owned()))]
+        );
+    }
+}

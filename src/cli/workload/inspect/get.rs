@@ -1,0 +1,342 @@
+//! `hactl get`: requests a Table from the server and prints it.
+
+use anyhow::{Result, bail};
+use serde_json::Value;
+
+use crate::cli::format_error_chain;
+use crate::cli::progress::note;
+use crate::cli::workload::discovery::{DiscoveredResource, ResourceCatalog};
+use crate::cli::workload::{NamespaceFlags, is_code, percent_encode, request, try_request, user_error, with_retries};
+
+/// `Accept` header that requests a Table, with plain JSON as the fallback.
+pub const ACCEPT_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
+
+/// Show objects as tables
+#[derive(Debug, clap::Args)]
+pub struct GetArgs {
+    /// Objects to show: `pods`, `deploy web`, `pods/web-1`, `nodes,pods`, `all`
+    #[arg(required = true, value_name = "RESOURCE [NAME]")]
+    what: Vec<String>,
+    /// List across all namespaces
+    #[arg(short = 'A', long)]
+    all_namespaces: bool,
+    /// Only objects with these labels
+    #[arg(short = 'l', long, value_name = "SELECTOR")]
+    selector: Option<String>,
+    /// `wide` shows more columns; `json`, `yaml` and `name` print objects instead
+    #[arg(short, long, value_parser = ["wide", "json", "yaml", "name"])]
+    output: Option<String>,
+    /// Keep watching for changes
+    #[arg(short, long)]
+    watch: bool,
+    #[command(flatten)]
+    scope: NamespaceFlags,
+}
+
+impl GetArgs {
+    /// Prints the requested objects, and with `--watch` also their changes.
+    pub async fn run(self) -> Result<()> {
+        let client = self.scope.client().await?;
+        let catalog = ResourceCatalog::load(&client).await?;
+        let targets = targets(&catalog, &self.what)?;
+        if self.watch && targets.len() != 1 {
+            bail!("--watch follows one resource; name one");
+        }
+        let objects = self.output.as_deref().filter(|format| *format != "wide");
+        let (mut documents, mut failed) = (Vec::new(), Vec::new());
+        let mut tables: Vec<(&DiscoveredResource, Value)> = Vec::new();
+        for (resource, name) in &targets {
+            let path = self.path(&client, resource, name.as_deref());
+            let accept = if objects.is_some() { "application/json" } else { ACCEPT_TABLE };
+            let response = match try_request(&client, request("GET", &path, accept, None)?).await {
+                Ok(Ok(response)) => response,
+                Err(error) => {
+                    failed.push(error);
+                    continue;
+                }
+                // As in kubectl, a failure for one of several objects does not stop the others.
+                Ok(Err(error)) => {
+                    failed.push(self.explain_failure(&client, error, resource, name.is_some()).await?);
+                    continue;
+                }
+            };
+            match tables.last_mut() {
+                _ if objects.is_some() => documents.push(response),
+                Some((last, table)) if std::ptr::eq(*last, *resource) => append(table, response),
+                _ => tables.push((resource, response)),
+            }
+            if let (true, Some((_, table))) = (self.watch, tables.last()) {
+                print!("{}", self.table(table, resource, None, true));
+                self.follow(&client, resource, &path, table).await?;
+            }
+        }
+        match objects {
+            Some(format) if !documents.is_empty() => print_objects(format, documents, targets.len() > 1)?,
+            None if !self.print_tables(&tables, &targets) && failed.is_empty() => {
+                self.print_none_found(&client, &targets).await?;
+            }
+            _ => {}
+        }
+        let Some(last) = failed.pop() else { return Ok(()) };
+        for error in failed {
+            note(format!("error: {}", format_error_chain(&error)));
+        }
+        Err(last)
+    }
+
+    /// Converts the error for an object or a resource into a user-facing one, with a hint if the namespace does not
+    /// exist.
+    async fn explain_failure(
+        &self,
+        client: &kube::Client,
+        error: kube::Error,
+        resource: &DiscoveredResource,
+        named: bool,
+    ) -> Result<anyhow::Error> {
+        let hint = match is_code(&error, 404) && resource.namespaced && named {
+            true => self.missing_namespace(client).await?,
+            false => None,
+        };
+        let error = user_error(error);
+        Ok(match hint {
+            Some(hint) => anyhow::anyhow!("{}; {hint}", format_error_chain(&error)),
+            None => error,
+        })
+    }
+
+    /// Prints the non-empty tables, and returns `false` if there are none. With several kinds, each name is prefixed
+    /// with its kind.
+    fn print_tables(
+        &self,
+        tables: &[(&DiscoveredResource, Value)],
+        targets: &[(&DiscoveredResource, Option<String>)],
+    ) -> bool {
+        let kinds = targets.windows(2).any(|two| !std::ptr::eq(two[0].0, two[1].0));
+        let filled = |table: &Value| table["rows"].as_array().is_some_and(|rows| !rows.is_empty());
+        let texts = tables.iter().filter(|(_, table)| filled(table)).map(|(resource, table)| {
+            let prefix = kinds.then(|| resource.display_name(""));
+            self.table(table, resource, prefix.as_deref(), true)
+        });
+        let texts: Vec<String> = texts.collect();
+        print!("{}", texts.join("\n"));
+        !texts.is_empty()
+    }
+
+    async fn print_none_found(
+        &self,
+        client: &kube::Client,
+        targets: &[(&DiscoveredResource, Option<String>)],
+    ) -> Result<()> {
+        let scoped = !self.all_namespaces && targets.iter().all(|(resource, _)| resource.namespaced);
+        if !scoped {
+            note("No resources found.");
+            return Ok(());
+        }
+        note(format!("No resources found in {} namespace.", self.scope.namespace(client)));
+        if let Some(hint) = self.missing_namespace(client).await? {
+            note(hint);
+        }
+        Ok(())
+    }
+
+    /// Returns a hint if the requested namespace does not exist.
+    async fn missing_namespace(&self, client: &kube::Client) -> Result<Option<String>> {
+        let namespace = self.scope.namespace(client);
+        let path = format!("/api/v1/namespaces/{namespace}");
+        let response = try_request(client, request("GET", &path, "application/json", None)?).await?;
+        let missing = matches!(&response, Err(error) if is_code(error, 404));
+        Ok(missing.then(|| format!("there is no namespace {namespace}; `hactl get namespaces` lists them")))
+    }
+
+    fn path(&self, client: &kube::Client, resource: &DiscoveredResource, name: Option<&str>) -> String {
+        let namespace = self.scope.namespace(client);
+        match name {
+            Some(name) => resource.object_path(namespace, name),
+            None => {
+                let mut path = resource.collection_path((!self.all_namespaces).then_some(namespace));
+                if let Some(selector) = &self.selector {
+                    path.push_str(&format!("?labelSelector={}", percent_encode(selector)));
+                }
+                path
+            }
+        }
+    }
+
+    fn table(&self, table: &Value, resource: &DiscoveredResource, prefix: Option<&str>, header: bool) -> String {
+        let wide = self.output.as_deref() == Some("wide");
+        render(table, wide, self.all_namespaces && resource.namespaced, prefix, header)
+    }
+
+    async fn follow(
+        &self,
+        client: &kube::Client,
+        resource: &DiscoveredResource,
+        path: &str,
+        table: &Value,
+    ) -> Result<()> {
+        use futures::{AsyncBufReadExt, TryStreamExt};
+        let (path, name) = match path.rsplit_once('/') {
+            Some((collection, name)) if collection.ends_with(&resource.plural) => (collection, Some(name)),
+            _ => (path, None),
+        };
+        let mut revision = table["metadata"]["resourceVersion"].as_str().unwrap_or("0").to_owned();
+        loop {
+            let joint = if path.contains('?') { '&' } else { '?' };
+            let mut path = format!("{path}{joint}watch=true&allowWatchBookmarks=true&resourceVersion={revision}");
+            if let Some(name) = name {
+                path.push_str(&format!("&fieldSelector=metadata.name%3D{name}"));
+            }
+            let request = request("GET", &path, ACCEPT_TABLE, None)?;
+            let stream =
+                with_retries(async || client.request_stream(request.clone()).await).await?.map_err(user_error)?;
+            let mut lines = stream.lines();
+            while let Some(line) = lines.try_next().await? {
+                let event: Value = serde_json::from_str(&line)?;
+                let object = &event["object"];
+                match event["type"].as_str() {
+                    Some("ERROR") => bail!("{}", object["message"].as_str().unwrap_or("the watch ended")),
+                    Some("BOOKMARK") => {}
+                    _ => print!("{}", self.table(object, resource, None, false)),
+                }
+                if let Some(newer) = object["rows"][0]["object"]["metadata"]["resourceVersion"]
+                    .as_str()
+                    .or_else(|| object["metadata"]["resourceVersion"].as_str())
+                {
+                    revision = newer.to_owned();
+                }
+            }
+        }
+    }
+}
+
+/// Resolves the arguments (`a,b`, `a/name` or `a name name`) to pairs of resource and optional object name.
+fn targets<'a>(catalog: &'a ResourceCatalog, what: &[String]) -> Result<Vec<(&'a DiscoveredResource, Option<String>)>> {
+    let mut found = Vec::new();
+    if what.iter().any(|word| word.contains('/')) {
+        for word in what {
+            let Some((resource, name)) = word.split_once('/') else {
+                bail!("`{word}`: either all words are RESOURCE/NAME or only the first is a resource");
+            };
+            found.push((catalog.find(resource)?, Some(name.to_owned())));
+        }
+        return Ok(found);
+    }
+    let (first, names) = what.split_first().expect("clap demands one word");
+    for word in first.split(',') {
+        for resource in catalog.find_with_categories(word)? {
+            if names.is_empty() {
+                found.push((resource, None));
+            }
+            found.extend(names.iter().map(|name| (resource, Some(name.clone()))));
+        }
+    }
+    Ok(found)
+}
+
+/// Appends the rows of another Table of the same kind.
+fn append(table: &mut Value, mut more: Value) {
+    if let (Some(rows), Some(more)) = (table["rows"].as_array_mut(), more["rows"].as_array_mut()) {
+        rows.append(more);
+    }
+}
+
+/// Prints objects as `json`, `yaml` or `name`. If `several` is set, JSON and YAML output wraps them in a List.
+pub fn print_objects(format: &str, mut documents: Vec<Value>, several: bool) -> Result<()> {
+    if format == "name" {
+        for document in &documents {
+            let one = std::slice::from_ref(document);
+            let items = document["items"].as_array().map_or(one, Vec::as_slice);
+            for item in items {
+                let kind = item["kind"].as_str().or_else(|| document["kind"].as_str()?.strip_suffix("List"));
+                println!(
+                    "{}/{}",
+                    kind.unwrap_or("object").to_lowercase(),
+                    item["metadata"]["name"].as_str().unwrap_or("?")
+                );
+            }
+        }
+        return Ok(());
+    }
+    let whole = match several {
+        false => documents.remove(0),
+        true => serde_json::json!({ "apiVersion": "v1", "kind": "List", "items": documents }),
+    };
+    if format == "yaml" {
+        print!("{}", String::from_utf8(apiserver::codec::yaml::from_json(&serde_json::to_vec(&whole)?)?)?);
+    } else {
+        println!("{}", serde_json::to_string_pretty(&whole)?);
+    }
+    Ok(())
+}
+
+/// Formats a Table as text, with columns padded to their widest cell and three spaces apart.
+pub fn render(table: &Value, wide: bool, namespaces: bool, prefix: Option<&str>, header: bool) -> String {
+    let none = Vec::new();
+    let columns = table["columnDefinitions"].as_array().unwrap_or(&none);
+    let shown: Vec<usize> =
+        (0..columns.len()).filter(|at| wide || columns[*at]["priority"].as_i64().unwrap_or(0) == 0).collect();
+    let mut lines: Vec<Vec<String>> = Vec::new();
+    if header && !columns.is_empty() {
+        let names = shown.iter().map(|at| columns[*at]["name"].as_str().unwrap_or("").to_uppercase());
+        lines.push(namespaces.then(|| "NAMESPACE".to_owned()).into_iter().chain(names).collect());
+    }
+    for row in table["rows"].as_array().unwrap_or(&none) {
+        let mut line = Vec::new();
+        if namespaces {
+            line.push(row["object"]["metadata"]["namespace"].as_str().unwrap_or("").to_owned());
+        }
+        for at in &shown {
+            let text = match &row["cells"][*at] {
+                Value::String(text) => text.clone(),
+                Value::Null => String::new(),
+                other => other.to_string(),
+            };
+            let text = if *at == 0 { format!("{}{text}", prefix.unwrap_or("")) } else { text };
+            line.push(text);
+        }
+        lines.push(line);
+    }
+    let count = lines.iter().map(Vec::len).max().unwrap_or(0);
+    let width = |column: usize| lines.iter().filter_map(|line| line.get(column)).map(|cell| cell.chars().count()).max();
+    let widths: Vec<usize> = (0..count).map(|column| width(column).unwrap_or(0)).collect();
+    let mut text = String::new();
+    for line in &lines {
+        let mut out = String::new();
+        for (cell, width) in line.iter().zip(&widths) {
+            out.push_str(&format!("{cell:<width$}   "));
+        }
+        text.push_str(out.trim_end());
+        text.push('\n');
+    }
+    if lines.len() == usize::from(header && !columns.is_empty()) { String::new() } else { text }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_table_is_printed_with_the_servers_columns() {
+        let table = serde_json::json!({
+            "columnDefinitions": [{"name": "Name"}, {"name": "Ready"}, {"name": "IP", "priority": 1}],
+            "rows": [
+                {"cells": ["web-1", "1/1", "10.244.0.2"], "object": {"metadata": {"namespace": "default"}}},
+                {"cells": ["w", 0, null], "object": {"metadata": {"namespace": "default"}}},
+            ],
+        });
+        let cases = [
+            (false, false, None, "NAME    READY\nweb-1   1/1\nw       0\n"),
+            (true, false, None, "NAME    READY   IP\nweb-1   1/1     10.244.0.2\nw       0\n"),
+            (
+                false,
+                true,
+                Some("pod/"),
+                "NAMESPACE   NAME        READY\ndefault     pod/web-1   1/1\ndefault     pod/w       0\n",
+            ),
+        ];
+        for (wide, namespaces, prefix, expected) in cases {
+            assert_eq!(render(&table, wide, namespaces, prefix, true), expected);
+        }
+        assert_eq!(render(&serde_json::json!({"columnDefinitions": [{"name": "Name"}]}), false, false, None, true), "");
+    }
+}

@@ -1,0 +1,256 @@
+//! Test fixture with an empty fake cloud, an in-memory replica, and a stub master that provides only a clock.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use control::ReconcileContext;
+use control::cloud::journal::{self, CloudResourcePhase};
+use control::cloud::model::{CloudInstance, CloudMachineSpec, CloudNetwork, CloudResource, InstancePool};
+use control::cloud::{CloudSettings, boot, masters};
+use replica::Replica;
+use replica::memory::ReplicaTestControls;
+use serde_json::{Value, json};
+use tokio::sync::Notify;
+
+use crate::agent::MetadataClient;
+use crate::{CloudApiClient, CloudController, CloudControllerHost, CloudProvider, from_config};
+
+/// The process and address of the fake cloud server, which exits with this process.
+static SERVER: LazyLock<(Child, String)> = LazyLock::new(|| {
+    let cache = std::env::current_exe().unwrap().ancestors().nth(3).unwrap().join("tmp/clouds");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/clouds/server/run");
+    let mut server =
+        Command::new("sh").arg(script).arg(&cache).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let port = BufReader::new(server.stdout.take().unwrap()).lines().next().expect("the server starts").unwrap();
+    let address = format!("127.0.0.1:{port}");
+    let root_certificate = cache.join("root.pem");
+    let variables = [
+        ("SSL_CERT_FILE", root_certificate.to_str().unwrap()),
+        ("AWS_ACCESS_KEY_ID", "admin"),
+        ("AWS_SECRET_ACCESS_KEY", "of-the-tests"),
+        ("GCE_METADATA_HOST", &address),
+        ("IDENTITY_ENDPOINT", &format!("http://{address}/oauth2/token")),
+        ("IDENTITY_HEADER", "any"),
+        ("HOME", "/nonexistent"),
+        ("NO_PROXY", "127.0.0.1"),
+    ];
+    // SAFETY: every test waits for this before it does anything.
+    unsafe {
+        variables.iter().for_each(|(name, value)| std::env::set_var(name, value));
+        ["GOOGLE_APPLICATION_CREDENTIALS", "AZURE_CLIENT_SECRET", "AZURE_FEDERATED_TOKEN_FILE"]
+            .iter()
+            .for_each(|name| std::env::remove_var(name));
+    }
+    (server, address)
+});
+
+struct ManualClockHost(AtomicI64);
+
+#[async_trait::async_trait]
+impl CloudControllerHost for ManualClockHost {
+    fn context(&self) -> ReconcileContext {
+        let (now_ms, mut settings) = (self.0.fetch_add(1, Relaxed), control::ControlSettings::default());
+        settings.network.mode = "cloud".into();
+        ReconcileContext::new(jiff::Timestamp::from_millisecond(now_ms).unwrap(), now_ms as u64, settings.into())
+    }
+    fn unresponsive_nodes(&self) -> BTreeMap<String, Duration> {
+        BTreeMap::new()
+    }
+    async fn members(&self) -> Vec<masters::ObservedMaster> {
+        Vec::new()
+    }
+    async fn remove_member(&self, _: &masters::ObservedMaster) {}
+    fn join_token(&self, owner: &str) -> rpc::token::JoinToken {
+        rpc::token::JoinToken::derive("", owner, String::new())
+    }
+    async fn set_pending_joins(&self, _: BTreeMap<String, boot::AdmittedMachines>) {}
+    async fn prune_joined_instances(&self, _: BTreeSet<String>) {}
+}
+
+pub struct CloudFixture {
+    pub settings: CloudSettings,
+    pub provider: Arc<dyn CloudProvider>,
+    pub machine_type: &'static str,
+    pub replica: Replica,
+    controls: Arc<ReplicaTestControls>,
+    clock: Arc<ManualClockHost>,
+    calls: Arc<CloudApiClient>,
+    /// Number of further API calls after which the leader is deposed.
+    calls_left: Arc<AtomicUsize>,
+    /// Notified when the deposed leader attempts another API call.
+    deposed: Arc<Notify>,
+    controller: Option<CloudController>,
+    client: reqwest::Client,
+}
+
+impl CloudFixture {
+    pub async fn new(provider: &str, region: &str, machine_type: &'static str) -> Self {
+        let (new, client) = (
+            format!("http://{}/new/{provider}", SERVER.1),
+            crate::api_client::client(reqwest::Client::builder(), None).await.unwrap(),
+        );
+        let endpoint = format!("http://127.0.0.1:{}", client.get(new).send().await.unwrap().text().await.unwrap());
+        let settings = CloudSettings {
+            provider: provider.into(),
+            cluster: "test".into(),
+            region: region.into(),
+            project: "p".into(),
+            endpoint,
+        };
+        let (replica, controls) = replica::memory::start_controlled(state::State::default());
+        let (controls, calls_left) = (Arc::new(controls), Arc::new(AtomicUsize::new(0)));
+        let (leadership, killer, left) = (replica.leadership(), controls.clone(), calls_left.clone());
+        let dead = Arc::new(Notify::new());
+        let notify_deposed = dead.clone();
+        let calls = CloudApiClient::with_lease(move || {
+            let leads = leadership.borrow().leading.is_some();
+            if !leads {
+                notify_deposed.notify_waiters();
+            }
+            if left.fetch_sub(1, Relaxed) == 1 {
+                killer.depose();
+            }
+            leads
+        });
+        let (provider, clock) =
+            (from_config(&settings, calls.clone()).unwrap(), Arc::new(ManualClockHost(1_800_000_000_000.into())));
+        Self {
+            settings,
+            provider,
+            machine_type,
+            replica,
+            controls,
+            clock,
+            calls,
+            calls_left,
+            deposed: dead,
+            controller: None,
+            client,
+        }
+    }
+
+    pub async fn control_server(&self, path: &str) -> Value {
+        serde_json::from_str(
+            &self
+                .client
+                .get(format!("{}/_/{path}", self.settings.endpoint))
+                .send()
+                .await
+                .unwrap()
+                .text()
+                .await
+                .unwrap(),
+        )
+        .unwrap()
+    }
+
+    /// Returns the metadata server of a machine. `flaw` names what it gets wrong in the machine's identity.
+    pub fn metadata(&self, machine: &str, flaw: &str) -> MetadataClient {
+        let server = format!("{}/metadata-of/{machine}/{flaw}", self.settings.endpoint);
+        MetadataClient::with_server(&self.settings.provider, server, self.client.clone())
+    }
+
+    /// Returns the fake cloud's own view of its resources.
+    pub async fn server_state(&self) -> Value {
+        let shown = self.control_server("show").await;
+        assert_eq!(shown["malformed"], json!([]));
+        shown
+    }
+
+    /// Creates a network and a pool of `size` instances.
+    pub async fn provision(&self, size: u32) -> (CloudMachineSpec, Vec<CloudInstance>) {
+        let shape = self.provider.shape(self.machine_type).await.unwrap();
+        assert!(shape.disks >= 4);
+        let zones = Vec::from_iter(shape.zones);
+        let machine = CloudMachineSpec {
+            zone: zones[0].clone(),
+            machine_type: self.machine_type.into(),
+            disk_gib: 30,
+            user_data: "true".into(),
+            ..CloudMachineSpec::default()
+        };
+        let network =
+            CloudNetwork { cidr: "10.0.0.0/16".into(), pod_cidr: "10.244.0.0/16".into(), zones, ssh_from: Vec::new() };
+        self.provider.ensure("test", &CloudResource::Network(network)).await.unwrap();
+        self.provider
+            .ensure(
+                "test-nodes",
+                &CloudResource::Pool(InstancePool { machine: machine.clone(), size, ..InstancePool::default() }),
+            )
+            .await
+            .unwrap();
+        (machine, self.provider.instances(&[]).await.unwrap())
+    }
+
+    pub async fn create(&self, resource: &str, object: Value) {
+        let command =
+            control::object::emit::create(&self.replica.local_state(), "", resource, object, &mut self.clock.context())
+                .unwrap();
+        assert_eq!(self.replica.propose(command).await.unwrap().rejection, None);
+    }
+
+    pub async fn create_service(&self) {
+        self.create("namespaces", json!({"metadata": {"name": "default"}})).await;
+        let spec = json!({"type": "LoadBalancer", "ports": [{"port": 80}]});
+        self.create("services", json!({"metadata": {"name": "web", "namespace": "default"}, "spec": spec})).await;
+    }
+
+    fn leader(&mut self) -> &mut CloudController {
+        let Self { settings, provider, replica, clock, calls, controller, .. } = self;
+        let term = replica.leadership().borrow().term;
+        controller.get_or_insert_with(|| {
+            CloudController::with_provider(
+                (provider.clone(), calls.clone()),
+                settings,
+                replica.clone(),
+                term,
+                clock.clone(),
+            )
+        })
+    }
+
+    /// Runs the controller for some simulated minutes and returns the number of API calls that the server received.
+    pub async fn run_minutes(&mut self, minutes: usize) -> u64 {
+        let before = self.server_state().await["calls"].as_u64().unwrap();
+        for _ in 0..minutes * 6 {
+            self.clock.0.fetch_add(10_000, Relaxed);
+            self.leader().step(true).await;
+        }
+        self.server_state().await["calls"].as_u64().unwrap() - before
+    }
+
+    /// Journals a resource or its deletion and runs the controller until the effect is done. Returns whether the leader
+    /// was deposed at call number `fatal`; 0 disables that.
+    pub async fn execute_effect(&mut self, name: &str, desired: Option<&CloudResource>, fatal: usize) -> bool {
+        let (state, cx, term) =
+            (self.replica.local_state(), self.clock.context(), self.replica.leadership().borrow().term);
+        let command = desired.map_or_else(
+            || journal::mark_for_deletion(&state, name, &cx),
+            |resource| journal::ensure(&state, name, resource.clone(), &cx),
+        );
+        self.replica.propose(command.unwrap()).await.unwrap();
+        self.calls_left.store(fatal, Relaxed);
+        for _ in 0..40 {
+            self.clock.0.fetch_add(journal::SETTLE_MS, Relaxed);
+            let dead = self.deposed.clone();
+            tokio::select! {
+                () = dead.notified() => {}
+                () = self.leader().step(false) => {}
+            }
+            if self.replica.leadership().borrow().leading.is_none() {
+                self.controller = None;
+                self.controls.lead(term + 1);
+            }
+            if journal::get(&self.replica.local_state(), name)
+                .is_none_or(|effect| effect.phase == CloudResourcePhase::Done)
+            {
+                return self.replica.leadership().borrow().term != term;
+            }
+        }
+        panic!("not done: {:?}", journal::get(&self.replica.local_state(), name));
+    }
+}

@@ -1,0 +1,17 @@
+//! The integration with openraft: its types, network and timers, and the tasks that batch proposals, serve reads, track
+//! leadership and change membership.
+
+pub(crate) mod async_runtime;
+pub(crate) mod batcher;
+pub(crate) mod clock;
+pub(crate) mod leadership;
+pub(crate) mod members;
+pub(crate) mod network;
+pub(crate) mod peer_disks;
+pub(crate) mod peers;
+pub(crate) mod reads;
+pub(crate) mod ticks;
+pub(crate) mod timers;
+pub mod transport;
+pub(crate) mod types;
+pub(crate) mod wire;

@@ -1,0 +1,302 @@
+//! Implements openraft's network traits on a [`PeerTransport`], choosing the RPC and the connection for each message.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{FutureExt as _, Stream, StreamExt as _};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use openraft::{AnyError, OptionalSend};
+use tonic::Status;
+
+use crate::raft::clock::REAL_TIME;
+use crate::raft::peer_disks::PeerDiskStatus;
+use crate::raft::timers::{AdaptiveTimers, PreVoteCandidacy, RESPONSE_TIMEOUT};
+use crate::raft::transport::PeerTransport;
+use crate::raft::types::{RaftMember, RaftTypes, RaftVote};
+use crate::raft::wire::{self, WireDecodeError};
+use crate::state_machine::snapshot::{self, RaftSnapshot, SnapshotData};
+
+/// An append stream is abandoned when a request has had no response for between one and two times this duration. It is
+/// long enough for a follower with a slow disk.
+const APPEND_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Creates openraft's connections to the other members.
+pub struct PeerConnectionFactory {
+    /// Transport for the RPCs to other members.
+    pub transport: Arc<dyn PeerTransport>,
+    /// Receives the disk status that members report in heartbeat responses.
+    pub peer_disks: Arc<PeerDiskStatus>,
+    /// The adaptive timers, which receive round-trip samples.
+    pub timers: Arc<AdaptiveTimers>,
+    /// openraft's configuration, used for the retry back-off.
+    pub config: Arc<openraft::Config>,
+}
+
+/// openraft's client for the RPCs to one other member.
+pub struct PeerConnection {
+    transport: Arc<dyn PeerTransport>,
+    peer_disks: Arc<PeerDiskStatus>,
+    timers: Arc<AdaptiveTimers>,
+    config: Arc<openraft::Config>,
+    to: RaftMember,
+    heartbeats: bool,
+    /// Whether the last attempt to open an append stream failed.
+    unreachable: bool,
+}
+
+impl RaftNetworkFactory<RaftTypes> for PeerConnectionFactory {
+    type Network = PeerConnection;
+
+    async fn new_client(&mut self, _target: u64, node: &RaftMember) -> PeerConnection {
+        self.connection(node, false)
+    }
+
+    async fn new_heartbeat_client(&mut self, _target: u64, node: &RaftMember) -> PeerConnection {
+        self.connection(node, true)
+    }
+}
+
+impl PeerConnectionFactory {
+    fn connection(&self, to: &RaftMember, heartbeats: bool) -> PeerConnection {
+        let (transport, peer_disks) = (self.transport.clone(), self.peer_disks.clone());
+        let (timers, config) = (self.timers.clone(), self.config.clone());
+        PeerConnection { transport, peer_disks, timers, config, to: to.clone(), heartbeats, unreachable: false }
+    }
+}
+
+/// Every failure makes openraft back off: an immediate retry against a member that is gone would be a busy loop.
+fn unreachable(error: impl std::fmt::Display) -> RPCError<RaftTypes> {
+    RPCError::Unreachable(Unreachable::new(&AnyError::error(error)))
+}
+
+fn malformed(error: WireDecodeError) -> RPCError<RaftTypes> {
+    unreachable(error)
+}
+
+fn status(status: Status) -> RPCError<RaftTypes> {
+    unreachable(format!("{:?}: {}", status.code(), status.message()))
+}
+
+/// A call that runs to its end even if openraft's timeout drops it. When a link turns slow, heartbeats therefore still reach
+/// the follower, and their late responses are the samples that raise the timers.
+struct UncancellableCall<T: Send + 'static>(Option<BoxFuture<'static, T>>);
+
+impl<T: Send + 'static> Future for UncancellableCall<T> {
+    type Output = T;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
+        let Some(call) = &mut self.0 else { return Poll::Pending };
+        let output = ready!(call.poll_unpin(cx));
+        self.0 = None;
+        Poll::Ready(output)
+    }
+}
+
+impl<T: Send + 'static> Drop for UncancellableCall<T> {
+    fn drop(&mut self) {
+        // Without a runtime the member is stopping.
+        if let Some(call) = self.0.take()
+            && !std::thread::panicking()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(call);
+        }
+    }
+}
+
+impl PeerConnection {
+    /// Makes an RPC and records its duration as a round-trip sample.
+    fn measure(
+        &self,
+        call: impl Future<Output = Result<Bytes, Status>> + Send + 'static,
+    ) -> UncancellableCall<Result<Bytes, Status>> {
+        let (timers, peer) = (self.timers.clone(), self.to.id);
+        let sent = timers.begin_call(peer);
+        let measured = async move {
+            let response = tokio::time::timeout(RESPONSE_TIMEOUT, call).await;
+            let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")));
+            response.inspect(|_| timers.end_call(peer, sent))
+        };
+        UncancellableCall(Some(measured.boxed()))
+    }
+
+    async fn with_timeout<T>(
+        &self,
+        limit: Duration,
+        call: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, RPCError<RaftTypes>> {
+        match tokio::time::timeout(limit, call).await {
+            Ok(outcome) => outcome.map_err(status),
+            Err(_) => Err(unreachable(format!("no response from {} within {limit:?}", self.to.name))),
+        }
+    }
+
+    /// Logs once when the member becomes unreachable and once when it is reachable again, instead of once per attempt.
+    fn log_reachability(&mut self, error: Option<&Status>) {
+        match error {
+            Some(error) if !self.unreachable => {
+                tracing::warn!(member = self.to.id, name = self.to.name, "cannot be reached: {}", error.message());
+            }
+            None if self.unreachable => {
+                tracing::info!(member = self.to.id, name = self.to.name, "can be reached again")
+            }
+            _ => {}
+        }
+        self.unreachable = error.is_some();
+    }
+}
+
+impl RaftNetworkV2<RaftTypes> for PeerConnection {
+    type SnapshotData = SnapshotData;
+
+    /// Returns the configured back-off in real time: a slow link is no reason to wait longer for a member that
+    /// restarts.
+    fn backoff(&self) -> Option<Backoff> {
+        let clock = self.timers.clock.clone();
+        Some(Backoff::new(self.config.build_backoff().map(move |pause| pause * REAL_TIME / clock.scale())))
+    }
+
+    /// Sends a heartbeat, for which openraft applies its own timeout. Log entries use [`Self::stream_append`] instead.
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<RaftTypes>,
+        _option: RPCOption,
+    ) -> Result<AppendEntriesResponse<RaftTypes>, RPCError<RaftTypes>> {
+        let (term, sent) = (request.vote.leader_id.term, tokio::time::Instant::now());
+        let body = wire::encode_heartbeat(request, self.timers.round_trip());
+        let (transport, to) = (self.transport.clone(), self.to.clone());
+        let response = self.measure(async move { transport.heartbeat(&to, body).await }).await.map_err(status)?;
+        let response = wire::decode_heartbeat_response(response).map_err(malformed)?;
+        self.peer_disks.record(self.to.id, response.full);
+        if !matches!(response.result, Err(StreamAppendError::HigherVote(_))) {
+            self.timers.record_lease_grant(self.to.id, term, sent, response.lease);
+        }
+        Ok(match response.result {
+            Ok(_) => AppendEntriesResponse::Success,
+            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
+            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
+        })
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        mut input: S,
+        option: RPCOption,
+    ) -> BoxFuture<
+        's,
+        Result<BoxStream<'s, Result<StreamAppendResult<RaftTypes>, RPCError<RaftTypes>>>, RPCError<RaftTypes>>,
+    >
+    where
+        S: Stream<Item = AppendEntriesRequest<RaftTypes>> + OptionalSend + Unpin + 'static,
+    {
+        if self.heartbeats {
+            return openraft::network::stream_append_sequential(self, input, option);
+        }
+        // The transport polls the requests in a task of its own, and openraft reads its clock for each of them.
+        let clock = self.timers.clock.clone();
+        let input = futures::stream::poll_fn(move |cx| clock.enter(|| input.poll_next_unpin(cx)));
+        async move {
+            let sent = Arc::new(AtomicU64::new(0));
+            let counter = sent.clone();
+            let requests = input.map(move |request| {
+                counter.fetch_add(1, Ordering::Relaxed);
+                wire::encode_append(request)
+            });
+            // openraft backs off inside `input`, before its first request: dialling only once there is one keeps a
+            // member that is gone from being dialled in a busy loop.
+            let mut requests = Box::pin(requests.peekable());
+            if requests.as_mut().peek().await.is_none() {
+                return Ok(futures::stream::empty().boxed());
+            }
+            let responses = self.transport.append(&self.to, requests.boxed()).await;
+            self.log_reachability(responses.as_ref().err());
+            Ok(decode_append_responses(responses.map_err(status)?, sent).boxed())
+        }
+        .boxed()
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest<RaftTypes>,
+        _option: RPCOption,
+    ) -> Result<VoteResponse<RaftTypes>, RPCError<RaftTypes>> {
+        // A vote waits for the peer's disk, so it is not a round-trip sample. openraft applies the timeout.
+        self.timers.begin_call(self.to.id);
+        let response = self.transport.vote(&self.to, wire::encode_vote(&request, false)).await;
+        wire::decode_vote_response(response.map_err(status)?).map_err(malformed)
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<RaftTypes>,
+        _option: RPCOption,
+    ) -> Result<VoteResponse<RaftTypes>, RPCError<RaftTypes>> {
+        self.timers.record_candidacy(PreVoteCandidacy::from_request(&request));
+        let (transport, to, body) = (self.transport.clone(), self.to.clone(), wire::encode_vote(&request, true));
+        let response = self.measure(async move { transport.vote(&to, body).await }).await;
+        wire::decode_vote_response(response.map_err(status)?).map_err(malformed)
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: RaftVote,
+        snapshot: RaftSnapshot,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        option: RPCOption,
+    ) -> Result<SnapshotResponse<RaftTypes>, StreamingError<RaftTypes>> {
+        tracing::info!(to = self.to.name, last = ?snapshot.meta.last_log_id, "sending a snapshot");
+        let chunks = snapshot::chunks(snapshot.snapshot, vote).boxed();
+        let call = self.with_timeout(option.hard_ttl(), self.transport.snapshot(&self.to, chunks));
+        tokio::select! {
+            closed = cancel => Err(closed.into()),
+            response = call => Ok(wire::decode_snapshot_response(response?).map_err(malformed)?),
+        }
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<RaftTypes>,
+        _option: RPCOption,
+    ) -> Result<TransferLeaderResponse<RaftTypes>, RPCError<RaftTypes>> {
+        let call = self.transport.transfer_leader(&self.to, wire::encode_transfer(&request));
+        self.with_timeout(RESPONSE_TIMEOUT, call).await?;
+        Ok(Ok(()))
+    }
+}
+
+/// Decodes the responses of an append stream, and ends the stream with an error when pending requests time out.
+fn decode_append_responses(
+    responses: BoxStream<'static, Result<Bytes, Status>>,
+    sent: Arc<AtomicU64>,
+) -> impl Stream<Item = Result<StreamAppendResult<RaftTypes>, RPCError<RaftTypes>>> + Send + 'static {
+    let state = Some((responses, sent, 0u64));
+    futures::stream::unfold(state, |state| async move {
+        let (mut responses, sent, received) = state?;
+        let mut waited = false;
+        let response = loop {
+            match tokio::time::timeout(APPEND_RESPONSE_TIMEOUT, responses.next()).await {
+                Ok(response) => break response?,
+                Err(_) if sent.load(Ordering::Relaxed) == received => waited = false,
+                Err(_) if !waited => waited = true,
+                Err(_) => break Err(Status::deadline_exceeded("timed out waiting for an append response")),
+            }
+        };
+        match response.map_err(status).and_then(|bytes| wire::decode_append_response(bytes).map_err(malformed)) {
+            Ok(Ok(matched)) => Some((Ok(Ok(matched)), Some((responses, sent, received + 1)))),
+            Ok(rejected) => Some((Ok(rejected), None)),
+            Err(error) => Some((Err(error), None)),
+        }
+    })
+}

@@ -1,0 +1,158 @@
+//! Linearizable reads with Raft's ReadIndex protocol. One round serves all waiting readers.
+//!
+//! A reader joins the next round, never one in flight: only a round that began after the reader arrived covers all
+//! writes acknowledged before then. On a follower, a round is an RPC to the leader.
+
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use openraft::ReadPolicy;
+use state::State;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::raft::batcher::REQUEST_TIMEOUT;
+use crate::raft::leadership::wait_leader_change;
+use crate::raft::transport::PeerTransport;
+use crate::raft::types::RaftHandle;
+use crate::state_machine::PublishedState;
+use openraft::async_runtime::watch::WatchReceiver as _;
+
+/// Maximum number of readers waiting for a ReadIndex round.
+const MAX_QUEUED_READS: usize = 16 << 10;
+/// Maximum number of ReadIndex rounds in flight.
+const MAX_IN_FLIGHT_ROUNDS: usize = 2;
+
+type ReadIndexResult = Result<u64, String>;
+
+/// Handle to the task that batches linearizable reads into ReadIndex rounds.
+pub struct ReadIndexBatcher {
+    readers: mpsc::Sender<PendingRead>,
+    published: Arc<PublishedState>,
+}
+
+struct PendingRead {
+    /// Whether a follower sent the request, in which case this member must be the leader.
+    from_follower: bool,
+    done: oneshot::Sender<ReadIndexResult>,
+}
+
+struct ReadIndexContext {
+    id: u64,
+    raft: RaftHandle,
+    transport: Arc<dyn PeerTransport>,
+    published: Arc<PublishedState>,
+}
+
+impl ReadIndexBatcher {
+    /// Spawns the ReadIndex task on the current Tokio runtime.
+    pub fn start(id: u64, raft: RaftHandle, transport: Arc<dyn PeerTransport>, published: Arc<PublishedState>) -> Self {
+        let (readers, queue) = mpsc::channel(MAX_QUEUED_READS);
+        let parts = ReadIndexContext { id, raft, transport, published: published.clone() };
+        tokio::spawn(run(parts, queue));
+        Self { readers, published }
+    }
+
+    /// Makes one attempt at a linearizable read and returns the state.
+    pub async fn read(&self) -> Result<Arc<State>, String> {
+        // The round itself waits until the index is applied, once for all its readers.
+        self.join(false).await?;
+        Ok(self.published.state.load_full())
+    }
+
+    /// Returns the index that a follower's readers must wait for. Fails unless this member is the leader.
+    pub async fn leader_index(&self) -> ReadIndexResult {
+        self.join(true).await
+    }
+
+    async fn join(&self, from_follower: bool) -> ReadIndexResult {
+        let (done, response) = oneshot::channel();
+        self.readers
+            .send(PendingRead { from_follower, done })
+            .await
+            .map_err(|_| "this member is stopping".to_string())?;
+        response.await.map_err(|_| "this member is stopping".to_string())?
+    }
+}
+
+async fn run(parts: ReadIndexContext, mut queue: mpsc::Receiver<PendingRead>) {
+    let mut rounds = FuturesUnordered::new();
+    loop {
+        let first = tokio::select! {
+            biased;
+            Some(()) = rounds.next() => continue,
+            first = queue.recv(), if rounds.len() < MAX_IN_FLIGHT_ROUNDS => first,
+        };
+        let Some(first) = first else { break };
+        let mut readers = vec![first];
+        while let Ok(reader) = queue.try_recv() {
+            readers.push(reader);
+        }
+        rounds.push(parts.round(readers));
+    }
+    while rounds.next().await.is_some() {}
+}
+
+impl ReadIndexContext {
+    async fn round(&self, readers: Vec<PendingRead>) {
+        let (leader, member) = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let leader = metrics.current_leader;
+            (leader, leader.and_then(|id| metrics.membership_config.get_node(&id).cloned()))
+        };
+        let (from_follower, local): (Vec<_>, Vec<_>) = readers.into_iter().partition(|reader| reader.from_follower);
+        if leader == Some(self.id) {
+            let index = self.local_read_index().await;
+            respond(from_follower, &index);
+            self.respond_when_applied(local, index).await;
+            return;
+        }
+        let reason = match leader {
+            Some(id) => format!("member {id} leads"),
+            None => "there is no leader".to_string(),
+        };
+        respond(from_follower, &Err(reason.clone()));
+        if local.is_empty() {
+            return;
+        }
+        let index = match member {
+            None => Err(reason),
+            Some(member) => tokio::select! {
+                biased;
+                response = tokio::time::timeout(REQUEST_TIMEOUT, self.transport.read_index(&member)) => match response {
+                    Ok(index) => index.map_err(|status| status.message().to_string()),
+                    Err(_) => Err(format!("{} did not respond", member.name)),
+                },
+                // A call to a dead leader may hang for a long time. The readers retry at the next leader.
+                () = wait_leader_change(&self.raft, member.id) => Err(format!("{} no longer leads", member.name)),
+            },
+        };
+        self.respond_when_applied(local, index).await;
+    }
+
+    async fn local_read_index(&self) -> ReadIndexResult {
+        if state::mutants::is_chosen("stale-read") {
+            return Ok(self.published.applied.borrow().next.saturating_sub(1));
+        }
+        let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
+        linearizer.map(|linearizer| linearizer.read_log_id().index()).map_err(|error| error.to_string())
+    }
+
+    async fn respond_when_applied(&self, readers: Vec<PendingRead>, index: ReadIndexResult) {
+        let outcome = match index {
+            Err(error) => Err(error),
+            Ok(index) => match tokio::time::timeout(REQUEST_TIMEOUT, self.published.wait_applied(index)).await {
+                Ok(()) => Ok(index),
+                Err(_) => Err(format!("entry {index} is not applied here within {REQUEST_TIMEOUT:?}")),
+            },
+        };
+        respond(readers, &outcome);
+    }
+}
+
+fn respond(readers: Vec<PendingRead>, outcome: &ReadIndexResult) {
+    for reader in readers {
+        let _ = reader.done.send(outcome.clone());
+    }
+}

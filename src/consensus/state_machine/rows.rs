@@ -1,0 +1,200 @@
+//! Converts between the rows of [`state::codec`] and the state database.
+
+use std::path::Path;
+use std::sync::mpsc;
+
+use state::codec::{self, RowWrite};
+use state::{AppliedCommand, CorruptStateError, State, StateRestorer};
+
+use crate::Error;
+use crate::storage::{KeyValueDatabase, WriteOp, rocks::corrupt};
+
+fn write(row: RowWrite) -> WriteOp {
+    match row {
+        RowWrite::Put(key, value) => WriteOp::Put(key, value),
+        RowWrite::Delete(key) => WriteOp::Delete(key),
+    }
+}
+
+/// Appends the database writes for one applied command to `out`.
+pub fn append_writes(applied: &AppliedCommand, out: &mut Vec<WriteOp>) {
+    codec::rows(applied, &mut |row| out.push(write(row)));
+}
+
+/// Maximum number of proposal outcomes that were evicted from the state but remain in the open database.
+const MAX_PENDING_EVICTIONS: usize = 8192;
+
+/// Proposal outcomes that were evicted from the state, oldest first, but not yet deleted from the database.
+/// [`state::Restore`] skips them. They are deleted in bulk with one range deletion: a tombstone for each would make
+/// every flushed file due for compaction. Range deletions are costly too, because each makes a flush read the index of
+/// every table that it covers.
+///
+/// **Invariant:** neither a snapshot nor a cleanly closed database contains an evicted outcome.
+pub struct EvictedOutcomes {
+    pending: usize,
+    /// The first key after the evicted outcomes, or `None` if none has been evicted.
+    end: Option<Vec<u8>>,
+}
+
+impl EvictedOutcomes {
+    /// Creates the tracker for a database that holds `state`. A previous process may have left evicted outcomes in it.
+    pub fn from(state: &State) -> Self {
+        Self { pending: MAX_PENDING_EVICTIONS, end: codec::first_outcome(state) }
+    }
+
+    /// Removes single deletions of outcomes from `rows`, and adds one range deletion when enough have accumulated.
+    pub fn coalesce_deletes(&mut self, rows: &mut Vec<WriteOp>) {
+        let mut left = 0;
+        rows.retain(|row| {
+            let WriteOp::Delete(key) = row else { return true };
+            if !codec::is_outcome(key) {
+                return true;
+            }
+            left += 1;
+            if self.end.as_ref().is_none_or(|end| end <= key) {
+                // The next key after it.
+                self.end = Some([key.as_slice(), &[0]].concat());
+            }
+            false
+        });
+        self.pending += left;
+        if left > 0 && self.pending >= MAX_PENDING_EVICTIONS {
+            rows.extend(self.take());
+        }
+    }
+
+    /// Returns the range deletion for all pending evicted outcomes, or `None` if there are none.
+    pub fn take(&mut self) -> Option<WriteOp> {
+        let behind = std::mem::take(&mut self.pending);
+        let end = self.end.as_ref().filter(|_| behind > 0)?;
+        Some(WriteOp::DeleteRange(codec::FIRST_OUTCOME.to_vec(), end.clone()))
+    }
+}
+
+/// Returns the metadata row that is written with every batch.
+pub fn meta(state: &State) -> WriteOp {
+    write(codec::meta(state))
+}
+
+/// Approximate size, in bytes, of the chunks of rows passed from the reading thread to the decoding thread.
+const CHUNK_BYTES: usize = 256 << 10;
+const MAX_QUEUED_CHUNKS: usize = 8;
+
+/// A chunk of raw database rows: their bytes and the end offset of each key and value.
+#[derive(Default)]
+struct RowChunk {
+    bytes: Vec<u8>,
+    ends: Vec<(usize, usize)>,
+}
+
+impl RowChunk {
+    fn push(&mut self, key: &[u8], value: &[u8]) {
+        self.bytes.extend_from_slice(key);
+        let end = self.bytes.len();
+        self.bytes.extend_from_slice(value);
+        self.ends.push((end, self.bytes.len()));
+    }
+
+    fn restore(&self, into: &mut StateRestorer) -> Result<(), CorruptStateError> {
+        let mut from = 0;
+        for (key, value) in &self.ends {
+            into.add_row(&self.bytes[from..*key], &self.bytes[*key..*value])?;
+            from = *value;
+        }
+        Ok(())
+    }
+}
+
+/// Loads the state from a database. One thread reads and decompresses while another builds the state, because this
+/// dominates the startup time of a member with a large state.
+pub fn load(db: &dyn KeyValueDatabase, dir: &Path) -> Result<State, Error> {
+    let (chunks, read) = mpsc::sync_channel::<RowChunk>(MAX_QUEUED_CHUNKS);
+    std::thread::scope(|scope| {
+        let restored = scope.spawn(move || {
+            let mut restore = StateRestorer::new();
+            read.into_iter().try_for_each(|chunk| chunk.restore(&mut restore))?;
+            restore.finish()
+        });
+        let mut chunk = RowChunk::default();
+        // Sending fails if the other thread has found a corrupt row; its error is returned below.
+        let scanned = db.scan(codec::START, codec::END, &mut |key, value| {
+            chunk.push(key, value);
+            Ok(chunk.bytes.len() < CHUNK_BYTES || chunks.send(std::mem::take(&mut chunk)).is_ok())
+        });
+        let _ = chunks.send(chunk);
+        drop(chunks);
+        let restored = restored.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        scanned?;
+        restored.map_err(|error| corrupt(dir, &error.to_string()))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn evicted_outcomes_are_deleted_in_ranges() {
+        let mut state = State::default();
+        let mut stored = std::collections::BTreeMap::new();
+        let mut ranges = 0;
+        let mut write = |rows: Vec<WriteOp>, stored: &mut std::collections::BTreeMap<_, _>| {
+            for row in rows {
+                match row {
+                    WriteOp::Put(key, value) => drop(stored.insert(key, value)),
+                    WriteOp::Delete(key) => assert!(!codec::is_outcome(&key)),
+                    WriteOp::DeleteRange(from, to) => {
+                        ranges += 1;
+                        stored.retain(|key, _| *key < from || *key >= to);
+                    }
+                }
+            }
+            ranges
+        };
+        let mut evicted = EvictedOutcomes::from(&state);
+        let mut number = 0u128;
+        let mut apply = |count: usize, evicted: &mut EvictedOutcomes, state: &mut State, stored: &mut _| {
+            let mut ranges = 0;
+            for _ in 0..count {
+                number += 1;
+                let proposal = number.to_be_bytes().to_vec().into();
+                let command = state::Command { proposal, ..state::Command::default() };
+                let applied = state.apply(state::RaftEntryId { term: 1, index: 1 }, &command);
+                let mut rows = Vec::new();
+                append_writes(&applied, &mut rows);
+                rows.push(WriteOp::Delete(b"another".to_vec()));
+                evicted.coalesce_deletes(&mut rows);
+                assert!(rows.iter().any(|row| matches!(row, WriteOp::Delete(key) if key == b"another")), "{rows:?}");
+                ranges = write(rows, stored);
+            }
+            ranges
+        };
+        let restored = |stored: &std::collections::BTreeMap<Vec<u8>, Vec<u8>>, state: &State| {
+            let WriteOp::Put(key, value) = meta(state) else { panic!("the row goes with every batch") };
+            let mut restore = StateRestorer::new();
+            for (key, value) in [(&key, &value)].into_iter().chain(stored) {
+                restore.add_row(key, value).expect("a row of a state");
+            }
+            restore.finish()
+        };
+        let whole = state::MAX_OUTCOMES;
+        // The first eviction after a start is deleted immediately.
+        assert_eq!(apply(whole + 1 + MAX_PENDING_EVICTIONS + 3, &mut evicted, &mut state, &mut stored), 2);
+        assert_eq!(stored.len(), whole + 3, "those that left since the last range stay");
+        assert_eq!(restored(&stored, &state), Ok(state.clone()));
+
+        // After a crash, the first range deletion of the next process covers the leftovers.
+        let mut evicted = EvictedOutcomes::from(&state);
+        assert_eq!(apply(1, &mut evicted, &mut state, &mut stored), 3);
+        assert_eq!(stored.len(), whole);
+
+        // All evicted outcomes are deleted before a snapshot.
+        assert_eq!(apply(5, &mut evicted, &mut state, &mut stored), 3);
+        assert_eq!(stored.len(), whole + 5);
+        let Some(WriteOp::DeleteRange(from, to)) = evicted.take() else { panic!("five have left") };
+        stored.retain(|key, _| *key < from || *key >= to);
+        assert_eq!(stored.len(), whole);
+        assert_eq!(evicted.take(), None);
+        assert_eq!(restored(&stored, &state), Ok(state));
+    }
+}

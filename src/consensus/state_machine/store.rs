@@ -1,0 +1,392 @@
+//! The state database, `state/`. A dedicated thread writes the rows after `apply`, without a write-ahead log.
+//!
+//! ```text
+//!   <data-dir>/state/current      the name of the directory in use
+//!   <data-dir>/state/<n>/         the database; a snapshot is installed as <n+1>, then `current` is replaced
+//!   <data-dir>/members            a copy of the membership, in case the database is lost
+//! ```
+//!
+//! After a crash the database is at its last flush, and the Raft log replays the rest. A full queue blocks `apply`.
+//! After the first failed write nothing more is written: `failure` reports it, and the storage is reopened.
+//!
+//! A corrupt database is rebuilt from the local snapshot, or from scratch, if the log holds all later entries.
+//! Otherwise the `repair` module fetches a snapshot from another member. Raft's guarantees depend only on the vote and
+//! the log, which have their own checks.
+//!
+//! **Invariant:** rows, applied id and membership of one applied batch are written together or not at all.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use state::State;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::Error;
+use crate::raft::types::{LogId, SnapshotMeta, StoredMembership};
+use crate::raft::wire;
+use crate::state_machine::rows;
+use crate::state_machine::snapshot::{RaftSnapshot, RaftSnapshotStore};
+use crate::storage::{self, DatabaseKind, KeyValueDatabase, StorageBackend, WriteDurability, WriteOp, rocks::corrupt};
+
+/// Maximum number of applied batches waiting to be written. Each is at most a few MiB.
+const MAX_QUEUED_JOBS: usize = 16;
+
+pub(crate) const APPLIED_META_KEY: &[u8] = b"m/applied";
+const MEMBERS_FILE: &str = "members";
+
+/// The contents of the state database, loaded into memory.
+pub struct LoadedState {
+    /// The cluster state.
+    pub state: State,
+    /// Id of the last log entry applied to the state.
+    pub applied: Option<LogId>,
+    /// The Raft membership as of that entry.
+    pub membership: StoredMembership,
+}
+
+enum StateStoreJob {
+    Write { writes: Vec<WriteOp>, applied: Option<LogId>, membership: StoredMembership },
+    Checkpoint { dir: PathBuf, done: oneshot::Sender<Result<SnapshotMeta, Error>> },
+    Install { from: PathBuf, done: oneshot::Sender<Result<LoadedState, Error>> },
+    Stop { flush: bool },
+}
+
+/// Handle to the thread that writes the state database. Cheap to clone.
+#[derive(Clone)]
+pub struct StateStore {
+    jobs: mpsc::Sender<StateStoreJob>,
+    worker: Arc<Mutex<Option<storage::StorageWorkerHandle>>>,
+    failure: watch::Receiver<Option<String>>,
+    newest: u32,
+}
+
+/// The local data from which a corrupt state database can be rebuilt, provided that the Raft log is intact.
+pub struct RebuildSources<'a> {
+    /// Whether the log still contains its very first entry.
+    pub log_is_complete: bool,
+    /// Id of the last purged entry. The log holds all later entries.
+    pub purged: Option<LogId>,
+    /// The local snapshots.
+    pub snapshots: &'a RaftSnapshotStore,
+}
+
+impl StateStore {
+    /// Opens the database and loads the state, rebuilding it if it is corrupt. Fails if its state version is newer than
+    /// `newest`. Blocks.
+    pub fn open(
+        storage: Arc<dyn StorageBackend>,
+        data_dir: &Path,
+        rebuild: &RebuildSources<'_>,
+        newest: u32,
+    ) -> Result<(Self, LoadedState), Error> {
+        let dir = data_dir.join("state");
+        let current = match storage.read(&dir.join("current"))? {
+            Some(name) => String::from_utf8_lossy(&name).trim().to_string(),
+            None => {
+                storage.replace(&dir.join("current"), b"1")?;
+                "1".to_string()
+            }
+        };
+        // A crash during a snapshot installation leaves an unreferenced directory.
+        for name in storage.directories(&dir)? {
+            if name != current {
+                storage.remove_directory(&dir.join(name))?;
+            }
+        }
+        let path = dir.join(&current);
+        let opened =
+            storage.database(&path, DatabaseKind::State).and_then(|db| Ok((load(db.as_ref(), &path, newest)?, db)));
+        let opened = opened.and_then(|(loaded, db)| match loaded.applied < rebuild.purged {
+            true => Err(corrupt(&path, "it ends before the log begins")),
+            false => Ok((loaded, db)),
+        });
+        let (current, loaded, db) = match opened {
+            Ok((loaded, db)) => (current, loaded, db),
+            Err(Error::Corrupt(reason)) => rebuild.run(storage.as_ref(), &dir, &current, reason, newest)?,
+            Err(error) => return Err(error),
+        };
+        let meta = SnapshotMeta { last_log_id: loaded.applied, last_membership: loaded.membership.clone() };
+        let (jobs, queue) = mpsc::channel(MAX_QUEUED_JOBS);
+        let (failed, failure) = watch::channel(None);
+        let executor = storage.executor();
+        let members = data_dir.join(MEMBERS_FILE);
+        let mut worker = StateWriter {
+            storage,
+            dir,
+            current,
+            db,
+            meta,
+            members,
+            recorded_membership: StoredMembership::default(),
+            failed,
+            newest,
+            evicted: rows::EvictedOutcomes::from(&loaded.state),
+        };
+        worker.record_membership();
+        let worker = executor.start("hactl-state", worker.run(queue))?;
+        Ok((Self { jobs, worker: Arc::new(Mutex::new(Some(worker))), failure, newest }, loaded))
+    }
+
+    /// Returns the newest state version that this member supports.
+    pub fn newest_version(&self) -> u32 {
+        self.newest
+    }
+
+    /// Waits until a write has failed, and returns the error message.
+    pub async fn failure(&self) -> String {
+        let mut failure = self.failure.clone();
+        let reason = failure.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
+        match reason {
+            Some(reason) => reason,
+            // The store was closed cleanly.
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Queues the rows of an applied batch; waits while the queue is full.
+    pub async fn write(
+        &self,
+        writes: Vec<WriteOp>,
+        applied: Option<LogId>,
+        membership: StoredMembership,
+    ) -> Result<(), Error> {
+        self.send(StateStoreJob::Write { writes, applied, membership }).await
+    }
+
+    /// Creates a flushed checkpoint in `dir` that includes all writes queued so far.
+    pub async fn checkpoint(&self, dir: PathBuf) -> Result<SnapshotMeta, Error> {
+        let (done, outcome) = oneshot::channel();
+        self.send(StateStoreJob::Checkpoint { dir, done }).await?;
+        outcome.await.map_err(|_| stopped())?
+    }
+
+    /// Replaces the database by a copy of the one in `from`.
+    pub async fn install(&self, from: PathBuf) -> Result<LoadedState, Error> {
+        let (done, outcome) = oneshot::channel();
+        self.send(StateStoreJob::Install { from, done }).await?;
+        outcome.await.map_err(|_| stopped())?
+    }
+
+    async fn send(&self, job: StateStoreJob) -> Result<(), Error> {
+        self.jobs.send(job).await.map_err(|_| stopped())
+    }
+
+    /// Stops the thread after the queued writes. Without `flush`, the database is left as after a crash.
+    pub async fn close(&self, flush: bool) {
+        let _ = self.jobs.send(StateStoreJob::Stop { flush }).await;
+        let worker = self.worker.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(worker) = worker {
+            worker.join().await;
+        }
+    }
+}
+
+fn stopped() -> Error {
+    Error::Storage("the state thread has stopped".into())
+}
+
+/// Reads the membership from the `members` file next to the database. Blocks.
+pub fn members(storage: &dyn StorageBackend, data_dir: &Path) -> Option<StoredMembership> {
+    let bytes = storage.read(&data_dir.join(MEMBERS_FILE)).ok()??;
+    // If this file is corrupt too, the caller falls back to the snapshot's membership.
+    let (meta, _) = wire::decode_snapshot_meta(&bytes.into()).ok()?;
+    Some(meta.last_membership)
+}
+
+pub(crate) fn load(db: &dyn KeyValueDatabase, dir: &Path, newest: u32) -> Result<LoadedState, Error> {
+    let meta = match db.get(APPLIED_META_KEY)? {
+        Some(bytes) => {
+            let decoded = wire::decode_snapshot_meta(&bytes.into());
+            decoded.map_err(|error| error.into_storage_error(dir, "the applied id"))?.0
+        }
+        None => SnapshotMeta::default(),
+    };
+    let state = rows::load(db, dir)?;
+    crate::state_machine::check_version_supported(state.version(), newest)?;
+    Ok(LoadedState { state, applied: meta.last_log_id, membership: meta.last_membership })
+}
+
+impl RebuildSources<'_> {
+    /// Replaces the corrupt database with one rebuilt from the snapshot or from scratch.
+    fn run(
+        &self,
+        storage: &dyn StorageBackend,
+        dir: &Path,
+        damaged: &str,
+        reason: String,
+        newest: u32,
+    ) -> Result<(String, LoadedState, Arc<dyn KeyValueDatabase>), Error> {
+        let name = next_name(damaged);
+        let path = dir.join(&name);
+        let open = || {
+            let db = storage.database(&path, DatabaseKind::State)?;
+            Ok::<_, Error>((load(db.as_ref(), &path, newest)?, db))
+        };
+        let reaches = |snapshot: &RaftSnapshot| snapshot.meta.last_log_id >= self.purged;
+        let of_snapshot = match self.snapshots.current().filter(reaches) {
+            None => None,
+            Some(snapshot) => {
+                storage.remove_directory(&path)?;
+                storage.link_directory(&snapshot.snapshot.data(), &path)?;
+                match open() {
+                    Ok(opened) => Some(opened),
+                    // The snapshot shares its SST files with the database, so corruption affects both.
+                    Err(Error::Corrupt(_)) => {
+                        drop(snapshot);
+                        self.snapshots.discard();
+                        storage.remove_directory(&path)?;
+                        None
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+        };
+        let ((loaded, db), source) = match of_snapshot {
+            Some(opened) => (opened, "a snapshot"),
+            None if self.log_is_complete && self.purged.is_none() => (open()?, "nothing"),
+            None => return Err(Error::Corrupt(reason)),
+        };
+        storage.replace(&dir.join("current"), name.as_bytes())?;
+        storage.remove_directory(&dir.join(damaged))?;
+        tracing::error!("{reason}");
+        tracing::warn!(
+            "the Raft log is intact; rebuilt the state from {source} and the log. Check the disk for errors"
+        );
+        Ok((name, loaded, db))
+    }
+}
+
+fn next_name(name: &str) -> String {
+    (name.parse::<u64>().unwrap_or(0) + 1).to_string()
+}
+
+struct StateWriter {
+    storage: Arc<dyn StorageBackend>,
+    /// Path of `<data-dir>/state`.
+    dir: PathBuf,
+    current: String,
+    db: Arc<dyn KeyValueDatabase>,
+    /// Applied log id and membership of the last batch written.
+    meta: SnapshotMeta,
+    /// Path of the `members` file.
+    members: PathBuf,
+    recorded_membership: StoredMembership,
+    failed: watch::Sender<Option<String>>,
+    newest: u32,
+    evicted: rows::EvictedOutcomes,
+}
+
+impl StateWriter {
+    async fn run(mut self, mut queue: mpsc::Receiver<StateStoreJob>) {
+        while let Some(job) = queue.recv().await {
+            match job {
+                StateStoreJob::Write { writes, applied, membership } => {
+                    let meta = SnapshotMeta { last_log_id: applied, last_membership: membership };
+                    if let Err(error) = self.write(writes, meta) {
+                        self.fail(&error);
+                    }
+                }
+                StateStoreJob::Checkpoint { dir, done } => {
+                    let outcome = self.checkpoint(&dir);
+                    if let Err(error) = &outcome {
+                        self.fail(error);
+                    }
+                    let _ = done.send(outcome);
+                }
+                StateStoreJob::Install { from, done } => {
+                    let outcome = self.install(&from);
+                    if let Err(error) = &outcome {
+                        self.fail(error);
+                    }
+                    let _ = done.send(outcome);
+                }
+                StateStoreJob::Stop { flush } => {
+                    if flush
+                        && self.failed.borrow().is_none()
+                        && let Err(error) = self.delete_evicted().and_then(|()| self.db.flush())
+                    {
+                        self.fail(&error);
+                    }
+                    return;
+                }
+            }
+        }
+    }
+
+    fn fail(&mut self, error: &Error) {
+        // Report only the first failure; later ones are its consequences.
+        self.failed.send_if_modified(|failed| {
+            let first = failed.is_none();
+            if first {
+                tracing::error!(
+                    "{}: {error}; nothing more is written there until it is opened again",
+                    self.dir.display()
+                );
+                *failed = Some(error.to_string());
+            }
+            first
+        });
+    }
+
+    fn ensure_healthy(&self) -> Result<(), Error> {
+        match &*self.failed.borrow() {
+            Some(error) => Err(Error::Storage(error.clone())),
+            None => Ok(()),
+        }
+    }
+
+    fn write(&mut self, mut writes: Vec<WriteOp>, meta: SnapshotMeta) -> Result<(), Error> {
+        self.ensure_healthy()?;
+        self.evicted.coalesce_deletes(&mut writes);
+        writes.push(WriteOp::Put(APPLIED_META_KEY.to_vec(), wire::encode_snapshot_meta(&meta, None).into()));
+        self.db.write(writes, WriteDurability::Buffered)?;
+        self.meta = meta;
+        self.record_membership();
+        Ok(())
+    }
+
+    /// Rewrites the `members` file if the membership has changed, which is rare.
+    fn record_membership(&mut self) {
+        let now = &self.meta.last_membership;
+        if *now == self.recorded_membership {
+            return;
+        }
+        match self.storage.replace(&self.members, &wire::encode_snapshot_meta(&self.meta, None)) {
+            Ok(()) => self.recorded_membership = now.clone(),
+            // The file is read only if the state is lost, and the write is retried with the next batch.
+            Err(error) => tracing::warn!("cannot write {}: {error}", self.members.display()),
+        }
+    }
+
+    /// Deletes the evicted proposal outcomes from the database.
+    fn delete_evicted(&mut self) -> Result<(), Error> {
+        match self.evicted.take() {
+            Some(gone) => self.db.write(vec![gone], WriteDurability::Buffered),
+            None => Ok(()),
+        }
+    }
+
+    fn checkpoint(&mut self, dir: &Path) -> Result<SnapshotMeta, Error> {
+        self.ensure_healthy()?;
+        self.delete_evicted()?;
+        self.db.checkpoint(dir)?;
+        Ok(self.meta.clone())
+    }
+
+    fn install(&mut self, from: &Path) -> Result<LoadedState, Error> {
+        let name = next_name(&self.current);
+        let dir = self.dir.join(&name);
+        self.storage.remove_directory(&dir)?;
+        self.storage.link_directory(from, &dir)?;
+        let db = self.storage.database(&dir, DatabaseKind::State)?;
+        let loaded = load(db.as_ref(), &dir, self.newest)?;
+        self.storage.replace(&self.dir.join("current"), name.as_bytes())?;
+        let old = self.dir.join(std::mem::replace(&mut self.current, name));
+        self.db = db;
+        self.meta = SnapshotMeta { last_log_id: loaded.applied, last_membership: loaded.membership.clone() };
+        self.evicted = rows::EvictedOutcomes::from(&loaded.state);
+        self.record_membership();
+        self.storage.remove_directory(&old)?;
+        Ok(loaded)
+    }
+}

@@ -1,0 +1,65 @@
+//! Runs blocking storage calls: on threads for a real disk, or as tasks for a simulated disk that never blocks. The
+//! latter lets a whole cluster run on one thread.
+
+use std::thread::JoinHandle;
+
+use crate::Error;
+
+/// Selects where blocking storage calls run: on separate threads or on the current Tokio runtime.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BlockingExecutor {
+    /// Calls run on blocking threads, and workers on dedicated threads.
+    #[default]
+    Threads,
+    /// Calls run inline, and workers as Tokio tasks. Only for storage that never blocks.
+    Tasks,
+}
+
+/// Join handle of a long-running storage worker.
+pub enum StorageWorkerHandle {
+    /// A worker on a dedicated thread.
+    Thread(JoinHandle<()>),
+    /// A worker that runs as a Tokio task.
+    Task(tokio::task::JoinHandle<()>),
+}
+
+impl BlockingExecutor {
+    /// Runs one blocking call and returns its result.
+    pub async fn call<T: Send + 'static>(self, call: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
+        match self {
+            Self::Threads => tokio::task::spawn_blocking(call).await.map_err(|error| Error::Stopped(error.to_string())),
+            Self::Tasks => Ok(call()),
+        }
+    }
+
+    /// Starts a long-running worker that blocks repeatedly. On a thread it has no Tokio runtime, so it may only await
+    /// channels.
+    pub fn start(
+        self,
+        name: &str,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) -> Result<StorageWorkerHandle, Error> {
+        Ok(match self {
+            Self::Threads => {
+                let thread = std::thread::Builder::new().name(name.into());
+                StorageWorkerHandle::Thread(thread.spawn(move || futures::executor::block_on(work))?)
+            }
+            Self::Tasks => StorageWorkerHandle::Task(tokio::spawn(work)),
+        })
+    }
+}
+
+impl StorageWorkerHandle {
+    /// Waits until the worker has finished.
+    pub async fn join(self) {
+        // Ignore the result: a panic has already been printed.
+        match self {
+            Self::Thread(thread) => {
+                let _ = tokio::task::spawn_blocking(move || thread.join()).await;
+            }
+            Self::Task(task) => {
+                let _ = task.await;
+            }
+        }
+    }
+}

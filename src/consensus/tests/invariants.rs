@@ -1,0 +1,167 @@
+//! Checks invariants over random histories of real members, with their logs, snapshots and crashes. Invariants of the
+//! state machine alone are tested in `state`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use openraft::EntryPayload;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+use state::{Command, CommandOp, CompactOp, Precondition, RaftEntryId, Revision, State, codec, op};
+
+use super::cluster::{TEST_TIMEOUT, create, key, member, put};
+use super::{RaftTestCluster, TestStorageKind};
+use crate::log::offline;
+use crate::storage::{DatabaseKind, StorageBackend};
+
+const STEPS: usize = 160;
+/// Id of the member that retains its whole log. The others purge almost all of theirs and depend on snapshots.
+const WITNESS: u64 = 1;
+
+fn random_command(random: &mut StdRng, now: Revision) -> Command {
+    let name = format!("thing-{}", random.random_range(0..12));
+    let value = "v".repeat(random.random_range(0..200));
+    let ops = |ops: Vec<CommandOp>| Command { ops, ..Command::default() };
+    match random.random_range(0..20) {
+        0..9 => put(&name, &value),
+        9..12 => create(&name),
+        12..15 => ops(vec![CommandOp::delete(key(&name))]),
+        15..17 => Command { preconditions: vec![Precondition::exists(key(&name))], ..put(&name, &value) },
+        17..19 => {
+            let other = put(&format!("thing-{}", random.random_range(0..12)), &value);
+            ops([put(&name, "both").ops, other.ops].concat())
+        }
+        _ => {
+            let revision = now.saturating_sub(random.random_range(0..60));
+            ops(vec![CommandOp { kind: Some(op::OpKind::Compact(CompactOp { revision })) }])
+        }
+    }
+}
+
+/// Replays a stopped member's whole log on an empty state. Returns the final state and the state at each revision.
+fn replay_log(storage: &dyn StorageBackend, data_dir: &Path) -> (State, BTreeMap<Revision, State>) {
+    let (mut state, mut roots) = (State::default(), BTreeMap::new());
+    offline::entries(storage, data_dir, None, &mut |entry| {
+        let at = RaftEntryId { term: entry.log_id.leader_id.term, index: entry.log_id.index };
+        state.skip(at);
+        if let EntryPayload::Normal(batch) = &entry.payload {
+            for command in batch.commands() {
+                state.apply(at, &command);
+                roots.insert(state.revision(), state.clone());
+            }
+        }
+        Ok(())
+    })
+    .expect("a whole log");
+    (state, roots)
+}
+
+/// Returns the rows in the state database of a stopped member.
+fn rows(storage: &dyn StorageBackend, data_dir: &Path) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let dir = data_dir.join("state");
+    let current = storage.read(&dir.join("current")).expect("read").expect("a name");
+    let dir = dir.join(String::from_utf8_lossy(&current).trim());
+    let db = storage.database(&dir, DatabaseKind::State).expect("the database");
+    let mut rows = Vec::new();
+    db.scan(codec::START, codec::END, &mut |key, value| {
+        rows.push((key.to_vec(), value.to_vec()));
+        Ok(true)
+    })
+    .expect("scan");
+    rows
+}
+
+async fn check_random_history(seed: u64) {
+    let mut random = StdRng::seed_from_u64(seed);
+    let mut cluster = RaftTestCluster::new(TestStorageKind::Sim);
+    cluster.tune = |config| {
+        (config.snapshot_entries, config.keep_entries) =
+            if config.member.id == WITNESS { (u64::MAX / 4, u64::MAX / 4) } else { (15, 1) };
+    };
+    cluster.start(WITNESS).await.expect("starts");
+    cluster.members[&WITNESS].initialize().await.expect("the first member");
+    for id in [2, 3] {
+        cluster.join(id).await;
+    }
+    for _ in 0..STEPS {
+        let id = random.random_range(1..=3);
+        match random.random_range(0..40) {
+            // A crash of the process, and of the machine; never the witness's disk alone, which all this is compared with.
+            what @ 0..2 => {
+                if what == 0 {
+                    cluster.sims[&id].crash();
+                }
+                cluster.kill(id).await;
+                cluster.start(id).await.expect("starts again");
+                cluster.wait_for_leadership(id, "serves again", |leadership| leadership.serving).await;
+            }
+            2..4 if id != WITNESS => cluster.members[&id].snapshot().await.expect("running"),
+            _ => {
+                let command = random_command(&mut random, cluster.state(id).revision());
+                // Whatever its outcome, it is the same for all.
+                cluster.replica(id).propose(command).await.expect("an outcome");
+            }
+        }
+    }
+    // One that comes late gets a snapshot, and the rest of the log.
+    let leader = cluster.leader().await;
+    if leader == WITNESS {
+        cluster.members[&leader].transfer_leader(2).await.expect("transfer");
+    }
+    cluster.members[&2].snapshot().await.expect("running");
+    cluster.join(4).await;
+    for _ in 0..5 {
+        let command = random_command(&mut random, cluster.state(4).revision());
+        cluster.replica(4).propose(command).await.expect("an outcome");
+    }
+    let last = cluster.leader().await;
+    for id in 1..=4 {
+        cluster.catch_up(id, last).await;
+    }
+
+    let roots: BTreeMap<u64, _> = (1..=4).map(|id| (id, cluster.state(id))).collect();
+    for (id, state) in &roots {
+        assert!(
+            codec::dump(state) == codec::dump(&roots[&WITNESS]),
+            "seed {seed}: member {id} differs from the witness"
+        );
+        assert_eq!(state.hash(), roots[&WITNESS].hash(), "seed {seed}");
+    }
+    assert!(cluster.members[&4].status().await.expect("status").snapshot_index > 0, "it came as a snapshot");
+    // A member publishes an entry before it queues the entry's rows, and a shutdown leaves unqueued rows to the log.
+    // The state machine handles this request only after the batch that it is applying, so all rows are queued by then.
+    for node in cluster.members.values() {
+        node.inner().raft.get_snapshot().await.expect("the state machine is running");
+    }
+    for id in 1..=4 {
+        let stopped = cluster.members.remove(&id).expect("running");
+        let shutdown = tokio::time::timeout(TEST_TIMEOUT, stopped.shutdown());
+        shutdown.await.unwrap_or_else(|_| panic!("{} does not stop", member(id).name));
+    }
+    let (full, then) = replay_log(&cluster.sims[&WITNESS], &cluster.data_dir(WITNESS));
+    for id in 1..=4 {
+        // Entries without commands may have followed: they change what was applied last, and nothing else.
+        let mut expected = full.clone();
+        expected.skip(roots[&id].applied().max(full.applied()));
+        let stored = rows(&cluster.sims[&id], &cluster.data_dir(id));
+        assert!(stored[1..] == codec::dump(&expected)[1..], "seed {seed}: what {id} stored is not what the log gives");
+        for (revision, was) in &then {
+            let now = roots[&id].list_at("", "things", None, *revision);
+            match now {
+                Ok(list) => assert_eq!(
+                    list,
+                    was.list("", "things", None).collect::<Vec<_>>(),
+                    "seed {seed}: member {id} at revision {revision}"
+                ),
+                Err(_) => assert!(*revision < roots[&id].compacted(), "seed {seed}: revision {revision} is gone"),
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_are_byte_equal_and_equal_to_the_replay_of_the_whole_log() {
+    for seed in [1, 2, 3] {
+        check_random_history(seed).await;
+    }
+}

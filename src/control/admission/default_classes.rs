@@ -1,0 +1,60 @@
+//! Assigns the default StorageClass to PersistentVolumeClaims and the default IngressClass to Ingresses that name no
+//! class. Of several default classes, the newest wins.
+
+use std::cmp::Reverse;
+
+use objects::kinds::is_default_class;
+use objects::meta;
+use state::State;
+
+use super::{AdmissionError, AdmissionRequest};
+use crate::object::record;
+
+/// The legacy annotation that names the class of a PersistentVolumeClaim. `INGRESS_CLASS` is the same for an Ingress.
+const STORAGE_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+const INGRESS_CLASS: &str = "kubernetes.io/ingress.class";
+
+pub(super) fn set_default_storage_class(
+    request: &mut AdmissionRequest<'_>,
+    state: &State,
+) -> Result<(), AdmissionError> {
+    default_storage_class(request.object, state);
+    Ok(())
+}
+
+/// Sets the default StorageClass on a claim that names no class. Also used for claims that were created before the
+/// class.
+pub(crate) fn default_storage_class(claim: &mut serde_json::Value, state: &State) {
+    set_default_class(claim, state, crate::storage::CLASSES, (STORAGE_CLASS, "storageClassName"));
+}
+
+pub(super) fn set_default_ingress_class(
+    request: &mut AdmissionRequest<'_>,
+    state: &State,
+) -> Result<(), AdmissionError> {
+    set_default_class(
+        request.object,
+        state,
+        ("networking.k8s.io", "ingressclasses"),
+        (INGRESS_CLASS, "ingressClassName"),
+    );
+    Ok(())
+}
+
+fn set_default_class(
+    object: &mut serde_json::Value,
+    state: &State,
+    (group, resource): (&str, &str),
+    (annotation, field): (&str, &str),
+) {
+    // An empty class name is an explicit choice of no class.
+    let named = meta::at(object, &["metadata", "annotations", annotation]).is_some()
+        || meta::at(object, &["spec", field]).is_some();
+    if named {
+        return;
+    }
+    let classes = state.list(group, resource, None).filter(|(_, class)| is_default_class(&record::parse(class)));
+    if let Some((key, _)) = classes.min_by_key(|(key, class)| (Reverse(class.header.creation_ms), *key)) {
+        meta::set(object, &["spec", field], key.name.as_str().into());
+    }
+}

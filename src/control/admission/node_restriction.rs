@@ -1,0 +1,316 @@
+//! Restricts what a node may write, as Kubernetes' `NodeRestriction` plugin does. `authz` has checked the resource and
+//! the name; these rules check the object. They apply to a node's session and to its certificate over the API alike.
+//!
+//! **Invariant:** on an update, only values that change are checked, so a stored object never blocks its node.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::{IpNet, Ipv4Net};
+use jiff::{SignedDuration, Timestamp};
+use objects::kinds::annotations::MIRROR;
+use objects::{meta, names};
+use serde_json::Value;
+use state::{Key, Record, State};
+
+use super::{AdmissionError, AdmissionOperation, AdmissionRequest};
+use crate::auth::authorizer::{MASTERS_GROUP, NODE_LEASE_NAMESPACE};
+use crate::network;
+use crate::node::placement;
+use crate::object::{emit, json, record};
+
+/// Node annotation: the kubelet's report on its certificate. It is the only `hactl.io/` annotation that a node sets
+/// itself.
+pub const CERTIFICATE_ANNOTATION: &str = "hactl.io/certificate";
+/// Node annotation: the node's public WireGuard key.
+pub const WIREGUARD_KEY: &str = "hactl.io/wireguard-key";
+/// Namespace annotation: with `"true"`, mirror pods in the namespace may have labels; with `"false"` they may not.
+/// Without it they may only in `default` and `kube-system`.
+pub const ALLOW_STATIC_POD_LABELS: &str = "hactl.io/allow-static-pod-labels";
+/// An Event expires an hour after its last timestamp, so a node may not set one that is further ahead than this.
+pub const MAX_EVENT_CLOCK_SKEW: SignedDuration = SignedDuration::from_hours(1);
+/// Maximum size of an Event that a node writes, in bytes of JSON.
+pub const MAX_EVENT_BYTES: usize = 16 * 1024;
+
+/// The taint and label that an administrator gives to the nodes of `hactl bench nodes`.
+const HOLLOW: &str = "hactl.io/hollow";
+/// Hollow nodes give their pods addresses of the benchmarking range (RFC 2544).
+const HOLLOW_POD_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(198, 18, 0, 0), 15);
+/// The Node labels that a node may not set itself, because controllers act on them.
+const RESERVED_LABELS: [&str; 4] = ["hactl.io/pool", "hactl.io/group", "hactl.io/capacity-type", HOLLOW];
+
+/// Checks a write by a node, and that only the pod's node creates a mirror pod. For a pod's status it reads only
+/// `metadata`, `spec.nodeName`, `spec.hostNetwork` and `status`.
+///
+/// # Errors
+/// [`AdmissionError::Forbidden`] with the rule that the write breaks.
+pub fn restrict(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
+    let object = &*request.object;
+    if request.kind.plural == "pods"
+        && request.operation == AdmissionOperation::Create
+        && !meta::annotation(object, MIRROR).is_empty()
+    {
+        return check_mirror_pod(request, state).map_err(AdmissionError::Forbidden);
+    }
+    let Some(node) = request.user.as_node().filter(|_| !request.user.is_in_group(MASTERS_GROUP)) else { return Ok(()) };
+    let checked = match (request.kind.group, request.kind.plural) {
+        ("", "nodes") => check_node(request, node, state),
+        ("", "pods") => check_pod(request, node, state),
+        ("", "events") => check_event(request, node, state),
+        ("coordination.k8s.io", "leases")
+            if meta::namespace(object) != NODE_LEASE_NAMESPACE || meta::name(object) != node =>
+        {
+            Err(format!("can only access node lease with the same name as the requesting node {node:?}"))
+        }
+        _ => Ok(()),
+    };
+    checked.map_err(AdmissionError::Forbidden)
+}
+
+fn check_mirror_pod(request: &AdmissionRequest<'_>, state: &State) -> Result<(), String> {
+    let pod = &*request.object;
+    // A mirror pod gives access to the logs and exec of the pod that its annotation names.
+    if request.user.as_node() != Some(json::text(pod, "spec.nodeName")) {
+        return Err(format!("only the pod's node may create a pod with the annotation {MIRROR}"));
+    }
+    // Resource usage is reported under this UID.
+    if state.by_uid(meta::annotation(pod, MIRROR)).is_some() {
+        return Err(format!("the annotation {MIRROR} may not be the uid of another object"));
+    }
+    if !meta::labels(pod).is_empty() && !allows_mirror_labels(state, meta::namespace(pod)) {
+        return Err(format!("a mirror pod may have labels only in a namespace with {ALLOW_STATIC_POD_LABELS}=true"));
+    }
+    Ok(())
+}
+
+/// Returns whether mirror pods in `namespace` may have labels. With labels, any node could join the namespace's
+/// Services, NetworkPolicies and disruption budgets.
+pub fn allows_mirror_labels(state: &State, namespace: &str) -> bool {
+    let stored = state.get(&Key::namespace(namespace)).map_or(Value::Null, |stored| record::parse(stored));
+    match meta::annotation(&stored, ALLOW_STATIC_POD_LABELS) {
+        "true" => true,
+        "false" => false,
+        _ => matches!(namespace, "default" | "kube-system"),
+    }
+}
+
+fn check_pod(request: &AdmissionRequest<'_>, node: &str, state: &State) -> Result<(), String> {
+    if request.operation == AdmissionOperation::Create {
+        return Err(format!("node {node:?} is not allowed to create pods"));
+    }
+    let new = &*request.object;
+    let old = request.old.unwrap_or(new);
+    if json::text(old, "spec.nodeName") != node {
+        return Err(format!("node {node:?} can only modify pods with spec.nodeName set to itself"));
+    }
+    if request.operation == AdmissionOperation::Delete {
+        return Ok(());
+    }
+    // By changing labels, a node could attract the traffic of other Services.
+    if let Some(field) = first_change(old, new, &["metadata.labels", "metadata.annotations", "metadata.finalizers"]) {
+        return Err(format!("node {node:?} cannot update {field} through pod status"));
+    }
+    let phase = json::text(old, "status.phase");
+    if matches!(phase, "Succeeded" | "Failed") && json::text(new, "status.phase") != phase {
+        return Err(format!("node {node:?} cannot change the phase of a pod that has ended as {phase}"));
+    }
+    let host_network = meta::flag(old, &["spec", "hostNetwork"]);
+    let is_new = |ip: &&str| !pod_ips(old).any(|stored| stored == *ip);
+    match pod_ips(new).filter(is_new).find(|ip| !may_assign_pod_ip(state, node, host_network, ip)) {
+        Some(ip) if host_network => Err(format!("status.podIP: {ip:?} is not the address of node {node:?}")),
+        Some(ip) => Err(format!("status.podIP: {ip:?} is not in the pod CIDR of node {node:?}")),
+        None => Ok(()),
+    }
+}
+
+fn pod_ips(pod: &Value) -> impl Iterator<Item = &str> {
+    let listed = json::items(pod, "status.podIPs").iter().map(|entry| json::text(entry, "ip"));
+    listed.chain([json::text(pod, "status.podIP")]).filter(|ip| !ip.is_empty())
+}
+
+/// Returns whether a pod on `node` may have the address `ip`: the Node's InternalIP with `host_network`, otherwise an
+/// address in the node's pod CIDR.
+pub fn may_assign_pod_ip(state: &State, node: &str, host_network: bool, ip: &str) -> bool {
+    let (Some(node), Ok(parsed)) = (state.get(&Key::node(node)), ip.parse::<IpAddr>()) else { return false };
+    if host_network {
+        return network::internal_ip(&record::parse(node)) == ip;
+    }
+    is_in_pod_cidr(node, parsed) || (IpNet::V4(HOLLOW_POD_RANGE).contains(&parsed) && is_hollow(node))
+}
+
+fn is_in_pod_cidr(node: &Record, ip: IpAddr) -> bool {
+    emit::field(node, "spec.podCIDR").parse::<IpNet>().is_ok_and(|cidr| cidr.contains(&ip))
+}
+
+fn is_hollow(node: &Record) -> bool {
+    placement::taints(node).iter().any(|taint| json::text(taint, "key") == HOLLOW)
+}
+
+fn check_event(request: &AdmissionRequest<'_>, node: &str, state: &State) -> Result<(), String> {
+    let event = &*request.object;
+    let is_own = |event: &Value| json::text(event, "source.host") == node;
+    if !is_own(event) || !request.old.is_none_or(is_own) {
+        return Err(format!("node {node:?} can only write events with source.host set to itself"));
+    }
+    let involved = |field| meta::text(event, &["involvedObject", field]);
+    let is_about_own = match involved("kind") {
+        "Node" => involved("name") == node && involved("namespace").is_empty(),
+        // A pod's last Events follow its deletion, and the first ones of a static pod precede its mirror.
+        "Pod" => match state.get(&Key::new("", "pods", involved("namespace"), involved("name"))) {
+            Some(pod) => pod.header.node == node,
+            None => !involved("uid").is_empty() && state.by_uid(involved("uid")).is_none(),
+        },
+        _ => false,
+    };
+    if !is_about_own {
+        return Err(format!("node {node:?} can only write events about itself and its pods"));
+    }
+    let times = [&["firstTimestamp"][..], &["lastTimestamp"], &["eventTime"], &["series", "lastObservedTime"]];
+    if times.iter().any(|path| is_too_far_ahead(event, path, request.now)) || !meta::finalizers(event).is_empty() {
+        return Err(format!("node {node:?} cannot write events with finalizers or with times in the future"));
+    }
+    if event.to_string().len() > MAX_EVENT_BYTES {
+        return Err(format!("an event of a node may have at most {MAX_EVENT_BYTES} bytes"));
+    }
+    Ok(())
+}
+
+/// Returns whether the time at `path` in an Event is more than [`MAX_EVENT_CLOCK_SKEW`] after `now`.
+pub fn is_too_far_ahead(event: &Value, path: &[&str], now: Timestamp) -> bool {
+    meta::time(event, path).is_some_and(|time| time.duration_since(now) > MAX_EVENT_CLOCK_SKEW)
+}
+
+fn check_node(request: &AdmissionRequest<'_>, node: &str, state: &State) -> Result<(), String> {
+    let (old, new) = (request.old.unwrap_or(&Value::Null), &*request.object);
+    if meta::name(new) != node {
+        return Err(format!("node {node:?} is not allowed to modify node {:?}", meta::name(new)));
+    }
+    // By changing its taints or cordon, a node could attract pods. With a finalizer it could prevent its own deletion,
+    // which is what revokes its certificate.
+    let fixed: &[&str] = match request.old {
+        Some(_) => &["spec.taints", "spec", "metadata.finalizers", "metadata.ownerReferences"],
+        None => &["spec.podCIDR", "spec.podCIDRs", "spec.providerID", "metadata.finalizers"],
+    };
+    if let Some(field) = first_change(old, new, fixed) {
+        return Err(format!("node {node:?} is not allowed to modify {field}"));
+    }
+    let labels = forbidden_changes(old, new, "labels", |key, value| may_set_label(node, key, value));
+    if !labels.is_empty() {
+        let what = if request.old.is_some() { "modify labels" } else { "set the following labels" };
+        return Err(format!("node {node:?} is not allowed to {what}: {labels}"));
+    }
+    let is_free = |key: &str, value: Option<&str>| {
+        !key.starts_with("hactl.io/") || key == CERTIFICATE_ANNOTATION || (key == WIREGUARD_KEY && value.is_none())
+    };
+    let annotations = forbidden_changes(old, new, "annotations", is_free);
+    if !annotations.is_empty() {
+        return Err(format!("node {node:?} is not allowed to modify annotations: {annotations}"));
+    }
+    if !addresses(old, "ExternalIP").eq(addresses(new, "ExternalIP")) {
+        return Err(format!("node {node:?} is not allowed to modify its ExternalIP"));
+    }
+    if moves_shared_key(state, old, new) {
+        return Err(format!("node {node:?} cannot change its address while another node has its WireGuard key"));
+    }
+    check_internal_ips(state, old, new)
+}
+
+/// Returns whether a change of address would leave a Node with the WireGuard key of a Node at another address.
+pub fn moves_shared_key(state: &State, old: &Value, new: &Value) -> bool {
+    let key = meta::annotation(new, WIREGUARD_KEY);
+    !key.is_empty()
+        && network::internal_ip(old) != network::internal_ip(new)
+        && other_holder_of_key(state, new, key).is_some()
+}
+
+/// Returns whether `node` may set this label on its Node, or remove it if `value` is `None`. With another node's
+/// hostname, it would attract the pods that are pinned to that node.
+pub fn may_set_label(node: &str, key: &str, value: Option<&str>) -> bool {
+    names::is_kubelet_label(key)
+        && !RESERVED_LABELS.contains(&key)
+        && (key != "kubernetes.io/hostname" || value.is_none_or(|value| value == node))
+}
+
+/// Returns the keys of the map `metadata.<field>` that change although `is_allowed` rejects their new value, joined by
+/// commas.
+fn forbidden_changes(old: &Value, new: &Value, field: &str, is_allowed: impl Fn(&str, Option<&str>) -> bool) -> String {
+    let [old, new] = [old, new].map(|object| meta::strings(object, &["metadata", field]));
+    let keys = new.keys().chain(old.keys().filter(|key| !new.contains_key(*key)));
+    let forbidden =
+        keys.filter(|key| old.get(*key) != new.get(*key) && !is_allowed(key, new.get(*key).map(String::as_str)));
+    Vec::from_iter(forbidden.map(String::as_str)).join(", ")
+}
+
+/// Returns the last segment of the first of `paths` at which the objects differ.
+fn first_change<'a>(old: &Value, new: &Value, paths: &[&'a str]) -> Option<&'a str> {
+    paths.iter().find(|path| !meta::semantic_eq(json::at(old, path), json::at(new, path)))?.rsplit('.').next()
+}
+
+fn addresses<'a>(node: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a str> {
+    let listed = json::items(node, "status.addresses").iter().filter(move |address| address["type"] == kind);
+    listed.map(|address| json::text(address, "address"))
+}
+
+/// Checks the InternalIPs of a Node if they differ from those of `old`. Only then does it read the other Nodes.
+///
+/// Loopback passes, because a machine without a network has no other address; it never becomes an endpoint. Nodes on
+/// one machine share their address, and prove it by the boot id, which a node cannot read from other Nodes.
+///
+/// # Errors
+/// A message that names the address and the reason.
+pub fn check_internal_ips(state: &State, old: &Value, new: &Value) -> Result<(), String> {
+    const BOOT_ID: &str = "status.nodeInfo.bootID";
+    if addresses(old, "InternalIP").eq(addresses(new, "InternalIP")) {
+        return Ok(());
+    }
+    if addresses(new, "InternalIP").count() > 2 {
+        return Err("status.addresses: a node may have at most 2 InternalIPs".to_owned());
+    }
+    let name = meta::name(new);
+    let is_hollow_itself = state.get(&Key::node(name)).is_some_and(|node| is_hollow(node));
+    for address in addresses(new, "InternalIP") {
+        let reject = |reason: String| Err(format!("status.addresses: the InternalIP {address:?} {reason}"));
+        let ip = match address.parse::<IpAddr>() {
+            Ok(ip) if ip.is_loopback() => continue,
+            Ok(ip) if objects::kinds::is_endpoint_address(address) && !ip.is_multicast() => ip,
+            _ => return reject("is not a routable unicast address".to_owned()),
+        };
+        if is_hollow_itself {
+            continue;
+        }
+        let quoted = format!("\"{address}\"");
+        for (key, other) in state.list("", "nodes", None).filter(|(key, _)| key.name != name) {
+            if is_in_pod_cidr(other, ip) {
+                return reject(format!("is in the pod CIDR of node {:?}", key.name));
+            }
+            if !emit::is_ready(other) || !mentions(other, &quoted) || is_hollow(other) {
+                continue;
+            }
+            let other = record::parse(other);
+            if network::internal_ip(&other) == address && json::text(&other, BOOT_ID) != json::text(new, BOOT_ID) {
+                return reject(format!(
+                    "belongs to node {:?}, which is another machine: give each machine its own --node-ip",
+                    key.name
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a Node's JSON contains `text`. This cheap filter avoids parsing most Nodes.
+fn mentions(node: &Record, text: &str) -> bool {
+    std::str::from_utf8(&node.body).is_ok_and(|body| body.contains(text))
+}
+
+/// Returns the name of a Node on another machine that has the WireGuard key `key`. Peers know one endpoint per key, so
+/// a second holder would divert the first one's traffic. Nodes on one machine share their key and their address.
+pub fn other_holder_of_key<'a>(state: &'a State, node: &Value, key: &str) -> Option<&'a str> {
+    let mut others = state.list("", "nodes", None).filter(|(other, _)| other.name != meta::name(node));
+    let holder = others.find(|(_, other)| {
+        mentions(other, key) && {
+            let other = record::parse(other);
+            meta::annotation(&other, WIREGUARD_KEY) == key && network::internal_ip(&other) != network::internal_ip(node)
+        }
+    });
+    holder.map(|(other, _)| other.name.as_str())
+}

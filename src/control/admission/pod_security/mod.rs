@@ -1,0 +1,205 @@
+//! Pod Security admission: enforces the Pod Security Standards that a namespace selects with its
+//! `pod-security.kubernetes.io/*` labels, and produces warnings and audit annotations.
+//!
+//! ```text
+//! namespace labels    ─ policy ─▶ one standard each for enforce, audit and warn
+//! pod or pod template ─ checks ─▶ the violations of each standard
+//! ```
+//!
+//! A pod template is never rejected, because it runs nothing by itself: its author gets a warning, and its pods are
+//! rejected. There are no exemptions, and a namespace without labels allows everything.
+//!
+//! **Invariant:** no user or controller can create a pod that violates its namespace's enforced standard. Existing pods
+//! are not affected.
+
+mod checks;
+mod policy;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use objects::{FieldError, meta};
+use serde_json::Value;
+use state::{Key, State};
+
+use self::checks::{PodSecuritySubject, PodSecurityViolation, violations};
+use self::policy::{NamespacePodSecurity, PodSecurityLevel, PodSecurityStandard};
+use super::{AdmissionDiagnostics, AdmissionError, AdmissionOperation, AdmissionRequest};
+use crate::object::record;
+
+/// Maximum number of existing pods that are checked when a namespace tightens its enforce level.
+const MAX_CHECKED_PODS: usize = 3000;
+
+/// The resources that contain a pod template, with the path of the template.
+const TEMPLATES: &[((&str, &str), &[&str])] = &[
+    (("", "podtemplates"), &["template"]),
+    (("", "replicationcontrollers"), &["spec", "template"]),
+    (("apps", "daemonsets"), &["spec", "template"]),
+    (("apps", "deployments"), &["spec", "template"]),
+    (("apps", "replicasets"), &["spec", "template"]),
+    (("apps", "statefulsets"), &["spec", "template"]),
+    (("batch", "cronjobs"), &["spec", "jobTemplate", "spec", "template"]),
+    (("batch", "jobs"), &["spec", "template"]),
+];
+
+const ENFORCE_POLICY_ANNOTATION: &str = "pod-security.kubernetes.io/enforce-policy";
+const AUDIT_VIOLATIONS_ANNOTATION: &str = "pod-security.kubernetes.io/audit-violations";
+const ERROR_ANNOTATION: &str = "pod-security.kubernetes.io/error";
+
+/// Rejects a Namespace with invalid Pod Security labels, unless it had the same errors before.
+pub(super) fn validate_labels(request: &AdmissionRequest<'_>, _: &State) -> Result<(), AdmissionError> {
+    let (_, errors) = policy_from_object(request.object);
+    let before = request.old.map(|old| policy_from_object(old).1).unwrap_or_default();
+    if errors.is_empty() || errors == before { Ok(()) } else { Err(AdmissionError::Invalid(errors)) }
+}
+
+/// Rejects a pod that violates the standard that its namespace enforces.
+pub(super) fn enforce(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
+    let enforced = policy_for_namespace(meta::namespace(request.object), state).0.enforce;
+    if enforced.level == PodSecurityLevel::Privileged || !is_significant_change(request) {
+        return Ok(());
+    }
+    match describe_violations(enforced, PodSecuritySubject::from_object(request.object)) {
+        None => Ok(()),
+        Some(reason) => Err(AdmissionError::Forbidden(format!("violates {reason}"))),
+    }
+}
+
+/// Returns the Pod Security warnings and audit annotations for a write of a pod, a pod template or a Namespace.
+pub(super) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> AdmissionDiagnostics {
+    let (group, resource) = (request.kind.group, request.kind.plural);
+    let object = &*request.object;
+    if (group, resource) == ("", "pods") {
+        return pod_diagnostics(request, PodSecuritySubject::from_object(object), true, state);
+    }
+    if !request.subresource.is_empty() || request.operation == AdmissionOperation::Delete {
+        return AdmissionDiagnostics::default();
+    }
+    if let (("", "namespaces"), Some(old)) = ((group, resource), request.old) {
+        return AdmissionDiagnostics {
+            warnings: existing_pod_warnings(old, object, state),
+            ..AdmissionDiagnostics::default()
+        };
+    }
+    let template = TEMPLATES.iter().find(|(kind, _)| *kind == (group, resource));
+    match template.and_then(|(_, path)| meta::at(object, path)) {
+        Some(template) => pod_diagnostics(request, PodSecuritySubject::from_object(template), false, state),
+        None => AdmissionDiagnostics::default(),
+    }
+}
+
+fn pod_diagnostics(
+    request: &AdmissionRequest<'_>,
+    pod: PodSecuritySubject<'_>,
+    enforced: bool,
+    state: &State,
+) -> AdmissionDiagnostics {
+    let (policy, errors) = policy_for_namespace(meta::namespace(request.object), state);
+    let mut result = AdmissionDiagnostics::default();
+    if (policy.is_fully_privileged() && errors.is_empty()) || (enforced && !is_significant_change(request)) {
+        return result;
+    }
+    if !errors.is_empty() {
+        result
+            .audit_annotations
+            .push((ERROR_ANNOTATION, format!("Failed to parse policy: {}", objects::aggregate(&errors))));
+    }
+    if enforced {
+        result.audit_annotations.push((ENFORCE_POLICY_ANNOTATION, policy.enforce.to_string()));
+    }
+    let violates = |standard| describe_violations(standard, pod).map(|reason| format!("would violate {reason}"));
+    result.audit_annotations.extend(violates(policy.audit).map(|reason| (AUDIT_VIOLATIONS_ANNOTATION, reason)));
+    result.warnings.extend(violates(policy.warn));
+    result
+}
+
+/// Describes a pod's violations of a standard, such as `PodSecurity "baseline:latest": host namespaces
+/// (hostNetwork=true)`. Returns `None` if there are none.
+fn describe_violations(standard: PodSecurityStandard, pod: PodSecuritySubject<'_>) -> Option<String> {
+    let found = violations(standard, pod);
+    let messages: Vec<String> =
+        found.iter().map(|PodSecurityViolation { reason, detail }| format!("{reason} ({detail})")).collect();
+    (!messages.is_empty()).then(|| format!("PodSecurity \"{standard}\": {}", messages.join(", ")))
+}
+
+fn policy_from_object(namespace: &Value) -> (NamespacePodSecurity, Vec<FieldError>) {
+    NamespacePodSecurity::from_labels(|label| {
+        meta::at(namespace, &["metadata", "labels", label]).and_then(Value::as_str)
+    })
+}
+
+fn policy_for_namespace(namespace: &str, state: &State) -> (NamespacePodSecurity, Vec<FieldError>) {
+    let namespace = state.get(&Key::namespace(namespace));
+    NamespacePodSecurity::from_labels(|label| namespace.and_then(|namespace| namespace.header.labels.get(label)))
+}
+
+/// Returns whether a pod is new, or has an update that requires a new Pod Security check.
+fn is_significant_change(request: &AdmissionRequest<'_>) -> bool {
+    /// Returns the fields whose change triggers a check: container names and images, and the legacy seccomp
+    /// annotations.
+    fn significant_fields(pod: &Value) -> BTreeSet<(&str, &str)> {
+        let lists =
+            ["initContainers", "containers", "ephemeralContainers"].map(|list| meta::list(pod, &["spec", list]));
+        let containers = lists.into_iter().flatten();
+        let images = containers.map(|container| (meta::text(container, &["name"]), meta::text(container, &["image"])));
+        let annotations = meta::at(pod, &["metadata", "annotations"]).and_then(Value::as_object).into_iter().flatten();
+        let seccomp = annotations.filter(|(name, _)| name.contains("seccomp.security.alpha.kubernetes.io/"));
+        images.chain(seccomp.map(|(name, value)| (name.as_str(), value.as_str().unwrap_or("")))).collect()
+    }
+    request.operation != AdmissionOperation::Delete
+        && request.old.is_none_or(|old| significant_fields(old) != significant_fields(request.object))
+}
+
+/// Returns warnings about the existing pods that violate a namespace's new, stricter enforce level.
+fn existing_pod_warnings(old: &Value, new: &Value, state: &State) -> Vec<String> {
+    let (before, now) = (policy_from_object(old).0.enforce, policy_from_object(new).0.enforce);
+    let relaxed = now.minor == before.minor && now.level <= before.level;
+    if now.level == PodSecurityLevel::Privileged || relaxed {
+        return Vec::new();
+    }
+    // The pods of one controller are alike, so check one pod of each controller first.
+    let (mut pods, mut others, mut controllers) = (Vec::new(), Vec::new(), BTreeSet::new());
+    for (key, pod) in state.list("", "pods", Some(meta::name(new))) {
+        let controller = pod.header.owners.iter().find(|owner| owner.controller);
+        let is_first = controller.is_none_or(|owner| controllers.insert(owner.uid.as_str()));
+        let list = if is_first { &mut pods } else { &mut others };
+        list.push((key, pod));
+    }
+    pods.append(&mut others);
+    // Group the pods by their violations, with the first pod name and a count for each group.
+    let mut violating: BTreeMap<String, (&str, usize)> = BTreeMap::new();
+    for (key, pod) in pods.iter().take(MAX_CHECKED_PODS) {
+        let found = violations(now, PodSecuritySubject::from_object(&record::parse(pod)));
+        if !found.is_empty() {
+            let reasons: Vec<&str> = found.iter().map(|violation| violation.reason).collect();
+            let (first, count) = violating.entry(reasons.join(", ")).or_insert((key.name.as_str(), 0));
+            *first = (*first).min(key.name.as_str());
+            *count += 1;
+        }
+    }
+    let mut messages = Vec::new();
+    if pods.len() > MAX_CHECKED_PODS {
+        let all = pods.len();
+        messages.push(format!(
+            "new PodSecurity enforce level only checked against the first {MAX_CHECKED_PODS} of {all} existing pods"
+        ));
+    }
+    if !violating.is_empty() {
+        let namespace = meta::name(new);
+        messages.push(format!(
+            "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{now}\""
+        ));
+    }
+    let mut lines: Vec<String> = violating
+        .into_iter()
+        .map(|(reasons, (first, count))| match count {
+            1 => format!("{first}: {reasons}"),
+            2 => format!("{first} (and 1 other pod): {reasons}"),
+            _ => format!("{first} (and {} other pods): {reasons}", count - 1),
+        })
+        .collect();
+    lines.sort_unstable();
+    messages.append(&mut lines);
+    messages
+}

@@ -1,0 +1,77 @@
+//! Signer permissions for CertificateSigningRequests. Approving or signing a request also needs a permission on its
+//! signer, by name or by domain.
+
+use objects::{Kind, meta};
+use serde_json::Value;
+
+use crate::auth::authorizer::AuthorizationAttributes;
+use crate::auth::csr::{CSR_RESOURCE, GROUP};
+
+/// Returns the verb (`approve` or `sign`) that a write needs on the request's signer, or `None` if it needs none.
+pub fn required_verb(kind: &Kind, subresource: &str, new: &Value, old: &Value) -> Option<&'static str> {
+    if (kind.group, kind.plural) != (GROUP, CSR_RESOURCE) {
+        return None;
+    }
+    match subresource {
+        "approval" => Some("approve"),
+        "status" => {
+            let signed = |object: &Value| {
+                let failed = meta::list(object, &["status", "conditions"])
+                    .iter()
+                    .any(|condition| meta::text(condition, &["type"]) == "Failed");
+                (meta::text(object, &["status", "certificate"]).to_owned(), failed)
+            };
+            (signed(new) != signed(old)).then_some("sign")
+        }
+        _ => None,
+    }
+}
+
+/// Returns the permissions for a verb on a signer, by its name and by its domain. Either one is enough.
+pub fn sufficient_permissions(verb: &str, signer: &str) -> Vec<AuthorizationAttributes> {
+    let ask = |name: String| AuthorizationAttributes {
+        verb: verb.to_owned(),
+        group: GROUP.to_owned(),
+        resource: "signers".to_owned(),
+        name,
+        ..AuthorizationAttributes::default()
+    };
+    let domain = signer.split_once('/').map(|(domain, _)| format!("{domain}/*"));
+    std::iter::once(signer.to_owned()).chain(domain).map(ask).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use objects::Kinds;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn approval_and_signing_need_a_signer_verb() {
+        let kind = |group: &str, plural: &str| Kinds::builtin().by_resource(group, plural).expect("a kind");
+        let csr = kind(GROUP, "certificatesigningrequests");
+        let old = json!({"status": {"conditions": [{"type": "Approved"}]}});
+        let signed = json!({"status": {"certificate": "eA==", "conditions": [{"type": "Approved"}]}});
+        let failed = json!({"status": {"conditions": [{"type": "Approved"}, {"type": "Failed"}]}});
+        for (kind, subresource, new, expected) in [
+            (csr, "approval", &old, Some("approve")),
+            (csr, "status", &old, None),
+            (csr, "status", &signed, Some("sign")),
+            (csr, "status", &failed, Some("sign")),
+            (csr, "", &signed, None),
+            (kind("", "pods"), "status", &signed, None),
+        ] {
+            assert_eq!(required_verb(kind, subresource, new, &old), expected, "{kind:?} {subresource} {new}");
+        }
+    }
+
+    #[test]
+    fn a_signer_is_allowed_by_name_or_by_domain() {
+        for (signer, names) in [("example.com/web", &["example.com/web", "example.com/*"][..]), ("odd", &["odd"])] {
+            let checks = sufficient_permissions("approve", signer);
+            assert_eq!(checks.iter().map(|check| check.name.as_str()).collect::<Vec<_>>(), names);
+            assert!(checks.iter().all(|c| c.group == GROUP && c.resource == "signers" && c.verb == "approve"));
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Long-lived ServiceAccount tokens in Secrets of type `kubernetes.io/service-account-token`. Such a Secret is
+//! populated with a token for the ServiceAccount that its annotation names. This serves programs outside the cluster
+//! that cannot request a new token every hour.
+//!
+//! The token is valid until its Secret or ServiceAccount is deleted. The `master` crate signs and writes it.
+//!
+//! **Invariant:** reconciling a Secret that was just populated changes nothing.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use jiff::Timestamp;
+use objects::meta;
+use serde_json::Value;
+use state::{Key, State};
+
+use crate::auth::authorizer::UserIdentity;
+use crate::auth::tokens::{
+    self, MAX_EXPIRATION_SECONDS, ServiceAccountTokenClaims, TokenBoundObject, TokenRequestParams,
+};
+
+/// The type of a Secret that holds a long-lived ServiceAccount token.
+pub const SECRET_TYPE: &str = "kubernetes.io/service-account-token";
+const ACCOUNT_NAME_ANNOTATION: &str = "kubernetes.io/service-account.name";
+const ACCOUNT_UID_ANNOTATION: &str = "kubernetes.io/service-account.uid";
+
+/// The action that a ServiceAccount token Secret needs.
+#[derive(Debug, PartialEq)]
+pub enum TokenSecretAction {
+    /// No action: the Secret has a valid token, or none can be issued now.
+    Nothing,
+    /// Sign a token with these claims and write it to the Secret.
+    IssueToken(Box<ServiceAccountTokenClaims>),
+    /// Delete the Secret, because its ServiceAccount no longer exists.
+    Delete,
+}
+
+/// Returns the token in a Secret, or an empty string if it has none.
+pub fn token(secret: &Value) -> String {
+    let bytes = STANDARD.decode(meta::text(secret, &["data", "token"])).unwrap_or_default();
+    String::from_utf8(bytes).unwrap_or_default()
+}
+
+/// Decides what a token Secret needs. `current_claims` are the claims of its token, if a key of this cluster signed it.
+pub fn reconcile(
+    secret: &Value,
+    current_claims: Option<&ServiceAccountTokenClaims>,
+    state: &State,
+    now: Timestamp,
+    id: String,
+) -> TokenSecretAction {
+    let (namespace, account) = (meta::namespace(secret), meta::annotation(secret, ACCOUNT_NAME_ANNOTATION));
+    let uid = meta::annotation(secret, ACCOUNT_UID_ANNOTATION);
+    let current = state.get(&Key::new("", "serviceaccounts", namespace, account));
+    if current.is_none_or(|current| !uid.is_empty() && uid != current.header.uid) {
+        return TokenSecretAction::Delete;
+    }
+    let is_bound_to_secret = |claims: &&ServiceAccountTokenClaims| {
+        claims.names.secret.as_ref().is_some_and(|secret_of| secret_of.uid == meta::uid(secret))
+    };
+    if current_claims
+        .filter(is_bound_to_secret)
+        .is_some_and(|claims| tokens::authenticate(claims, &[], state, now).is_ok())
+    {
+        return TokenSecretAction::Nothing;
+    }
+    let bound = TokenBoundObject {
+        api_version: "v1".to_owned(),
+        kind: "Secret".to_owned(),
+        name: meta::name(secret).to_owned(),
+        uid: meta::uid(secret).to_owned(),
+    };
+    let request = TokenRequestParams {
+        namespace: namespace.to_owned(),
+        service_account: account.to_owned(),
+        audiences: Vec::new(),
+        expiration_seconds: MAX_EXPIRATION_SECONDS,
+        bound_object: Some(bound),
+    };
+    // Issuing fails only if an object was deleted in the meantime, which the next reconcile sees. A token that would
+    // not be valid is not written either; for a terminating ServiceAccount it would be rewritten forever.
+    let issued = tokens::issue(&request, &UserIdentity::default(), state, now, id).ok();
+    issued
+        .filter(|claims| tokens::authenticate(claims, &[], state, now).is_ok())
+        .map_or(TokenSecretAction::Nothing, |claims| TokenSecretAction::IssueToken(claims.into()))
+}
+
+/// Returns the Secret with the token, the CA certificate, the namespace and the ServiceAccount's UID filled in.
+pub fn populate(secret: &Value, token: &str, claims: &ServiceAccountTokenClaims, root_ca_pem: &str) -> Value {
+    let mut secret = secret.clone();
+    meta::set(
+        &mut secret,
+        &["metadata", "annotations", ACCOUNT_UID_ANNOTATION],
+        claims.names.serviceaccount.uid.as_str().into(),
+    );
+    for (key, text) in [("token", token), ("ca.crt", root_ca_pem), ("namespace", &claims.names.namespace)] {
+        meta::set(&mut secret, &["data", key], STANDARD.encode(text).into());
+    }
+    secret
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::harness::ControlHarness;
+
+    #[test]
+    fn a_secret_is_populated_once_and_deleted_with_its_account() {
+        let mut world = ControlHarness::new();
+        let account = world.create("", "serviceaccounts", json!({"metadata": {"name": "ci", "namespace": "default"}}));
+        let [secret, other] = ["s", "t"].map(|name| {
+            let metadata =
+                json!({"name": name, "namespace": "default", "annotations": {ACCOUNT_NAME_ANNOTATION: "ci"}});
+            let key = world.create("", "secrets", json!({"type": SECRET_TYPE, "metadata": metadata}));
+            crate::object::record::parse(world.state.get(&key).expect("there"))
+        });
+        let need = |world: &ControlHarness, secret: &Value, current_claims: Option<&ServiceAccountTokenClaims>| {
+            reconcile(secret, current_claims, &world.state, world.now, "id".into())
+        };
+        let TokenSecretAction::IssueToken(claims) = need(&world, &secret, None) else { panic!("it needs a token") };
+        assert_eq!(claims.sub, "system:serviceaccount:default:ci");
+        let full = populate(&secret, "a.b.c", &claims, "PEM");
+        assert_eq!((token(&secret), token(&full)), (String::new(), "a.b.c".to_owned()));
+        assert_eq!(need(&world, &full, Some(&claims)), TokenSecretAction::Nothing);
+        assert!(
+            matches!(need(&world, &other, Some(&claims)), TokenSecretAction::IssueToken(_)),
+            "one copied from another Secret"
+        );
+        world.delete(&account);
+        assert_eq!(need(&world, &full, Some(&claims)), TokenSecretAction::Delete);
+    }
+}

@@ -1,0 +1,284 @@
+//! Manages cloud load balancers for Services of type LoadBalancer, like Kubernetes' service controller.
+//!
+//! **Invariant:** a Service gets its finalizer before a load balancer is requested for it, and keeps it until the cloud
+//! has none of its ports. A Service with an invalid configuration keeps its existing load balancer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use objects::meta;
+use serde_json::{Value, json};
+use state::{Command, Key, Record, State};
+
+use super::journal::{self, CloudJournalEntry, CloudResourcePhase};
+use super::model::{
+    CloudError, CloudErrorKind, CloudLoadBalancer, CloudResource, InstanceTarget, LoadBalancerListener,
+    LoadBalancerOptions,
+};
+use super::spec::NamespaceLimits;
+use super::{COMPONENT, ObservedCloudState, annotations, digest, drain, has_finalizer, masters, nodes, warn};
+use crate::object::json::ConditionSpec;
+use crate::object::{emit, json, record};
+use crate::{ReconcileContext, network};
+
+const FINALIZER: &str = "hactl.io/load-balancer-cleanup";
+const READY: &str = "LoadBalancerReady";
+const STATUS: &str = "status.loadBalancer.ingress";
+/// Maximum number of target nodes of one load balancer. A subset is enough, because each node forwards traffic to all
+/// pods.
+const MAX_TARGETS: usize = 250;
+/// Maximum number of ports of one load balancer, also a shared one. Providers bill by the port.
+pub(super) const MAX_PORTS: usize = 250;
+
+pub(super) fn is_managed(service: &Record) -> bool {
+    emit::field(service, "spec.type") == "LoadBalancer" || has_finalizer(service, FINALIZER)
+}
+
+struct LoadBalancerPlanner<'a> {
+    observed: &'a ObservedCloudState,
+    /// The journal entry of the API's load balancer.
+    api: Option<CloudJournalEntry>,
+    known: BTreeMap<String, CloudJournalEntry>,
+    desired: BTreeMap<String, CloudLoadBalancer>,
+    /// The names of the load balancers that each namespace has in the cloud, or is about to get.
+    by_namespace: BTreeMap<String, BTreeSet<String>>,
+    limits: NamespaceLimits,
+}
+
+fn by_namespace(known: &BTreeMap<String, CloudJournalEntry>) -> BTreeMap<String, BTreeSet<String>> {
+    let mut names = BTreeMap::<_, BTreeSet<_>>::new();
+    for (name, effect) in known.iter().filter(|(_, effect)| effect.phase != CloudResourcePhase::Removed) {
+        if let Some((namespace, _)) = balancer(effect).and_then(|one| one.listeners.first()?.service.split_once('/')) {
+            names.entry(namespace.to_owned()).or_default().insert(name.clone());
+        }
+    }
+    names
+}
+
+pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<Command> {
+    let mut known = journal::all(state, "load balancer");
+    let api = known.remove(&masters::api_name(&observed.cloud));
+    let (by_namespace, limits) = (by_namespace(&known), NamespaceLimits::from_state(state));
+    let mut all = LoadBalancerPlanner { observed, api, known, desired: BTreeMap::new(), by_namespace, limits };
+    let services = state.list("", "services", None).filter(|(_, service)| is_managed(service));
+    let mut services = Vec::from_iter(services.map(|(key, current)| (key, current, record::parse(current))));
+    // Services that already have a load balancer go first, so that they keep their ports against newer ones.
+    services.sort_by_key(|(_, current, service)| (json::items(service, STATUS).is_empty(), current.header.creation_ms));
+    let (mut commands, mut served) = (Vec::new(), Vec::new());
+    for (key, current, mut service) in services {
+        if current.header.deletion_ms != 0 || !network::uses_builtin_load_balancer(&service) {
+            commands.extend(all.release(state, (key, current), service, cx));
+        } else if has_finalizer(current, FINALIZER) {
+            served.push((key, current, all.add_service(&service).inspect_err(|_| all.keep_listeners(key)), service));
+        } else {
+            // Someone may have replaced all of its finalizers.
+            all.keep_listeners(key);
+            json::list(&mut service, "metadata.finalizers").push(FINALIZER.into());
+            commands.extend(emit::update(key, current, &service));
+        }
+    }
+    commands.extend(
+        all.known
+            .keys()
+            .filter(|name| !all.desired.contains_key(*name))
+            .filter_map(|name| journal::mark_for_deletion(state, name, cx)),
+    );
+    for (name, mut balancer) in all.desired {
+        balancer.listeners.sort_by_key(LoadBalancerListener::name);
+        balancer.targets = targets(state, observed, &balancer, all.known.get(&name).and_then(self::balancer));
+        if let Some(changed) = journal::ensure(state, &name, CloudResource::Balancer(balancer), cx) {
+            commands.push(changed);
+            all.known.remove(&name);
+        }
+    }
+    for (key, current, name, service) in served {
+        commands.extend(update_status(state, (key, current), service, name.map(|name| all.known.get(&name)), cx));
+    }
+    commands
+}
+
+fn balancer(effect: &CloudJournalEntry) -> Option<&CloudLoadBalancer> {
+    if let CloudResource::Balancer(balancer) = &effect.resource { Some(balancer) } else { None }
+}
+
+fn belongs_to(listener: &LoadBalancerListener, key: &Key) -> bool {
+    listener.service.split_once('/') == Some((&key.namespace, &key.name))
+}
+
+impl LoadBalancerPlanner<'_> {
+    /// Adds a Service's ports to its desired load balancer, and returns that load balancer's name.
+    fn add_service(&mut self, service: &Value) -> Result<String, CloudError> {
+        let cloud = &self.observed.cloud;
+        let mut requested = annotations::parse_service(&cloud.provider, service)
+            .map_err(|why| CloudErrorKind::Invalid.with_message(why))?;
+        let owner = if requested.shared_name.is_empty() {
+            meta::uid(service).into()
+        } else {
+            format!("{}/{}", meta::namespace(service), requested.shared_name)
+        };
+        let LoadBalancerOptions { internal, application, .. } = requested.options;
+        let name = |address: &str| {
+            format!("{}-{}", cloud.cluster, digest(&format!("{owner} {internal} {application} {address}")))
+        };
+        // A Service that requests the address that it was already assigned keeps its load balancer.
+        if self.known.get(&name("")).is_some_and(|effect| effect.outputs.address == requested.options.address) {
+            requested.options.address.clear();
+        }
+        let address = &requested.options.address;
+        let was_given =
+            |effect: &&CloudJournalEntry| balancer(effect).is_some_and(|one| one.options.address.is_empty());
+        if !address.is_empty()
+            && self.known.values().chain(&self.api).filter(was_given).any(|other| other.outputs.address == *address)
+        {
+            return Err(CloudErrorKind::Invalid
+                .with_message(format!("spec.loadBalancerIP: {address} was given to another load balancer")));
+        }
+        let name = name(address);
+        let mut balancer = self
+            .desired
+            .get(&name)
+            .cloned()
+            .unwrap_or(CloudLoadBalancer { options: requested.options.clone(), ..CloudLoadBalancer::default() });
+        if let Some(first) = balancer.listeners.first().filter(|_| balancer.options != requested.options) {
+            return Err(CloudErrorKind::Invalid.with_message(format!(
+                "its annotations differ from those of {}, whose load balancer it shares",
+                first.service
+            )));
+        }
+        if balancer.listeners.len() + requested.listeners.len() > MAX_PORTS {
+            return Err(CloudErrorKind::Invalid
+                .with_message(format!("spec.ports: a load balancer has at most {MAX_PORTS} ports")));
+        }
+        for new in requested.listeners {
+            // AWS allows one listener per port number, regardless of the protocol.
+            let clashes = |other: &&LoadBalancerListener| {
+                other.port == new.port && (other.protocol == new.protocol || cloud.provider == "aws")
+            };
+            if let Some(other) = balancer.listeners.iter().find(clashes) {
+                return Err(CloudErrorKind::Invalid.with_message(format!(
+                    "spec.ports: the load balancer has {} for {} already",
+                    other.name(),
+                    other.service
+                )));
+            }
+            balancer.listeners.push(new);
+        }
+        let owned = self.by_namespace.entry(meta::namespace(service).to_owned()).or_default();
+        if !owned.contains(&name) && owned.len() as u64 >= self.limits.load_balancers {
+            return Err(NamespaceLimits::exceeded("loadBalancers", self.limits.load_balancers));
+        }
+        owned.insert(name.clone());
+        self.desired.insert(name.clone(), balancer);
+        Ok(name)
+    }
+
+    /// Keeps a Service's existing listeners unchanged in the desired load balancers.
+    fn keep_listeners(&mut self, key: &Key) {
+        for (name, existing) in self
+            .known
+            .iter()
+            .filter(|(_, effect)| effect.is_wanted())
+            .filter_map(|(name, one)| Some((name, balancer(one)?)))
+        {
+            for listener in existing.listeners.iter().filter(|listener| belongs_to(listener, key)) {
+                let kept = self
+                    .desired
+                    .entry(name.clone())
+                    .or_insert(CloudLoadBalancer { options: existing.options.clone(), ..CloudLoadBalancer::default() });
+                if kept.listeners.iter().all(|other| other.name() != listener.name()) {
+                    kept.listeners.push(listener.clone());
+                }
+            }
+        }
+    }
+
+    fn release(
+        &self,
+        state: &State,
+        (key, current): (&Key, &Record),
+        mut service: Value,
+        cx: &mut ReconcileContext,
+    ) -> Option<Command> {
+        let holds = |effect: &&CloudJournalEntry| match effect.phase {
+            CloudResourcePhase::Removed => false,
+            // A shared load balancer has not dropped this Service's ports yet.
+            CloudResourcePhase::Wanted if *json::at(&service, STATUS) == ingress(&effect.outputs.address) => true,
+            _ => balancer(effect).is_some_and(|one| one.listeners.iter().any(|listener| belongs_to(listener, key))),
+        };
+        if let Some(effect) = self.known.values().find(holds) {
+            return warn(state, &service, effect.failure()?, cx);
+        }
+        let dropped = emit::remove_finalizer(key, current, FINALIZER)?;
+        json::remove(&mut service, STATUS);
+        json::remove_condition(&mut service, READY);
+        emit::update(key, current, &service).or(Some(dropped))
+    }
+}
+
+/// Returns the target instances of a load balancer. Node readiness is left to the load balancer's health checks.
+fn targets(
+    state: &State,
+    observed: &ObservedCloudState,
+    wanted: &CloudLoadBalancer,
+    existing: Option<&CloudLoadBalancer>,
+) -> Vec<InstanceTarget> {
+    let is_local = wanted.listeners.iter().any(|one| one.health_port != one.node_port && !one.health_path.is_empty());
+    let open = state.list("", "nodes", None).filter(|(_, node)| {
+        !node.header.labels.contains_key("node.kubernetes.io/exclude-from-external-load-balancers")
+            && (is_local || !drain::is_draining(node))
+    });
+    let targets = open.filter_map(|(key, node)| match observed.instance(&key.name) {
+        Some(instance) => (!instance.stopping && !instance.address.is_empty()).then(|| instance.target()),
+        None => existing?.targets.iter().find(|target| target.id == nodes::instance_id(node)).cloned(),
+    });
+    let mut targets = Vec::from_iter(targets);
+    targets.sort_by_cached_key(|target| digest(&target.id));
+    targets.truncate(if is_local { usize::MAX } else { MAX_TARGETS });
+    targets
+}
+
+fn ingress(address: &str) -> Value {
+    if address.parse::<IpAddr>().is_ok() {
+        json!([{"ip": address, "ipMode": "VIP"}])
+    } else {
+        json!([{"hostname": address}])
+    }
+}
+
+/// Updates a Service's status from its load balancer's journal entry, and records an Event. The entry is `None` while
+/// the journal is being changed.
+fn update_status(
+    state: &State,
+    (key, current): (&Key, &Record),
+    mut service: Value,
+    effect: Result<Option<&CloudJournalEntry>, CloudError>,
+    cx: &mut ReconcileContext,
+) -> Option<Command> {
+    let effect = effect.and_then(|effect| effect.and_then(CloudJournalEntry::failure).cloned().map_or(Ok(effect), Err));
+    let (status, reason, message) = match &effect {
+        Err(problem) => ("False", problem.reason(), problem.to_string()),
+        Ok(Some(effect)) if effect.phase == CloudResourcePhase::Done => {
+            json::set(&mut service, STATUS, ingress(&effect.outputs.address));
+            ("True", "EnsuredLoadBalancer".into(), format!("The load balancer is at {}", effect.outputs.address))
+        }
+        Ok(_) if json::condition(&service, READY).is_some() => return None,
+        Ok(_) => ("False", "EnsuringLoadBalancer".into(), "The load balancer is being created".into()),
+    };
+    json::set_condition(
+        &mut service,
+        &ConditionSpec { kind: READY, status, reason: &reason, message: &message },
+        "",
+        &cx.time(),
+    );
+    let changed = emit::update(key, current, &service)?;
+    let kind = if effect.is_ok() { "Normal" } else { "Warning" };
+    Some(emit::combine(
+        changed,
+        emit::record_event(
+            state,
+            &service,
+            &emit::EventSpec { component: COMPONENT, event_type: kind, reason: &reason, message: &message },
+            cx,
+        ),
+    ))
+}

@@ -1,0 +1,11 @@
+//! Controllers for long-running workloads: Deployments, ReplicaSets, StatefulSets and DaemonSets, with the logic that
+//! all workloads share.
+
+pub(crate) mod daemonset;
+pub(crate) mod deployment;
+pub(crate) mod history;
+pub(crate) mod replicaset;
+pub(crate) mod restart_on_change;
+pub(crate) mod start_order;
+pub(crate) mod statefulset;
+pub(crate) mod workload;

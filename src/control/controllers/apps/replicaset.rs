@@ -1,0 +1,265 @@
+//! The ReplicaSet and ReplicationController controllers, which create and delete pods to match `spec.replicas` and
+//! count them in the status. Counterpart of `pkg/controller/replicaset`.
+//!
+//! **Invariant:** a pod counts until it has finished or is terminating, regardless of its node, and only then is it
+//! replaced. A key is reconciled again only after its last plan is applied, so no pod is created twice. An at-most-once
+//! pod is not replaced until it has stopped.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use objects::{meta, selector::LabelSelector};
+use serde_json::Value;
+use state::{Key, Record, State};
+
+use super::workload::{self, KeyedRecord, WorkloadSync};
+use crate::controllers::keys_of;
+use crate::node::fencing_lease;
+use crate::object::emit::{self, is_active, is_ready};
+use crate::object::json;
+use crate::{Controller, Plan, ReconcileContext};
+
+const REPLICA_SETS: (&str, &str) = ("apps", "replicasets");
+const REPLICATION_CONTROLLERS: (&str, &str) = ("", "replicationcontrollers");
+/// Interval for polling the pods of a deleted predecessor, whose termination does not trigger this ReplicaSet.
+const PREDECESSOR_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
+
+/// The controller that manages the pods of ReplicaSets.
+pub const CONTROLLER: Controller = Controller {
+    name: "replicaset",
+    watches: &[REPLICA_SETS, ("", "pods")],
+    keys: |root, event| workload::keys(root, event, REPLICA_SETS),
+    reconcile: |root, key, cx| reconcile(root, key, "replicaset-controller", cx),
+    resync: |root| keys_of(root, REPLICA_SETS.0, REPLICA_SETS.1),
+};
+
+/// The controller that manages the pods of ReplicationControllers.
+pub const REPLICATION_CONTROLLER: Controller = Controller {
+    name: "replicationcontroller",
+    watches: &[REPLICATION_CONTROLLERS, ("", "pods")],
+    keys: |root, event| workload::keys(root, event, REPLICATION_CONTROLLERS),
+    reconcile: |root, key, cx| reconcile(root, key, "replication-controller", cx),
+    resync: |root| keys_of(root, REPLICATION_CONTROLLERS.0, REPLICATION_CONTROLLERS.1),
+};
+
+fn reconcile(state: &State, key: &Key, component: &'static str, cx: &mut ReconcileContext) -> Plan {
+    let Some(mut set) = WorkloadSync::read(state, key, component, cx) else { return Plan::default() };
+    let mut pods = set.claim(("", "pods"), |_| true);
+    let stopping = pods.iter().filter(|(_, pod)| !is_active(pod) && fencing_lease::is_exclusive(pod)).count();
+    pods.retain(|(_, pod)| is_active(pod));
+    let (desired, mut created) = (json::size(&set.object, "spec.replicas"), Ok(()));
+    if set.is_alive() && pods.len() > desired {
+        pods_to_delete(state, &set.object, &pods, pods.len() - desired).into_iter().for_each(|pod| set.delete(pod));
+    } else if set.is_alive() && desired > 0 && set.may_start(!pods.is_empty()) && pods.len() < desired {
+        let others = count_predecessor_pods(&set);
+        if others > 0 {
+            set.plan.requeue_after(PREDECESSOR_POLL_INTERVAL);
+        }
+        let mut missing = pods.len() + stopping + others..desired;
+        while created.is_ok() && set.has_budget() && missing.next().is_some() {
+            created = create_pod(&mut set);
+        }
+    }
+    sync_failure_condition(&mut set, created.err());
+    let labels = LabelSelector::from_map(&meta::labels(&set.object["spec"]["template"]));
+    let counts = [
+        ("fullyLabeledReplicas", pods.iter().filter(|(_, pod)| emit::is_selected(&labels, pod)).count()),
+        ("readyReplicas", pods.iter().filter(|(_, pod)| is_ready(pod)).count()),
+        ("availableReplicas", pods.iter().filter(|(_, pod)| set.is_available(pod)).count()),
+    ];
+    set.set_status_counts(&[("replicas", pods.len())], &counts);
+    set.finish()
+}
+
+/// For a ReplicaSet of at-most-once pods, counts the matching pods of deleted owners that may still be running.
+fn count_predecessor_pods(workload @ WorkloadSync { state, object: set, .. }: &WorkloadSync<'_>) -> usize {
+    fn is_abandoned(state: &State, object: &Record, levels: u8) -> bool {
+        let owner = emit::controller_of(object).map(|uid| state.get(state.by_uid(uid)?));
+        levels > 0 && owner.is_some_and(|owner| owner.is_none_or(|owner| is_abandoned(state, owner, levels - 1)))
+    }
+    if !crate::node::fencing_lease::is_requested_by(set) {
+        return 0;
+    }
+    let mut selector = workload.selector();
+    selector.requirements.retain(|one| one.key != "pod-template-hash");
+    let pods = emit::selected(state, ("", "pods"), meta::namespace(set), &selector);
+    let others = pods.iter().filter(|(_, pod)| emit::controller_of(pod) != Some(meta::uid(set)));
+    // A pod is abandoned if its ReplicaSet or that ReplicaSet's Deployment is gone.
+    others.filter(|(_, pod)| fencing_lease::is_exclusive(pod) && is_abandoned(state, pod, 2)).count()
+}
+
+fn create_pod(set: &mut WorkloadSync<'_>) -> Result<(), String> {
+    let pod = set.new_pod(None, &format!("{}-", set.key.name));
+    let message = format!("Created pod: {}", meta::name(&pod));
+    let mut command = set.create_command(("", "pods"), pod)?;
+    // If the ReplicaSet was scaled down concurrently, another one may already have replaced these pods.
+    command.preconditions.extend(
+        fencing_lease::is_requested_by(&set.object)
+            .then(|| state::Precondition::revision(set.key.clone(), set.current.revision)),
+    );
+    set.push(command, "SuccessfulCreate", &message);
+    Ok(())
+}
+
+/// Sets the `ReplicaFailure` condition and records one warning per reason if pod creation failed. Otherwise removes the
+/// condition.
+fn sync_failure_condition(set: &mut WorkloadSync<'_>, failure: Option<String>) {
+    let Some(message) = failure else { return json::remove_condition(&mut set.object, "ReplicaFailure") };
+    let condition =
+        json::ConditionSpec { kind: "ReplicaFailure", status: "True", reason: "FailedCreate", message: &message };
+    json::set_condition(&mut set.object, &condition, "", &set.cx.time());
+    set.warn("FailedCreate", &format!("Error creating: {message}"));
+    set.plan.requeue_after(workload::CREATE_RETRY_DELAY);
+}
+
+/// Selects the pods to delete when scaling down. In order, it prefers pods that are unscheduled, pending, not ready,
+/// lower in deletion cost, on a node with more pods of the same Deployment, ready for a shorter time, restarted more
+/// often, and younger.
+fn pods_to_delete<'a>(state: &State, set: &Value, pods: &[KeyedRecord<'a>], count: usize) -> Vec<KeyedRecord<'a>> {
+    if count == pods.len() {
+        return pods.to_vec();
+    }
+    let mut ranked: Vec<_> = pods
+        .iter()
+        .map(|&(key, pod)| {
+            let phase = match emit::field(pod, "status.phase") {
+                "Pending" | "" => 0,
+                "Unknown" => 1,
+                _ => 2,
+            };
+            let ready = is_ready(pod);
+            let [cost, since, restarts] =
+                ["deletion-cost", "ready-since", "restarts"].map(|name| emit::number(pod, name));
+            let worth = (!pod.header.node.is_empty(), phase, ready, cost);
+            let age = (Reverse(since), Reverse(restarts), Reverse(pod.header.creation_ms));
+            (worth, Reverse(0), age, key, pod)
+        })
+        .collect();
+    ranked.sort_by(|a, b| (&a.0, &a.2, a.3).cmp(&(&b.0, &b.2, b.3)));
+    // Rank each pod by how many better pods share its node, so that deletions are spread evenly over nodes.
+    let mut kept = siblings_per_node(state, set);
+    for (_, doubled, _, _, pod) in ranked.iter_mut().rev() {
+        let on_node = kept.entry(pod.header.node.as_str()).or_insert(0);
+        *on_node += 1;
+        *doubled = Reverse(*on_node);
+    }
+    ranked.sort_by(|a, b| (&a.0, &a.1, &a.2, a.3).cmp(&(&b.0, &b.1, &b.2, b.3)));
+    ranked.into_iter().take(count).map(|(_, _, _, key, pod)| (key, pod)).collect()
+}
+
+/// Counts, per node, the active pods of the other ReplicaSets of the same Deployment.
+fn siblings_per_node<'a>(state: &'a State, set: &Value) -> BTreeMap<&'a str, usize> {
+    let mut counts = BTreeMap::new();
+    let Some(owner) = meta::controller(set) else { return counts };
+    let siblings = state.owned_by(&owner.uid).filter(|key| key.resource == "replicasets");
+    for sibling in siblings.filter_map(|key| state.get(key)).filter(|sibling| sibling.header.uid != meta::uid(set)) {
+        for (_, pod) in emit::controlled_by(state, &sibling.header.uid, "pods").filter(|(_, pod)| is_active(pod)) {
+            *counts.entry(pod.header.node.as_str()).or_insert(0) += 1;
+        }
+    }
+    counts
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::harness::{ControlHarness, pod};
+
+    fn set(replicas: i64) -> Value {
+        json!({
+            "apiVersion": "apps/v1",
+            "kind": "ReplicaSet",
+            "metadata": { "name": "web", "namespace": "default" },
+            "spec": {
+                "replicas": replicas,
+                "selector": { "matchLabels": { "app": "web" } },
+                "template": {
+                    "metadata": { "labels": { "app": "web" } },
+                    "spec": { "containers": [{ "name": "c", "image": "image:1" }] },
+                },
+            },
+        })
+    }
+
+    fn running(replicas: i64, nodes: usize) -> (ControlHarness, Key) {
+        let mut world = ControlHarness::with_nodes(nodes);
+        let key = world.create("apps", "replicasets", set(replicas));
+        world.settle_and_verify();
+        (world, key)
+    }
+
+    #[test]
+    fn pods_are_created_counted_and_replaced() {
+        let (mut world, key) = running(2, 1);
+        let pods = world.pods();
+        assert_eq!(pods.len(), 2);
+        let (name, first) = (&pods[0].0, world.object(&pods[0].0));
+        assert!(name.name.starts_with("web-") && name.name.len() == "web-".len() + 5, "{name}");
+        assert_eq!(meta::controller(&first).expect("owned").uid, meta::uid(&world.object(&key)));
+        world.delete(name);
+        let mut failed = world.object(&pods[1].0);
+        json::set(&mut failed, "status.phase", "Failed".into());
+        world.put(&failed, &pods[1].0);
+        world.settle_and_verify();
+        assert_eq!(world.pods().len(), 2);
+        assert!(world.state.get(&pods[1].0).is_some(), "a failed pod is replaced and kept for its logs");
+        let status = &world.object(&key)["status"];
+        assert_eq!(json::count(status, "availableReplicas"), 2);
+        assert_eq!(json::count(status, "fullyLabeledReplicas"), 2);
+    }
+
+    #[test]
+    fn orphans_are_adopted_and_non_matching_pods_released() {
+        let mut world = ControlHarness::with_nodes(1);
+        let orphan = world.create("", "pods", {
+            let mut orphan = pod("orphan", json!({}));
+            orphan["metadata"]["labels"] = json!({ "app": "web" });
+            orphan
+        });
+        let key = world.create("apps", "replicasets", set(2));
+        world.settle_and_verify();
+        assert_eq!(world.pods().len(), 2, "the orphan is one of them");
+        let uid = meta::uid(&world.object(&key)).to_owned();
+        assert_eq!(meta::controller(&world.object(&orphan)).expect("adopted").uid, uid);
+        let mut stranger = world.object(&orphan);
+        stranger["metadata"]["labels"] = json!({ "app": "other" });
+        world.put(&stranger, &orphan);
+        world.settle_and_verify();
+        assert_eq!(meta::controller(&world.object(&orphan)), None);
+        assert_eq!(world.pods().len(), 3);
+    }
+
+    #[test]
+    fn pods_are_deleted_in_ranked_order() {
+        let (mut world, key) = running(4, 2);
+        let pods: Vec<Key> = world.pods().into_iter().map(|(key, _)| key).collect();
+        let spoil = |world: &mut ControlHarness, key: &Key, change: &dyn Fn(&mut Value)| {
+            let mut pod = world.object(key);
+            change(&mut pod);
+            world.put(&pod, key);
+        };
+        spoil(&mut world, &pods[2], &|pod| {
+            json::set_entry(pod, "metadata.annotations", "controller.kubernetes.io/pod-deletion-cost", "-5".into())
+        });
+        spoil(&mut world, &pods[3], &|pod| {
+            let condition = json::ConditionSpec { kind: "Ready", status: "False", reason: "", message: "" };
+            json::set_condition(pod, &condition, "", "2026-01-02T03:04:06Z");
+        });
+        let set = world.object(&key);
+        let current: Vec<_> = pods.iter().map(|key| (key, world.state.get(key).expect("there"))).collect();
+        let order: Vec<&Key> =
+            pods_to_delete(&world.state, &set, &current, 2).into_iter().map(|(key, _)| key).collect();
+        assert_eq!(order, [&pods[3], &pods[2]], "not ready before cheap before the others");
+    }
+
+    #[test]
+    fn scaling_down_keeps_pods_spread_over_nodes() {
+        let (mut world, key) = running(9, 2);
+        world.edit(&key, |set| set["spec"]["replicas"] = 4.into());
+        world.settle_and_verify();
+        let on = |node: &str| world.pods().iter().filter(|(_, pod)| pod.header.node == node).count();
+        assert_eq!((on("node-1"), on("node-2")), (2, 2));
+    }
+}

@@ -1,0 +1,104 @@
+//! Writes the default RBAC roles and bindings when a leader term begins, and never in between. A default that an
+//! administrator removes thus stays removed until the next leader, as it does in Kubernetes until a restart.
+//!
+//! One command writes all of them, so no state has only some. Until then, the RBAC index behaves as if they existed.
+
+use state::{ChangeEvent, Command, Key, State};
+
+use crate::auth::rbac::{CLUSTER_ROLES, GROUP, defaults};
+use crate::object::emit;
+use crate::{Controller, Plan, ReconcileContext};
+
+/// The controller that restores the default RBAC roles and bindings.
+pub const CONTROLLER: Controller = Controller {
+    name: "rbac-defaults",
+    watches: &[(GROUP, CLUSTER_ROLES)],
+    keys: |_, _: &ChangeEvent| Vec::new(),
+    reconcile,
+    resync: |_| vec![Key::new(GROUP, CLUSTER_ROLES, "", "")],
+};
+
+fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Plan {
+    let mut all = Command::default();
+    for (key, object) in defaults::missing(state) {
+        let command = match state.get(&key) {
+            Some(current) => emit::update(&key, current, &object),
+            // No admission plugin can reject a default role or binding.
+            None => emit::create(state, &key.group, &key.resource, object, cx).ok(),
+        };
+        if let Some(command) = command {
+            all.preconditions.extend(command.preconditions);
+            all.ops.extend(command.ops);
+        }
+    }
+    Plan { commands: (!all.ops.is_empty()).then_some(all).into_iter().collect(), ..Plan::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::auth::authorizer::{RequestAuthorizer, UserIdentity};
+    use crate::auth::rbac::CLUSTER_ROLE_BINDINGS;
+    use crate::auth::rbac::testing::{binding, parse_attributes, put};
+    use crate::harness::ControlHarness;
+
+    #[test]
+    fn defaults_are_restored_only_by_a_new_leader() {
+        let mut world = ControlHarness::new();
+        assert!(defaults::missing(&world.state).is_empty());
+        let public = Key::new(GROUP, CLUSTER_ROLE_BINDINGS, "", "system:public-info-viewer");
+        let authorizer = RequestAuthorizer::default();
+        let healthy = |state: &State| {
+            authorizer.decide(&UserIdentity::anonymous(), &parse_attributes("get", ":/healthz"), state).allowed
+        };
+        assert!(healthy(&world.state));
+        world.remove(&public);
+        world.settle();
+        assert!(!healthy(&world.state), "taken away for as long as the leader stays");
+        world.become_leader();
+        world.settle_and_verify();
+        assert!(healthy(&world.state));
+    }
+
+    #[test]
+    fn admin_edit_and_view_roles_have_the_expected_permissions() {
+        let mut world = ControlHarness::new();
+        for role in ["admin", "edit", "view"] {
+            let to = format!("User:{role}");
+            put(
+                &mut world.state,
+                &format!("rolebindings/default/{role}"),
+                binding(&format!("ClusterRole:{role}"), &[&to]),
+            );
+        }
+        let authorizer = RequestAuthorizer::default();
+        // The third column is the least privileged role that is allowed.
+        for (verb, what, least) in [
+            ("list", "|pods||default|", "view"),
+            ("get", "|pods|log|default|x", "view"),
+            ("get", "apps|deployments|scale|default|x", "view"),
+            ("get", "|namespaces|||default", "view"),
+            ("get", "|secrets||default|x", "edit"),
+            ("create", "|pods|exec|default|x", "edit"),
+            ("patch", "apps|deployments||default|x", "edit"),
+            ("impersonate", "|serviceaccounts||default|x", "edit"),
+            ("create", "rbac.authorization.k8s.io|rolebindings||default|", "admin"),
+            ("create", "authorization.k8s.io|localsubjectaccessreviews||default|", "admin"),
+            ("update", "|resourcequotas||default|x", ""),
+            ("list", "|pods||kube-system|", ""),
+            ("get", "|nodes|||x", ""),
+        ] {
+            let may = |role: &&str| {
+                authorizer.decide(
+                    &UserIdentity::authenticated(*role, vec![]),
+                    &parse_attributes(verb, what),
+                    &world.state,
+                )
+            };
+            let allowed: Vec<&str> = ["view", "edit", "admin"].into_iter().filter(|role| may(role).allowed).collect();
+            assert_eq!(allowed.first().copied().unwrap_or(""), least, "{verb} {what}");
+            let after = ["view", "edit", "admin"].into_iter().skip_while(|role| *role != least);
+            assert_eq!(allowed, after.collect::<Vec<_>>(), "{verb} {what}");
+        }
+    }
+}

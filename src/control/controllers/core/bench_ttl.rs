@@ -1,0 +1,78 @@
+//! Deletes the objects that a killed or disconnected `hactl bench` run left behind.
+//!
+//! Object names start with the start time of their run, so the first object is among the oldest. Checking it is enough
+//! to know that nothing has expired, however many objects a benchmark is writing.
+
+use std::time::Duration;
+
+use state::{ChangeEvent, Command, CommandOp, Key, State};
+
+use crate::{Controller, Plan, ReconcileContext};
+
+/// The API group in which `hactl bench` stores its objects.
+pub const GROUP: &str = "bench.hactl.io";
+/// The only resource of the benchmark API group.
+pub const RESOURCE: &str = "keys";
+
+/// Time to live of a benchmark object, in milliseconds. No benchmark needs an object for longer.
+const TTL_MS: i64 = 3_600_000;
+/// Interval between checks for expired benchmark objects, which may outlive their TTL by this much.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum number of benchmark objects deleted by one reconciliation, in a single command.
+const MAX_DELETIONS: usize = 1000;
+
+/// The controller that deletes expired benchmark objects.
+pub const CONTROLLER: Controller = Controller {
+    name: "benchttl",
+    watches: &[("", "namespaces")],
+    keys: |_, _: &ChangeEvent| Vec::new(),
+    reconcile,
+    resync: |_| vec![Key::new(GROUP, RESOURCE, "", "")],
+};
+
+fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Plan {
+    let cutoff_ms = cx.now_ms() - TTL_MS;
+    let old: Vec<CommandOp> = state
+        .list(GROUP, RESOURCE, None)
+        .take_while(|(_, record)| record.header.creation_ms < cutoff_ms)
+        .map(|(key, _)| CommandOp::delete(key.clone()))
+        .take(MAX_DELETIONS)
+        .collect();
+    let again = if old.len() == MAX_DELETIONS { Duration::from_secs(1) } else { RESYNC_INTERVAL };
+    let commands = (!old.is_empty()).then(|| Command { ops: old, ..Command::default() });
+    Plan { commands: commands.into_iter().collect(), requeue_after: Some(again) }
+}
+
+#[cfg(test)]
+mod tests {
+    use state::{PutOp, RecordHeader};
+
+    use super::*;
+    use crate::harness::ControlHarness;
+
+    fn put(name: &str, creation_ms: i64) -> CommandOp {
+        let header = RecordHeader { creation_ms, ..RecordHeader::default() };
+        CommandOp::put(PutOp {
+            key: Key::new(GROUP, RESOURCE, "", name),
+            header,
+            body: "{}".into(),
+            ..PutOp::default()
+        })
+    }
+
+    #[test]
+    fn only_expired_benchmark_objects_are_deleted() {
+        let mut world = ControlHarness::new();
+        world.settle();
+        let now = world.cx().now_ms();
+        let ops = vec![put("1-old.1", now - 2 * TTL_MS), put("2-new.1", now), put("2-new.2", now)];
+        world.apply(&Command { ops, ..Command::default() });
+        let names = |world: &ControlHarness| -> Vec<String> {
+            world.list(GROUP, RESOURCE, "").into_iter().map(|(key, _)| key.name).collect()
+        };
+        world.advance(RESYNC_INTERVAL);
+        assert_eq!(names(&world), ["2-new.1", "2-new.2"]);
+        world.advance(Duration::from_secs(3660));
+        assert!(names(&world).is_empty());
+    }
+}

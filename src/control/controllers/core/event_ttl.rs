@@ -1,0 +1,116 @@
+//! Deletes Events whose last occurrence is older than the configured TTL.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use state::{ChangeEvent, Command, CommandOp, Key, Precondition, Record, State};
+
+use crate::object::{json, record};
+use crate::{Controller, Plan, ReconcileContext};
+
+/// Maximum interval between checks for expired Events; a tenth of the TTL is used if that is shorter. Events may
+/// outlive their TTL by this much.
+const MAX_RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+const MIN_RESYNC_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of Events deleted per namespace in one reconciliation.
+const MAX_DELETIONS: usize = 1000;
+
+/// The controller that deletes expired Events.
+pub const CONTROLLER: Controller = Controller {
+    name: "eventttl",
+    watches: &[("", "namespaces")],
+    keys: |_, _: &ChangeEvent| Vec::new(),
+    reconcile,
+    resync: |_| vec![singleton_key()],
+};
+
+fn singleton_key() -> Key {
+    Key::new("", "events", "", "")
+}
+
+fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Plan {
+    let now_ms = cx.now_ms();
+    let cutoff_ms = now_ms - i64::try_from(cx.settings.event_ttl.as_millis()).unwrap_or(i64::MAX);
+    // One command for each namespace: a tenant who keeps updating an expired Event fails only its own.
+    let mut expired = BTreeMap::<&str, Command>::new();
+    for (key, event) in state.list("", "events", None).filter(|(_, event)| event.header.creation_ms < cutoff_ms) {
+        let command = expired.entry(&key.namespace).or_default();
+        if command.ops.len() < MAX_DELETIONS && last_occurrence_ms(event, now_ms) < cutoff_ms {
+            command.preconditions.push(Precondition::revision(key.clone(), event.revision));
+            command.ops.push(CommandOp::delete(key.clone()));
+        }
+    }
+    let has_more = expired.values().any(|command| command.ops.len() == MAX_DELETIONS);
+    let again = if has_more {
+        MIN_RESYNC_INTERVAL
+    } else {
+        (cx.settings.event_ttl / 10).clamp(MIN_RESYNC_INTERVAL, MAX_RESYNC_INTERVAL)
+    };
+    Plan {
+        commands: expired.into_values().filter(|command| !command.ops.is_empty()).collect(),
+        requeue_after: Some(again),
+    }
+}
+
+/// Returns the time of an Event's last occurrence, in Unix milliseconds. Future times are ignored, or a client could
+/// keep its Events forever.
+fn last_occurrence_ms(event: &Record, now_ms: i64) -> i64 {
+    let object = record::parse(event);
+    ["lastTimestamp", "eventTime", "series.lastObservedTime"]
+        .iter()
+        .filter_map(|path| json::time_ms(&object, path))
+        .filter(|at| *at <= now_ms)
+        .max()
+        .unwrap_or(event.header.creation_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::harness::{ControlHarness, deployment};
+
+    #[test]
+    fn events_are_aggregated_and_expire() {
+        let mut world = ControlHarness::with_nodes(1);
+        let web = world.create("apps", "deployments", deployment("web", 1));
+        world.settle();
+        world.advance(Duration::from_secs(1800));
+        for replicas in [0, 1] {
+            world.edit(&web, |web| web["spec"]["replicas"] = replicas.into());
+            world.settle();
+        }
+        let scaled_up = |world: &ControlHarness| {
+            let events = world.list("", "events", "default").into_iter().map(|(_, event)| event);
+            events
+                .filter(|event| json::text(event, "message").contains("from 0 to 1"))
+                .map(|e| json::count(&e, "count"))
+                .sum::<i64>()
+        };
+        assert_eq!(scaled_up(&world), 2, "one Event, counted");
+        world.advance(Duration::from_secs(1860));
+        assert_eq!(scaled_up(&world), 2, "it lives on from its last occurrence");
+        assert!(world.events_about("web").iter().all(|(reason, _)| reason == "ScalingReplicaSet"));
+        world.advance(Duration::from_secs(3660));
+        assert!(world.list("", "events", "default").is_empty());
+    }
+
+    #[test]
+    fn an_event_with_a_future_timestamp_expires_normally() {
+        let mut world = ControlHarness::new();
+        world.settings.event_ttl = Duration::from_secs(600);
+        let event = |name: &str, last: &str| {
+            serde_json::json!({
+                "metadata": { "name": name, "namespace": "default" }, "lastTimestamp": last,
+                "involvedObject": { "kind": "Pod", "name": "p", "namespace": "default" },
+            })
+        };
+        for (name, last) in [("past", "2026-01-02T03:00:00Z"), ("future", "2226-01-02T03:00:00Z")] {
+            world.create("", "events", event(name, last));
+        }
+        world.settle();
+        world.advance(Duration::from_secs(500));
+        assert_eq!(world.list("", "events", "default").len(), 2);
+        world.advance(Duration::from_secs(200));
+        assert!(world.list("", "events", "default").is_empty());
+    }
+}

@@ -1,0 +1,309 @@
+//! The namespace controller. It deletes the content of a terminating Namespace, reports what remains in its conditions,
+//! and then finalizes it. Counterpart of `pkg/controller/namespace`.
+//!
+//! Pods are deleted first, and everything else only when no pod is left (upstream: `OrderedNamespaceDeletion`), so that a pod
+//! never runs without its NetworkPolicies, ConfigMaps, Secrets and ServiceAccount. The conditions count the pods meanwhile.
+//!
+//! The state machine rejects new objects in a terminating namespace, so an empty one stays empty.
+
+use std::collections::BTreeMap;
+
+use objects::Kinds;
+use serde_json::Value;
+use state::{ChangeEvent, CommandOp, Key, Precondition, Record, State};
+
+use crate::object::json::ConditionSpec;
+use crate::object::{emit, json, record};
+use crate::{Controller, Plan, ReconcileContext};
+
+/// Maximum number of distinct finalizers that the `NamespaceFinalizersRemaining` condition lists.
+const MAX_LISTED_FINALIZERS: usize = 100;
+
+/// The controller that deletes the content of terminating Namespaces.
+pub const CONTROLLER: Controller = Controller { name: "namespace", watches: &[], keys, reconcile, resync };
+
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
+    if event.key.resource == "namespaces" && event.key.group.is_empty() {
+        return vec![event.key.clone()];
+    }
+    // An object deleted from a terminating namespace may have been its last.
+    let namespace_key = Key::namespace(&event.key.namespace);
+    if event.key.namespace.is_empty() || !is_terminating(state, &namespace_key) {
+        Vec::new()
+    } else {
+        vec![namespace_key]
+    }
+}
+
+fn resync(state: &State) -> Vec<Key> {
+    let mut keys = crate::controllers::keys_of(state, "", "namespaces");
+    keys.retain(|key| is_terminating(state, key));
+    keys
+}
+
+fn is_terminating(state: &State, key: &Key) -> bool {
+    state.get(key).is_some_and(|namespace| namespace.header.deletion_ms != 0)
+}
+
+/// Counts of the objects that remain in a terminating namespace, by resource and by finalizer.
+#[derive(Default)]
+struct RemainingContent {
+    by_resource: BTreeMap<String, usize>,
+    by_finalizer: BTreeMap<String, usize>,
+}
+
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
+    let mut plan = Plan::default();
+    let Some(current) = state.get(key).filter(|_| is_terminating(state, key)) else { return plan };
+    let mut remains = RemainingContent::default();
+    let has_pods = state.list("", "pods", Some(&key.name)).next().is_some();
+    for kind in Kinds::builtin().all().filter(|kind| kind.namespaced && (!has_pods || kind.plural == "pods")) {
+        for (key, object) in state.list(kind.group, kind.plural, Some(&key.name)) {
+            *remains.by_resource.entry(format!("{}.{} has", kind.plural, kind.group)).or_default() += 1;
+            for finalizer in object.header.finalizers.iter().map(|finalizer| format!("{finalizer} in")) {
+                if remains.by_finalizer.len() < MAX_LISTED_FINALIZERS || remains.by_finalizer.contains_key(&finalizer) {
+                    *remains.by_finalizer.entry(finalizer).or_default() += 1;
+                }
+            }
+            if !plan.commands.is_full() {
+                plan.commands.extend(emit::delete(key, object, cx));
+            }
+        }
+    }
+    let mut namespace = record::parse(current);
+    json::set(&mut namespace, "status.phase", "Terminating".into());
+    set_deletion_conditions(&mut namespace, &remains, cx);
+    if remains.by_resource.is_empty() {
+        plan.commands.extend(finalize(key, current, &mut namespace));
+        return plan;
+    }
+    // The status update comes last, because the deletions matter more.
+    plan.commands.push_status(emit::update(key, current, &namespace));
+    plan
+}
+
+/// Removes the `kubernetes` finalizer, and removes the Namespace if no other finalizer remains.
+fn finalize(key: &Key, current: &Record, namespace: &mut Value) -> Option<state::Command> {
+    json::list(namespace, "spec.finalizers").retain(|finalizer| finalizer.as_str() != Some("kubernetes"));
+    let has_finalizers = !json::items(namespace, "spec.finalizers").is_empty() || !current.header.finalizers.is_empty();
+    if has_finalizers {
+        return emit::update(key, current, namespace);
+    }
+    let expect = Precondition::revision(key.clone(), current.revision);
+    Some(emit::command(vec![expect], CommandOp::delete(key.clone())))
+}
+
+fn set_deletion_conditions(namespace: &mut Value, remains: &RemainingContent, cx: &ReconcileContext) {
+    let counted = |counts: &BTreeMap<String, usize>| {
+        let parts: Vec<String> = counts.iter().map(|(what, n)| format!("{what} {n} resource instances")).collect();
+        parts.join(", ")
+    };
+    let (resources, finalizers) = (counted(&remains.by_resource), counted(&remains.by_finalizer));
+    let (has_content, has_finalizers) = (!remains.by_resource.is_empty(), !remains.by_finalizer.is_empty());
+    let conditions = [
+        (
+            "NamespaceDeletionDiscoveryFailure",
+            false,
+            "ResourcesDiscovered",
+            "All resources successfully discovered".to_owned(),
+        ),
+        (
+            "NamespaceDeletionGroupVersionParsingFailure",
+            false,
+            "ParsedGroupVersions",
+            "All legacy kube types successfully parsed".to_owned(),
+        ),
+        (
+            "NamespaceDeletionContentFailure",
+            false,
+            "ContentDeleted",
+            "All content successfully deleted, may be waiting on finalization".to_owned(),
+        ),
+        (
+            "NamespaceContentRemaining",
+            has_content,
+            if has_content { "SomeResourcesRemain" } else { "ContentRemoved" },
+            if has_content {
+                format!("Some resources are remaining: {resources}")
+            } else {
+                "All content successfully removed".to_owned()
+            },
+        ),
+        (
+            "NamespaceFinalizersRemaining",
+            has_finalizers,
+            if has_finalizers { "SomeFinalizersRemain" } else { "ContentHasNoFinalizers" },
+            if has_finalizers {
+                format!("Some content in the namespace has finalizers remaining: {finalizers}")
+            } else {
+                "All content-preserving finalizers finished".to_owned()
+            },
+        ),
+    ];
+    for (kind, status, reason, message) in conditions {
+        let status = if status { "True" } else { "False" };
+        json::set_condition(namespace, &ConditionSpec { kind, status, reason, message: &message }, "", &cx.time());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::harness::{ControlHarness, deployment, job_spec, with};
+
+    #[test]
+    fn a_stopped_pod_stays_until_its_kubelet_removes_it() {
+        let mut world = ControlHarness::with_nodes(1);
+        let namespace = json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "x" } });
+        let key = world.create("", "namespaces", namespace);
+        let mut pod = crate::harness::pod("p", json!({}));
+        pod["metadata"]["namespace"] = "x".into();
+        let pod_key = world.create("", "pods", pod);
+        world.settle_and_verify();
+        world.dead_nodes.insert("node-1".into());
+        world.delete(&key);
+        world.settle();
+        world.edit(&pod_key, |pod| pod["status"]["phase"] = "Succeeded".into());
+        world.settle();
+        assert!(world.state.get(&pod_key).is_some(), "stopped, not removed");
+        world.dead_nodes.clear();
+        world.settle_and_verify();
+        assert!(world.state.get(&key).is_none());
+    }
+
+    #[test]
+    fn every_kind_is_deleted_and_remaining_content_is_reported() {
+        let mut world = ControlHarness::new();
+        let namespace = json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "x" } });
+        let key = world.create("", "namespaces", namespace);
+        world.settle_and_verify();
+        let kinds = Kinds::builtin().all().filter(|kind| kind.namespaced);
+        for kind in kinds {
+            let has_finalizers = matches!(kind.plural, "jobs" | "secrets");
+            let finalizers = if has_finalizers { json!(["example.com/hold"]) } else { json!([]) };
+            let metadata = json!({ "name": "a", "namespace": "x", "uid": kind.plural, "finalizers": finalizers });
+            let object = json!({ "metadata": metadata });
+            world.put(&object, &record::key(kind, "x", "a"));
+        }
+        world.delete(&key);
+        world.settle();
+        let left: Vec<String> = emit::all_objects(&world.state)
+            .filter(|(key, _)| key.namespace == "x")
+            .map(|(key, _)| key.to_string())
+            .collect();
+        assert_eq!(left, ["secrets/x/a", "jobs.batch/x/a"]);
+        let namespace = world.object(&key);
+        let says = |kind: &str| json::text(json::condition(&namespace, kind).expect("said"), "message").to_owned();
+        assert_eq!(
+            says("NamespaceContentRemaining"),
+            "Some resources are remaining: jobs.batch has 1 resource instances, secrets. has 1 resource instances"
+        );
+        assert_eq!(
+            says("NamespaceFinalizersRemaining"),
+            "Some content in the namespace has finalizers remaining: example.com/hold in 2 resource instances"
+        );
+        for left in [Key::new("", "secrets", "x", "a"), Key::new("batch", "jobs", "x", "a")] {
+            let command = emit::remove_finalizer(&left, world.state.get(&left).expect("there"), "example.com/hold");
+            world.apply(&command.expect("held"));
+        }
+        world.settle_and_verify();
+        assert!(world.state.get(&key).is_none());
+    }
+
+    #[test]
+    fn a_namespace_is_deleted_with_all_its_content() {
+        let mut world = ControlHarness::with_nodes(1);
+        let key = world.create(
+            "",
+            "namespaces",
+            json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "x" } }),
+        );
+        let mut web = deployment("web", 3);
+        web["metadata"]["namespace"] = "x".into();
+        world.create("apps", "deployments", web);
+        world.settle_and_verify();
+        assert_eq!(world.list("", "pods", "x").len(), 3);
+        assert_eq!(world.list("", "serviceaccounts", "x").len(), 1);
+        world.delete(&key);
+        while let Some(item) = world.queued().first().cloned() {
+            world.reconcile(&item);
+        }
+        let namespace = world.object(&key);
+        assert_eq!(json::text(&namespace, "status.phase"), "Terminating");
+        let remaining = json::condition(&namespace, "NamespaceContentRemaining").expect("said");
+        assert_eq!(json::text(remaining, "message"), "Some resources are remaining: pods. has 3 resource instances");
+        world.settle_and_verify();
+        assert!(world.state.get(&key).is_none());
+    }
+
+    fn create_in_x(world: &mut ControlHarness, group: &str, resource: &str, object: Value) -> Key {
+        world.create(group, resource, with(object, "metadata.namespace", "x".into()))
+    }
+
+    #[test]
+    fn nothing_else_is_deleted_while_a_pod_is_left() {
+        let mut world = ControlHarness::with_nodes(1);
+        let key = world.create("", "namespaces", json!({"metadata": {"name": "x"}}));
+        let spec = |spec: Value| json!({"metadata": {"name": "a"}, "spec": spec});
+        let others = [
+            create_in_x(&mut world, "networking.k8s.io", "networkpolicies", spec(json!({"podSelector": {}}))),
+            create_in_x(&mut world, "", "configmaps", json!({"metadata": {"name": "a"}})),
+            create_in_x(&mut world, "apps", "deployments", deployment("web", 1)),
+            create_in_x(&mut world, "apps", "statefulsets", spec(deployment("db", 1)["spec"].take())),
+            create_in_x(&mut world, "batch", "jobs", spec(job_spec(json!({})))),
+            Key::new("", "serviceaccounts", "x", "default"),
+        ];
+        world.settle();
+        world.dead_nodes.insert("node-1".into());
+        world.delete(&key);
+        world.advance(std::time::Duration::from_secs(60));
+        let pods = world.list("", "pods", "x");
+        assert_eq!(pods.iter().filter(|(_, pod)| objects::meta::is_deleting(pod)).count(), 3);
+        for other in &others {
+            assert!(world.state.get(other).is_some_and(|record| record.header.deletion_ms == 0), "{other}");
+        }
+        assert_eq!(world.condition(&key, "NamespaceContentRemaining"), "True: SomeResourcesRemain");
+        world.dead_nodes.clear();
+        world.settle_and_verify();
+        assert!(world.state.get(&key).is_none());
+    }
+
+    #[test]
+    fn the_garbage_collector_does_not_remove_a_namespace_before_its_content() {
+        let missing_owner = json!([{"apiVersion": "v1", "kind": "Node", "name": "gone", "uid": "gone"}]);
+        for (field, value, is_deleted_by_user) in [
+            ("metadata.ownerReferences", missing_owner, false),
+            ("metadata.finalizers", json!([emit::FOREGROUND_FINALIZER]), true),
+            ("metadata.finalizers", json!([emit::ORPHAN_FINALIZER]), true),
+        ] {
+            let mut world = ControlHarness::with_nodes(1);
+            let key = world.create("", "namespaces", json!({"metadata": {"name": "x"}}));
+            world.settle();
+            create_in_x(&mut world, "", "pods", crate::harness::pod("p", json!({})));
+            world.settle();
+            world.dead_nodes.insert("node-1".into());
+            world.change(&key, field, value);
+            if is_deleted_by_user {
+                world.delete(&key);
+                world.settle();
+            }
+            assert_eq!(json::text(&world.object(&key), "status.phase"), "Terminating", "{field}");
+            world.dead_nodes.clear();
+            world.settle_and_verify();
+            assert!(world.state.get(&key).is_none(), "{field}");
+        }
+    }
+
+    #[test]
+    fn an_empty_namespace_that_a_finalizer_holds_reports_no_content() {
+        let mut world = ControlHarness::new();
+        let key =
+            world.create("", "namespaces", json!({"metadata": {"name": "x", "finalizers": ["example.com/hold"]}}));
+        world.settle();
+        world.delete(&key);
+        world.settle_and_verify();
+        assert_eq!(world.condition(&key, "NamespaceContentRemaining"), "False: ContentRemoved");
+    }
+}

@@ -1,0 +1,195 @@
+//! Writes `status.hard` and `status.used` of each ResourceQuota. The state machine counts usage and enforces the
+//! limits; this controller only reports them.
+//!
+//! Objects written by an older version have no usage in their header. A key with an empty name stands for a whole
+//! namespace, and reconciling it rewrites such objects so that they are counted.
+
+use objects::quota;
+use serde_json::{Map, Value};
+use state::{ChangeEvent, Key, QuotaLimits, Record, State, namespace_quota};
+
+use crate::object::{emit, json, record};
+use crate::{Controller, Plan, ReconcileContext};
+
+use crate::controllers::keys_of;
+
+const RESOURCE: &str = "resourcequotas";
+
+/// The controller that maintains the status of ResourceQuotas.
+pub const CONTROLLER: Controller = Controller { name: "resourcequota", watches: &[], keys, reconcile, resync };
+
+fn namespace_wide_key(namespace: &str) -> Key {
+    Key::new("", RESOURCE, namespace, "")
+}
+
+fn resync(state: &State) -> Vec<Key> {
+    let quotas = keys_of(state, "", RESOURCE);
+    let mut namespaces: Vec<Key> = quotas.iter().map(|key| namespace_wide_key(&key.namespace)).collect();
+    namespaces.dedup();
+    [quotas, namespaces].concat()
+}
+
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
+    let key = &event.key;
+    if key.group.is_empty() && key.resource == RESOURCE {
+        // A new quota must count the existing objects.
+        let new = event.old.is_none().then(|| namespace_wide_key(&key.namespace));
+        return new.into_iter().chain([key.clone()]).collect();
+    }
+    let mut quotas = state.namespace_quotas(&key.namespace).map(|(quota, _)| quota.clone()).peekable();
+    if quotas.peek().is_none() {
+        return Vec::new();
+    }
+    let counts_alike = |old: &Record, new: &Record| {
+        namespace_quota::usage(&old.header).eq(namespace_quota::usage(&new.header))
+            && emit::field(old, namespace_quota::SCOPE_TAGS_FIELD)
+                == emit::field(new, namespace_quota::SCOPE_TAGS_FIELD)
+    };
+    let unchanged = event.old.as_ref().zip(event.new.as_ref()).is_some_and(|(old, new)| counts_alike(old, new));
+    let uncounted =
+        event.new.as_ref().is_some_and(|new| is_uncounted(key, new)).then(|| namespace_wide_key(&key.namespace));
+    match unchanged {
+        true => uncounted.into_iter().collect(),
+        false => quotas.chain(uncounted).collect(),
+    }
+}
+
+/// Returns whether an object consumes quota but its header does not record the usage.
+fn is_uncounted(key: &Key, record: &Record) -> bool {
+    let has_usage = |resource_name: &str| {
+        record.header.fields.contains_key(&format!("{}{resource_name}", namespace_quota::USAGE_PREFIX))
+    };
+    match (key.group.as_str(), key.resource.as_str()) {
+        ("", "pods") => !emit::is_finished(record) && !has_usage("pods"),
+        ("", "persistentvolumeclaims") => !has_usage("requests.storage"),
+        ("", "services") => match emit::field(record, "spec.type") {
+            "NodePort" => !has_usage("services.nodeports"),
+            "LoadBalancer" => !has_usage("services.loadbalancers"),
+            _ => false,
+        },
+        ("", RESOURCE) => !record.header.fields.iter().any(|(name, _)| name.starts_with(namespace_quota::LIMIT_PREFIX)),
+        _ => false,
+    }
+}
+
+fn reconcile(state: &State, key: &Key, _cx: &mut ReconcileContext) -> Plan {
+    let mut plan = Plan::default();
+    if key.name.is_empty() {
+        backfill_usage(state, &key.namespace, &mut plan);
+        return plan;
+    }
+    let Some(current) = state.get(key) else { return plan };
+    let mut quota = record::parse(current);
+    let bounds =
+        state.namespace_quotas(&key.namespace).find(|(bounding, _)| *bounding == key).map(|(_, bounds)| bounds);
+    let used = used(state, key, &quota, bounds);
+    json::set(&mut quota, "status.used", used);
+    let hard = json::at(&quota, "spec.hard").clone();
+    json::set(&mut quota, "status.hard", hard);
+    plan.commands.extend(emit::update(key, current, &quota));
+    plan
+}
+
+/// Returns the usage of each resource in `spec.hard`. It is zero for resources that are not tracked.
+fn used(state: &State, key: &Key, quota: &Value, bounds: Option<&QuotaLimits>) -> Value {
+    let hard = json::at(quota, "spec.hard").as_object().into_iter().flatten();
+    let used = hard.map(|(name, _)| {
+        let bound = bounds.and_then(|bounds| Some((bounds, bounds.limits.iter().find(|bound| bound.name == *name)?)));
+        let taken = bound.map_or(0, |(bounds, bound)| state.quota_used(&key.namespace, bounds, &bound.resource));
+        (name.clone(), Value::from(quota::quantity(name, taken).to_string()))
+    });
+    Value::Object(used.collect::<Map<_, _>>())
+}
+
+fn backfill_usage(state: &State, namespace: &str, plan: &mut Plan) {
+    let resources = [RESOURCE, "pods", "services", "persistentvolumeclaims"];
+    let all = resources.into_iter().flat_map(|resource| state.list("", resource, Some(namespace)));
+    let uncounted = all.filter(|(key, record)| is_uncounted(key, record));
+    plan.commands.extend(uncounted.filter_map(|(key, record)| emit::update(key, record, &record::parse(record))));
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use state::{Command, CommandOp};
+
+    use super::*;
+    use crate::harness::{ControlHarness, deployment, pod};
+
+    fn quota(name: &str, spec: Value) -> Value {
+        json!({
+            "apiVersion": "v1", "kind": "ResourceQuota", "metadata": { "name": name, "namespace": "default" },
+            "spec": spec,
+        })
+    }
+
+    fn key(name: &str) -> Key {
+        Key::new("", RESOURCE, "default", name)
+    }
+
+    #[test]
+    fn the_status_reports_usage() {
+        let mut world = ControlHarness::with_nodes(1);
+        let hard = json!({ "pods": "2", "cpu": "1", "secrets": "3", "count/events": "9" });
+        world.create("", RESOURCE, quota("q", json!({ "hard": hard })));
+        world.create("", RESOURCE, quota("best", json!({ "hard": { "pods": "5" }, "scopes": ["BestEffort"] })));
+        world.settle_and_verify();
+        let status = |world: &ControlHarness, name: &str| json::at(&world.object(&key(name)), "status").clone();
+        let zero = json!({ "pods": "0", "cpu": "0", "secrets": "0", "count/events": "0" });
+        assert_eq!(status(&world, "q"), json!({ "hard": hard, "used": zero }));
+        let asks =
+            json!({ "containers": [{ "name": "c", "image": "i:1", "resources": { "requests": { "cpu": "250m" } } }] });
+        let one = world.create("", "pods", pod("one", asks));
+        world.settle_and_verify();
+        let used = json!({ "pods": "1", "cpu": "250m", "secrets": "0", "count/events": "0" });
+        assert_eq!(status(&world, "q")["used"], used);
+        assert_eq!(status(&world, "best")["used"], json!({ "pods": "0" }));
+        // A finished pod consumes no quota.
+        let mut ended = world.object(&one);
+        ended["status"]["phase"] = "Succeeded".into();
+        world.put(&ended, &one);
+        world.settle_and_verify();
+        assert_eq!(status(&world, "q")["used"], zero);
+    }
+
+    #[test]
+    fn a_replica_set_creates_pods_up_to_the_quota_and_reports_the_failure() {
+        let mut world = ControlHarness::with_nodes(1);
+        world.create("", RESOURCE, quota("q", json!({ "hard": { "pods": "2" } })));
+        world.create("apps", "deployments", deployment("web", 4));
+        world.settle();
+        assert_eq!(world.pods().len(), 2);
+        let (set, object) = world.list("apps", "replicasets", "default").remove(0);
+        let failed = json::condition(&object, "ReplicaFailure").expect("said");
+        let has_usage = "exceeded quota: q, requested: pods=1, used: pods=2, limited: pods=2";
+        assert_eq!(json::text(failed, "message"), has_usage);
+        assert!(
+            world.events_about(&set.name).contains(&("FailedCreate".into(), format!("Error creating: {has_usage}")))
+        );
+        world.edit(&key("q"), |quota| quota["spec"]["hard"]["pods"] = "9".into());
+        world.advance(std::time::Duration::from_secs(60));
+        assert_eq!(world.pods().len(), 4);
+        world.settle_and_verify();
+    }
+
+    #[test]
+    fn objects_written_by_older_versions_are_counted() {
+        let mut world = ControlHarness::with_nodes(1);
+        let keys = [
+            world.create("", RESOURCE, quota("q", json!({ "hard": { "pods": "5" } }))),
+            world.create("", "pods", pod("old", json!({}))),
+        ];
+        world.settle_and_verify();
+        for key in &keys {
+            let kind = emit::kind("", &key.resource).expect("a kind");
+            let mut put = record::put(kind, &world.object(key)).expect("complete");
+            let fields = put.header.fields.iter().filter(|(name, _)| !name.contains('/'));
+            put.header.fields = fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+            world.apply(&Command { ops: vec![CommandOp::put(put)], ..Command::default() });
+        }
+        assert_eq!(world.state.namespace_quotas("default").count(), 0);
+        world.become_leader();
+        world.settle_and_verify();
+        assert_eq!(json::at(&world.object(&key("q")), "status.used"), &json!({ "pods": "1" }));
+    }
+}

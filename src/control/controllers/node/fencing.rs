@@ -1,0 +1,202 @@
+//! Removes the fencing lease from pods that do not need one, so that losing the masters no longer stops them:
+//!
+//! - pods that an earlier build fenced by default, because they belong to a StatefulSet or have a ReadWriteOnce claim;
+//! - pods that are pinned to their node by a volume, where no second instance could start anyway.
+//!
+//! **Invariant:** the leader stops relying on a lease in the same write that tells the kubelet to stop enforcing it.
+
+use std::time::Duration;
+
+use objects::kinds::annotations::{AT_MOST_ONCE, FENCING_LEASE_SECONDS, FENCING_OPT_IN};
+use objects::meta;
+use serde_json::Value;
+use state::{Key, Record, State};
+
+use crate::node::fencing_lease;
+use crate::object::{emit, json, record};
+use crate::{Controller, Plan, ReconcileContext, storage};
+
+const ANNOTATIONS: &str = "metadata.annotations";
+/// Raising the state version causes no event, so it is polled during an upgrade.
+const VERSION_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The controller that removes fencing leases from pods that do not need one.
+pub const CONTROLLER: Controller = Controller {
+    name: "fencing",
+    watches: &[("", "pods")],
+    keys: |_, event| Vec::from_iter(event.new.as_deref().and_then(fencing_lease::duration).map(|_| event.key.clone())),
+    reconcile,
+    resync: |state| {
+        let fenced = state.list("", "pods", None).filter(|(_, pod)| fencing_lease::duration(pod).is_some());
+        fenced.map(|(key, _)| key.clone()).collect()
+    },
+};
+
+fn reconcile(state: &State, key: &Key, _: &mut ReconcileContext) -> Plan {
+    let mut plan = Plan::default();
+    let Some(current) = state.get(key).filter(|pod| fencing_lease::duration(pod).is_some()) else { return plan };
+    // An older master would stop renewing the lease while an older kubelet still enforces it.
+    if state.version() < fencing_lease::OPT_IN_VERSION {
+        plan.requeue_after(VERSION_POLL_INTERVAL);
+        return plan;
+    }
+    let mut pod = record::parse(current);
+    if !has_opted_in(state, current, &pod) {
+        json::remove_entry(&mut pod, ANNOTATIONS, AT_MOST_ONCE);
+        json::remove_entry(&mut pod, ANNOTATIONS, FENCING_LEASE_SECONDS);
+    } else {
+        json::set_entry(&mut pod, ANNOTATIONS, FENCING_OPT_IN, "true".into());
+        if storage::is_pinned(state, current, &current.header.node) {
+            json::remove_entry(&mut pod, ANNOTATIONS, FENCING_LEASE_SECONDS);
+        }
+    }
+    plan.commands.extend(emit::update(key, current, &pod));
+    plan
+}
+
+/// Whether the user set the annotation. Earlier builds left no marker, so for their pods the template or the field manager decides.
+fn has_opted_in(state: &State, current: &Record, pod: &Value) -> bool {
+    let owner =
+        emit::controller_of(current).and_then(|uid| state.get(state.by_uid(uid)?)).map(|owner| record::parse(owner));
+    let was_set_by_user = |annotation: &str| {
+        let path = ["fieldsV1", "f:metadata", "f:annotations", &format!("f:{annotation}")];
+        owner.iter().any(|owner| {
+            json::entry(owner, "spec.template.metadata.annotations", annotation).is_some_and(|value| value != "false")
+        }) || meta::list(pod, &["metadata", "managedFields"]).iter().any(|entry| meta::at(entry, &path).is_some())
+    };
+    json::entry(pod, ANNOTATIONS, FENCING_OPT_IN).is_some()
+        || !fencing_lease::was_fenced_by_default(pod)
+        || [AT_MOST_ONCE, FENCING_LEASE_SECONDS].into_iter().any(was_set_by_user)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::controllers::node::node_lifecycle::OUT_OF_SERVICE;
+    use crate::harness::{ControlHarness, deployment, named, pod};
+
+    /// Creates the StatefulSet `db` with one pod, and returns that pod.
+    fn stateful_pod(world: &mut ControlHarness, annotations: Value, has_local_claim: bool) -> Key {
+        let mut spec = deployment("db", 1)["spec"].take();
+        spec["template"]["metadata"]["annotations"] = annotations;
+        if has_local_claim {
+            let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+            spec["volumeClaimTemplates"] = json!([named("data", claim)]);
+        }
+        world.create("apps", "statefulsets", named("db", spec));
+        world.settle();
+        Key::new("", "pods", "default", "db-0")
+    }
+
+    fn record(world: &ControlHarness, key: &Key) -> std::sync::Arc<Record> {
+        world.state.get(key).expect("the pod exists").clone()
+    }
+
+    fn is_fenced(world: &ControlHarness, key: &Key) -> bool {
+        fencing_lease::duration(&record(world, key)).is_some()
+    }
+
+    /// Powers off the pod's machine, lets an hour pass, and returns the node's key.
+    fn power_off(world: &mut ControlHarness, key: &Key) -> Key {
+        let node = record(world, key).header.node.clone();
+        world.dead_nodes.insert(node.clone());
+        world.observe(&node, 6_000, Some(false));
+        world.advance(Duration::from_secs(3600));
+        Key::node(node)
+    }
+
+    #[test]
+    fn only_a_pod_that_opts_in_and_could_move_is_fenced() {
+        for (annotations, has_local_claim, fenced, exclusive) in [
+            (json!({}), false, false, false),
+            (json!({}), true, false, false),
+            (json!({AT_MOST_ONCE: "true"}), false, true, true),
+            (json!({FENCING_LEASE_SECONDS: "60"}), false, true, true),
+            (json!({AT_MOST_ONCE: "true"}), true, false, true),
+        ] {
+            let mut world = ControlHarness::with_nodes(2);
+            let key = stateful_pod(&mut world, annotations.clone(), has_local_claim);
+            let actual = (is_fenced(&world, &key), fencing_lease::is_exclusive(&record(&world, &key)));
+            assert_eq!(actual, (fenced, exclusive), "{annotations}, local claim: {has_local_claim}");
+            world.settle_and_verify();
+        }
+    }
+
+    #[test]
+    fn pods_that_an_earlier_build_fenced_by_default_are_released_once_all_masters_are_upgraded() {
+        let managed = json!([{"manager": "kubectl", "fieldsV1": {"f:metadata": {"f:annotations": {"f:hactl.io/at-most-once": {}}}}}]);
+        let claim =
+            json!({"nodeName": "node-1", "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]});
+        for (case, stays_fenced) in [("default", false), ("template", true), ("bare", false), ("bare, explicit", true)]
+        {
+            let mut world = ControlHarness::with_version(fencing_lease::OPT_IN_VERSION - 1);
+            world.create("", "nodes", crate::harness::node("node-1"));
+            let key = match case {
+                "default" => stateful_pod(&mut world, json!({}), false),
+                "template" => stateful_pod(&mut world, json!({AT_MOST_ONCE: "true"}), false),
+                _ => world.create("", "pods", pod("bare", claim.clone())),
+            };
+            let mut old = world.object(&key);
+            old["metadata"]["annotations"] = json!({AT_MOST_ONCE: "true", FENCING_LEASE_SECONDS: "5"});
+            if case == "bare, explicit" {
+                old["metadata"]["managedFields"] = managed.clone();
+            }
+            world.put(&old, &key);
+            world.advance(Duration::from_secs(5));
+            assert!(is_fenced(&world, &key), "{case}: an older master remains");
+            let raise =
+                state::op::OpKind::RaiseVersion(state::RaiseVersionOp { version: fencing_lease::OPT_IN_VERSION });
+            world.apply(&state::Command { ops: vec![state::CommandOp { kind: Some(raise) }], ..Default::default() });
+            world.advance(Duration::from_secs(2));
+            assert_eq!(is_fenced(&world, &key), stays_fenced, "{case}");
+            assert_eq!(record(&world, &key).header.uid, meta::uid(&old), "{case}: the pod is not replaced");
+        }
+    }
+
+    #[test]
+    fn a_default_stateful_pod_waits_for_its_dead_node_until_the_out_of_service_taint() {
+        let mut world = ControlHarness::with_nodes(2);
+        let key = stateful_pod(&mut world, json!({}), false);
+        let node = power_off(&mut world, &key);
+        let waiting = record(&world, &key);
+        assert!(waiting.header.node == node.name && waiting.header.deletion_ms != 0);
+        let taint = json!({"key": OUT_OF_SERVICE, "value": "nodeshutdown", "effect": "NoExecute"});
+        world.edit(&node, |node| json::list(node, "spec.taints").push(taint));
+        world.settle_and_verify();
+        let moved = record(&world, &key);
+        assert!(moved.header.node != node.name && emit::is_ready(&moved));
+    }
+
+    #[test]
+    fn the_out_of_service_taint_does_not_force_delete_pods_of_a_ready_node() {
+        let mut world = ControlHarness::with_nodes(2);
+        let key = stateful_pod(&mut world, json!({}), false);
+        let before = record(&world, &key);
+        world.dead_nodes.insert(before.header.node.clone());
+        let taints = json!([{"key": OUT_OF_SERVICE, "effect": "NoExecute"}]);
+        world.change(&Key::node(&before.header.node), "spec.taints", taints);
+        world.advance(Duration::from_secs(3600));
+        assert_eq!(record(&world, &key).header.uid, before.header.uid);
+    }
+
+    #[test]
+    fn pods_that_nothing_could_replace_are_never_evicted_from_a_dead_node() {
+        let mut world = ControlHarness::with_nodes(2);
+        let key = stateful_pod(&mut world, json!({}), true);
+        let node = record(&world, &key).header.node.clone();
+        let mut spec = deployment("agent", 0)["spec"].take();
+        json::remove(&mut spec, "replicas");
+        world.create("apps", "daemonsets", named("agent", spec));
+        let mut mirror = pod("static", json!({"nodeName": node}));
+        mirror["metadata"]["annotations"] = json!({objects::kinds::annotations::MIRROR: "uid"});
+        mirror["metadata"]["uid"] = "mirror".into();
+        world.put(&mirror, &Key::new("", "pods", "default", "static"));
+        world.settle();
+        power_off(&mut world, &key);
+        let pods = Vec::from_iter(world.state.on_node(&node).map(|key| record(&world, key)));
+        assert_eq!(pods.len(), 3);
+        assert!(pods.iter().all(|pod| pod.header.deletion_ms == 0 && !emit::is_ready(pod)));
+    }
+}

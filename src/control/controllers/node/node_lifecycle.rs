@@ -1,0 +1,625 @@
+//! The node lifecycle controller. It derives taints and pod readiness from a Node's conditions, evicts pods for
+//! `NoExecute` taints, and removes the pods of deleted Nodes. Counterpart of `pkg/controller/nodelifecycle` and
+//! `pkg/controller/tainteviction`.
+//!
+//! ```text
+//! conditions ─▶ taints ─(toleration expires)─▶ pods marked deleted ─▶ ReplicaSets replace them
+//! pods unreachable ─▶ pods Ready=False ─▶ endpoints drop them         (restored from ContainersReady)
+//! not Ready and out-of-service ─▶ terminating pods removed ─▶ StatefulSets replace them
+//! no Node object ─▶ its pods removed
+//! ```
+//!
+//! Only the `node_health` module sees heartbeats. It sets the conditions of a node without heartbeats to Unknown.
+//!
+//! **Invariant:** no pod is evicted for its node's failure before the zone eviction limiter has released that node, nor
+//! within `REACHABLE_TOLERATION` while the node's pods still respond, nor ever if nothing could replace it.
+
+use std::time::Duration;
+
+use objects::kinds::RESTARTING;
+use serde_json::{Value, json};
+use state::{ChangeEvent, Command, Key, Record, State};
+
+use crate::node::placement::{self, tolerates};
+use crate::node::{fencing_lease, node_health};
+use crate::object::emit::{self, EventSpec, is_ready};
+use crate::object::json::ConditionSpec;
+use crate::object::{json, record};
+use crate::{Controller, Plan, ReconcileContext, storage};
+
+use super::eviction_limiter;
+use crate::controllers::batch::job;
+use crate::controllers::keys_of;
+
+/// Pods smaller than this many bytes are handled before all others.
+const LARGE_POD_BYTES: u64 = 32 << 10;
+/// The reason in a pod's Ready condition while its node is unreachable. The controller reverts only conditions with
+/// this reason.
+const STATUS_UNKNOWN_REASON: &str = "NodeStatusUnknown";
+/// Key of the taint for a Node whose Ready condition is Unknown.
+pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
+/// Key of the taint for a Node whose Ready condition is False or missing.
+pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
+/// The taint by which an operator asserts that a machine is off, so that its stateful pods and volumes may move.
+/// See "Non-graceful node shutdown" in the Kubernetes documentation.
+pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
+
+/// The taints that Node conditions imply, as condition type, condition status, taint key and taint effects.
+const TAINTS: &[(&str, &str, &str, &[&str])] = &[
+    ("Ready", "Unknown", UNREACHABLE, &["NoSchedule", "NoExecute"]),
+    ("Ready", "False", NOT_READY, &["NoSchedule", "NoExecute"]),
+    ("Ready", "", NOT_READY, &["NoSchedule", "NoExecute"]),
+    ("MemoryPressure", "True", "node.kubernetes.io/memory-pressure", &["NoSchedule"]),
+    ("DiskPressure", "True", "node.kubernetes.io/disk-pressure", &["NoSchedule"]),
+    ("PIDPressure", "True", "node.kubernetes.io/pid-pressure", &["NoSchedule"]),
+    ("NetworkUnavailable", "True", "node.kubernetes.io/network-unavailable", &["NoSchedule"]),
+];
+
+/// The node lifecycle controller, which manages node taints, pod readiness and taint-based eviction.
+pub const CONTROLLER: Controller =
+    Controller { name: "node", watches: &[("", "nodes"), ("", "pods")], keys, reconcile, resync };
+
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
+    if event.key.resource == "nodes" {
+        return vec![event.key.clone()];
+    }
+    let Some(pod) = event.new.as_ref().filter(|pod| !pod.header.node.is_empty()) else { return Vec::new() };
+    let key = Key::node(&pod.header.node);
+    // On a Ready node, only a newly bound pod can need a new toleration timer.
+    let is_newly_bound = event.old.as_ref().is_none_or(|old| old.header.node != pod.header.node);
+    let quiet = state.get(&key).is_some_and(|node| match is_ready(node) {
+        _ if is_newly_bound && placement::taints(node).iter().any(|taint| eviction_start_ms(node, taint).is_some()) => {
+            false
+        }
+        true => true,
+        false if is_out_of_service(node) => false,
+        false => !is_ready(pod) && eviction_limiter::eviction_allowed_since_ms(node).is_none(),
+    });
+    if quiet { Vec::new() } else { vec![key] }
+}
+
+/// Returns the keys of all Nodes, and of missing Nodes to which pods are still bound.
+fn resync(state: &State) -> Vec<Key> {
+    let mut keys = keys_of(state, "", "nodes");
+    let named = std::collections::BTreeSet::from_iter(state.list("", "pods", None).map(|(_, pod)| &pod.header.node));
+    keys.extend(
+        named.into_iter().filter(|node| !node.is_empty()).map(Key::node).filter(|key| state.get(key).is_none()),
+    );
+    keys
+}
+
+/// Returns the earliest time, in Unix milliseconds, from which tolerations of this taint are counted, or `None` while
+/// the taint evicts no pods.
+fn eviction_start_ms(node: &Record, taint: &Value) -> Option<i64> {
+    match json::text(taint, "key") {
+        _ if taint["effect"] != "NoExecute" => None,
+        UNREACHABLE | NOT_READY => eviction_limiter::eviction_allowed_since_ms(node),
+        _ => Some(i64::MIN),
+    }
+}
+
+/// Whether the Node is not Ready and carries the [`OUT_OF_SERVICE`] taint.
+pub fn is_out_of_service(node: &Record) -> bool {
+    !is_ready(node) && placement::taints(node).iter().any(|taint| taint["key"] == OUT_OF_SERVICE)
+}
+
+/// Completes the deletion of a terminating pod without its kubelet. A pod with finalizers fails and waits for those alone.
+pub(crate) fn force_delete(key: &Key, pod: &Record) -> Option<Command> {
+    if pod.header.finalizers.is_empty() {
+        return Some(emit::remove(key, pod));
+    }
+    let mut object = record::parse(pod);
+    if !emit::is_finished(pod) {
+        json::set(&mut object, "status.phase", "Failed".into());
+    }
+    json::set(&mut object, "metadata.deletionGracePeriodSeconds", 0.into());
+    emit::update(key, pod, &object)
+}
+
+/// Returns the command that removes a pod whose Node was deleted. A pod that its Job has not counted yet is marked
+/// Failed instead.
+pub fn delete_orphaned_pod(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<Command> {
+    if !job::is_tracked(pod) {
+        return Some(emit::remove(key, pod));
+    }
+    let mut object = Some(record::parse(pod)).filter(|_| !emit::is_finished(pod))?;
+    let why = ConditionSpec {
+        kind: "DisruptionTarget",
+        status: "True",
+        reason: "DeletionByPodGC",
+        message: "PodGC: node no longer exists",
+    };
+    json::set_condition(&mut object, &why, "", &cx.time());
+    json::set(&mut object, "status.phase", "Failed".into());
+    emit::update(key, pod, &object)
+}
+
+/// Returns the pods of a node with the large ones last. Three of those fill a plan, and their owner can make its
+/// commands conflict, which must not delay the failover of other pods.
+fn small_pods_first<'a>(state: &'a State, node: &'a str) -> Vec<(&'a Key, &'a Record)> {
+    let mut pods = Vec::from_iter(state.on_node(node).filter_map(|key| Some((key, &**state.get(key)?))));
+    pods.sort_by_key(|(_, pod)| pod.stored_bytes() / LARGE_POD_BYTES);
+    pods
+}
+
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
+    let mut plan = Plan::default();
+    let Some(current) = state.get(key) else {
+        let pods = small_pods_first(state, &key.name).into_iter();
+        // Pods with a fencing lease may still be running. The fencing tracker removes them.
+        let pods = pods.filter(|(_, pod)| fencing_lease::duration(pod).is_none());
+        plan.commands.extend(pods.filter_map(|(key, pod)| delete_orphaned_pod(key, pod, cx)));
+        return plan;
+    };
+    let mut node = record::parse(current);
+    let status = json::condition_status(&node, "Ready").to_owned();
+    sync_taints(&mut node, cx);
+    if status != "Unknown" {
+        node_health::clear_saved_conditions(&mut node);
+    }
+    if status == "True" {
+        json::remove_entry(&mut node, "metadata.annotations", objects::kinds::EVICTABLE_SINCE);
+    }
+    plan.commands.extend(emit::update_spec(key, current, &mut node));
+    let out_of_service = is_out_of_service(current);
+    for (pod_key, pod) in small_pods_first(state, &key.name) {
+        if plan.commands.is_full() {
+            break;
+        }
+        if out_of_service && pod.header.deletion_ms != 0 {
+            plan.commands.extend(force_delete(pod_key, pod));
+        } else {
+            plan.commands.extend(sync_pod_readiness(pod_key, pod, current, cx));
+        }
+    }
+    evict(state, (key, current), &node, cx, &mut plan);
+    plan
+}
+
+/// Updates a Node's system taints to match its conditions, its `spec.unschedulable` field and any announced restart.
+pub fn sync_taints(node: &mut Value, cx: &ReconcileContext) {
+    let before = json::items(node, "spec.taints").to_vec();
+    let mut desired: Vec<(&str, &str)> = Vec::new();
+    for &(kind, status, taint, effects) in TAINTS {
+        if json::condition_status(node, kind) == status {
+            desired.extend(effects.iter().map(|effect| (taint, *effect)));
+        }
+    }
+    const CORDON: &str = "node.kubernetes.io/unschedulable";
+    if json::flag(node, "spec.unschedulable") {
+        desired.push((CORDON, "NoSchedule"));
+    }
+    if json::entry(node, "metadata.annotations", RESTARTING).is_some() {
+        desired.push((RESTARTING, "NoSchedule"));
+    }
+    let is_managed = |taint: &Value| {
+        let key = json::text(taint, "key");
+        key == CORDON || key == RESTARTING || TAINTS.iter().any(|row| row.2 == key)
+    };
+    let is = |taint: &Value, (key, effect): (&str, &str)| {
+        json::text(taint, "key") == key && json::text(taint, "effect") == effect
+    };
+    let mut taints = before.clone();
+    taints.retain(|taint| !is_managed(taint) || desired.iter().any(|want| is(taint, *want)));
+    for want in desired {
+        if !taints.iter().any(|taint| is(taint, want)) {
+            taints.push(json!({ "key": want.0, "effect": want.1, "timeAdded": cx.time() }));
+        }
+    }
+    // `tolerationSeconds` count from `timeAdded`, also for taints that users set.
+    for taint in &mut taints {
+        if json::text(taint, "effect") == "NoExecute" && json::text(taint, "timeAdded").is_empty() {
+            json::set(taint, "timeAdded", cx.time().into());
+        }
+    }
+    match taints.is_empty() {
+        _ if taints == before => {}
+        true => json::remove(node, "spec.taints"),
+        false => json::set(node, "spec.taints", taints.into()),
+    }
+}
+
+/// Whether the pod has lost its fencing lease, so that its guard stops it whatever the node's other pods do.
+fn is_fenced_off(node: &Record, pod: &Record) -> bool {
+    fencing_lease::duration(pod).is_some() && emit::field(node, "ready") == "unknown"
+}
+
+/// Marks a pod as not ready while its node's pods are unreachable, and afterwards restores readiness from
+/// `ContainersReady`.
+fn sync_pod_readiness(key: &Key, pod: &Record, node: &Record, cx: &ReconcileContext) -> Option<Command> {
+    let is_down = (!is_ready(node) && node_health::unreachable_since_ms(node).is_some()) || is_fenced_off(node, pod);
+    if emit::is_finished(pod) || is_ready(pod) != is_down {
+        return None;
+    }
+    let mut object = record::parse(pod);
+    let silent = json::condition(&object, "Ready")
+        .is_some_and(|condition| json::text(condition, "reason") == STATUS_UNKNOWN_REASON);
+    let (status, reason) = match is_down {
+        true => ("False", STATUS_UNKNOWN_REASON),
+        false if silent && json::condition_status(&object, "ContainersReady") == "True" => ("True", ""),
+        false => return None,
+    };
+    json::set_condition(&mut object, &ConditionSpec { kind: "Ready", status, reason, message: "" }, "", &cx.time());
+    emit::update(key, pod, &object)
+}
+
+/// Evicts the pods whose toleration of a `NoExecute` taint has expired.
+fn evict(state: &State, (key, current): (&Key, &Record), node: &Value, cx: &mut ReconcileContext, plan: &mut Plan) {
+    let taints = Vec::from_iter(
+        json::items(node, "spec.taints").iter().filter_map(|taint| Some((taint, eviction_start_ms(current, taint)?))),
+    );
+    if taints.is_empty() {
+        return;
+    }
+    for (pod_key, pod) in small_pods_first(state, &key.name) {
+        if pod.header.deletion_ms != 0 || emit::is_finished(pod) {
+            continue;
+        }
+        let object = record::parse(pod);
+        let deadlines = taints.iter().filter_map(|(taint, since_ms)| {
+            let since_ms = json::time_ms(taint, "timeAdded").unwrap_or_else(|| cx.now_ms()).max(*since_ms);
+            let toleration_ms = toleration_ms(&object, taint)?;
+            let earliest_ms = match json::text(taint, "key") {
+                UNREACHABLE | NOT_READY if is_irreplaceable(state, pod, &object) => return None,
+                UNREACHABLE | NOT_READY => earliest_eviction_ms(current, pod, since_ms, toleration_ms, cx),
+                _ => since_ms,
+            };
+            Some(since_ms.saturating_add(toleration_ms).max(earliest_ms))
+        });
+        let Some(at_ms) = deadlines.min() else { continue };
+        let left_ms = at_ms.saturating_sub(cx.now_ms());
+        if left_ms > 0 {
+            plan.requeue_after(Duration::from_millis(u64::try_from(left_ms).unwrap_or(0)));
+            continue;
+        }
+        if plan.commands.is_full() {
+            break;
+        }
+        let now = cx.time();
+        let deleted = emit::delete_with(pod_key, pod, cx, |object| {
+            let condition = ConditionSpec {
+                kind: "DisruptionTarget",
+                status: "True",
+                reason: "DeletionByTaintManager",
+                message: "Taint manager: deleting due to NoExecute taint",
+            };
+            json::set_condition(object, &condition, "", &now);
+        });
+        let Some(deleted) = deleted else { continue };
+        let message = format!("Marking for deletion Pod {}/{}", pod_key.namespace, pod_key.name);
+        let spec = EventSpec {
+            component: "taint-eviction-controller",
+            event_type: "Normal",
+            reason: "TaintManagerEviction",
+            message: &message,
+        };
+        plan.commands.push(emit::combine(deleted, emit::record_event(state, &object, &spec, cx)));
+    }
+}
+
+/// How long the pod tolerates this `NoExecute` taint, in milliseconds. `None` means forever.
+fn toleration_ms(pod: &Value, taint: &Value) -> Option<i64> {
+    match json::items(pod, "spec.tolerations").iter().find(|toleration| tolerates(toleration, taint)) {
+        None => Some(0),
+        Some(toleration) => json::int(toleration, "tolerationSeconds").map(|s| s.max(0).saturating_mul(1000)),
+    }
+}
+
+/// Whether no other node could take over for this pod, so that evicting it from a failed node would only destroy it.
+fn is_irreplaceable(state: &State, pod: &Record, object: &Value) -> bool {
+    emit::is_mirror(pod)
+        || objects::meta::controller(object).is_some_and(|owner| owner.kind == "DaemonSet")
+        || storage::is_pinned(state, pod, &pod.header.node)
+}
+
+/// The earliest time at which a pod may be evicted from a node that failed at `since_ms`, however short its toleration.
+fn earliest_eviction_ms(node: &Record, pod: &Record, since_ms: i64, toleration_ms: i64, cx: &ReconcileContext) -> i64 {
+    // An opted-in pod is evicted promptly in any case: its user prefers failover to waiting.
+    if fencing_lease::duration(pod).is_some() {
+        return since_ms;
+    }
+    let while_reachable = since_ms.saturating_add(node_health::REACHABLE_TOLERATION.as_secs() as i64 * 1000);
+    let wait_ms = toleration_ms.min(cx.settings.default_toleration_seconds.saturating_mul(1000));
+    node_health::unreachable_since_ms(node)
+        .map_or(while_reachable, |ms| ms.saturating_add(wait_ms).min(while_reachable))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::harness::{ControlHarness, deployment};
+
+    fn taints(world: &ControlHarness, name: &str) -> Vec<String> {
+        let node = world.object(&Key::node(name));
+        json::items(&node, "spec.taints")
+            .iter()
+            .map(|taint| format!("{}:{}", json::text(taint, "key"), json::text(taint, "effect")))
+            .collect()
+    }
+
+    fn on<'a>(world: &'a ControlHarness, node: &'a str) -> Vec<(&'a Key, &'a Record)> {
+        world.state.on_node(node).filter_map(|key| Some((key, &**world.state.get(key)?))).collect()
+    }
+
+    #[test]
+    fn large_pods_are_handled_after_the_others() {
+        let mut world = ControlHarness::with_nodes(1);
+        for (name, bytes) in [("a", 100_000), ("b", 0), ("c", 100_000), ("d", 0)] {
+            let containers = json!([{ "name": "c", "image": "i", "args": ["x".repeat(bytes)] }]);
+            world.create(
+                "",
+                "pods",
+                crate::harness::pod(name, json!({ "nodeName": "node-1", "containers": containers })),
+            );
+        }
+        let pods = small_pods_first(&world.state, "node-1");
+        assert!(pods[..2].iter().all(|(key, _)| key.name == "b" || key.name == "d"));
+    }
+
+    /// Returns three nodes with two pods each, after `node-1` has stopped sending heartbeats.
+    fn with_silent_node() -> ControlHarness {
+        let mut world = ControlHarness::with_nodes(3);
+        world.create("apps", "deployments", deployment("web", 6));
+        world.settle_and_verify();
+        world.dead_nodes.insert("node-1".into());
+        assert_eq!(world.report_silence(&[("node-1", 4_900), ("node-2", 0), ("node-3", 0)]), 1, "Leases only");
+        world.report_silence(&[("node-1", 5_100), ("node-2", 0), ("node-3", 0)]);
+        world.settle();
+        world
+    }
+
+    #[test]
+    fn a_silent_node_loses_its_pods_after_their_toleration() {
+        let mut world = with_silent_node();
+        assert_eq!(json::condition_status(&world.object(&Key::node("node-1")), "Ready"), "Unknown");
+        assert_eq!(taints(&world, "node-1"), [format!("{UNREACHABLE}:NoSchedule"), format!("{UNREACHABLE}:NoExecute")]);
+        assert_eq!(on(&world, "node-1").len(), 2);
+        assert!(on(&world, "node-1").iter().all(|(_, pod)| emit::field(pod, "ready") == "false"));
+        assert_eq!(world.report_silence(&[("node-1", 6_000)]), 0, "said once");
+        world.advance(Duration::from_secs(4));
+        assert_eq!(world.pods().len(), 6);
+        assert!(on(&world, "node-1").iter().all(|(_, pod)| pod.header.deletion_ms == 0));
+        world.advance(Duration::from_secs(2));
+        assert!(on(&world, "node-1").iter().all(|(_, pod)| pod.header.deletion_ms != 0), "marked, and still there");
+        assert_eq!(world.pods().iter().filter(|(_, pod)| pod.header.node != "node-1").count(), 6);
+        // The kubelet returns and reports that the pods are gone.
+        world.dead_nodes.clear();
+        world.report_silence(&[("node-1", 0)]);
+        world.settle_and_verify();
+        assert!(taints(&world, "node-1").is_empty());
+        assert!(on(&world, "node-1").is_empty());
+    }
+
+    /// Two nodes. `node-1` has one pod of a Deployment, and its kubelet has just stopped.
+    fn with_stopped_kubelet() -> (ControlHarness, Key) {
+        let mut world = ControlHarness::with_nodes(2);
+        world.create("apps", "deployments", deployment("web", 2));
+        world.settle_and_verify();
+        world.dead_nodes.insert("node-1".into());
+        let pod = on(&world, "node-1")[0].0.clone();
+        (world, pod)
+    }
+
+    /// The readiness of `node-1`, and what has become of the pod.
+    fn summary(world: &ControlHarness, pod: &Key) -> (String, &'static str) {
+        let pod = match world.state.get(pod) {
+            None => "gone",
+            Some(pod) if pod.header.deletion_ms != 0 => "terminating",
+            Some(pod) if is_ready(pod) => "ready",
+            Some(_) => "not ready",
+        };
+        (json::condition_status(&world.object(&Key::node("node-1")), "Ready").to_owned(), pod)
+    }
+
+    #[test]
+    fn pods_that_respond_or_cannot_be_checked_stay_ready_and_are_evicted_after_300_seconds() {
+        for pods_reachable in [Some(true), None] {
+            let (mut world, pod) = with_stopped_kubelet();
+            world.observe("node-1", 5_100, pods_reachable);
+            world.advance(Duration::from_secs(299));
+            assert_eq!(summary(&world, &pod), ("Unknown".into(), "ready"));
+            world.advance(Duration::from_secs(2));
+            assert_eq!(summary(&world, &pod), ("Unknown".into(), "terminating"));
+        }
+    }
+
+    #[test]
+    fn pods_that_stop_responding_later_are_evicted_5_seconds_after_that_unless_they_respond_again() {
+        let (mut world, pod) = with_stopped_kubelet();
+        world.observe("node-1", 5_100, Some(true));
+        world.advance(Duration::from_secs(60));
+        world.observe("node-1", 65_000, Some(false));
+        world.advance(Duration::from_secs(4));
+        assert_eq!(summary(&world, &pod).1, "not ready");
+        world.observe("node-1", 6_000, None);
+        assert_eq!(summary(&world, &pod).1, "not ready", "a new leader keeps the last result");
+        world.observe("node-1", 69_000, Some(true));
+        world.advance(Duration::from_secs(60));
+        assert_eq!(summary(&world, &pod).1, "ready");
+        world.observe("node-1", 130_000, Some(false));
+        world.advance(Duration::from_secs(6));
+        assert_eq!(summary(&world, &pod).1, "terminating");
+    }
+
+    #[test]
+    fn a_node_that_reports_not_ready_keeps_its_pods_while_they_respond() {
+        let (mut world, pod) = with_stopped_kubelet();
+        let mut node = world.object(&Key::node("node-1"));
+        node["status"]["conditions"] = json!([{"type": "Ready", "status": "False", "reason": "NetworkNotReady"}]);
+        world.put(&node, &Key::node("node-1"));
+        world.observe("node-1", 0, Some(true));
+        world.advance(Duration::from_secs(60));
+        assert_eq!(summary(&world, &pod), ("False".into(), "ready"));
+        world.observe("node-1", 0, Some(false));
+        world.advance(Duration::from_secs(6));
+        assert_eq!(summary(&world, &pod), ("False".into(), "terminating"));
+    }
+
+    #[test]
+    fn a_restarting_node_stays_ready_for_two_minutes_and_gets_no_new_pods() {
+        let (mut world, pod) = with_stopped_kubelet();
+        world.announce_restart("node-1", Some("instance"));
+        assert_eq!(taints(&world, "node-1"), [format!("{RESTARTING}:NoSchedule")]);
+        world.observe("node-1", 119_000, Some(true));
+        world.create("apps", "deployments", deployment("more", 4));
+        world.settle();
+        assert_eq!((summary(&world, &pod), on(&world, "node-1").len()), (("True".into(), "ready"), 1));
+        world.observe("node-1", 121_000, Some(true));
+        assert_eq!(summary(&world, &pod), ("Unknown".into(), "ready"));
+        world.observe("node-1", 6_000, Some(true));
+        assert_eq!(summary(&world, &pod).0, "Unknown", "a new leader does not take it for Ready");
+        world.observe("node-1", 0, None);
+        world.announce_restart("node-1", None);
+        assert_eq!((summary(&world, &pod), taints(&world, "node-1")), (("True".into(), "ready"), Vec::new()));
+    }
+
+    #[test]
+    fn a_machine_that_dies_after_announcing_a_restart_fails_over_at_once() {
+        let (mut world, pod) = with_stopped_kubelet();
+        world.announce_restart("node-1", Some("instance"));
+        world.observe("node-1", 20_000, Some(false));
+        assert_eq!(summary(&world, &pod), ("Unknown".into(), "not ready"));
+        world.advance(Duration::from_secs(6));
+        assert_eq!(summary(&world, &pod).1, "terminating");
+    }
+
+    #[test]
+    fn a_node_back_in_time_keeps_its_pods() {
+        let mut world = with_silent_node();
+        world.advance(Duration::from_secs(3));
+        world.dead_nodes.clear();
+        world.report_silence(&[("node-1", 100)]);
+        world.settle_and_verify();
+        world.advance(Duration::from_secs(60));
+        assert_eq!(on(&world, "node-1").len(), 2);
+        assert!(on(&world, "node-1").iter().all(|(_, pod)| emit::field(pod, "ready") == "true"));
+    }
+
+    #[test]
+    fn a_silent_nodes_conditions_are_unknown_until_it_is_back() {
+        let conditions = |world: &ControlHarness| -> Vec<String> {
+            let node = world.object(&Key::node("node-1"));
+            let describe =
+                |one: &Value| ["type", "status", "reason", "message"].map(|field| json::text(one, field)).join("|");
+            json::items(&node, "status.conditions").iter().map(describe).collect()
+        };
+        let mut world = ControlHarness::with_nodes(2);
+        let describe = |kind: &str, status: &str, reason: &str, message: &str| json!({ "type": kind, "status": status, "reason": reason, "message": message });
+        let all = vec![
+            describe(
+                "MemoryPressure",
+                "False",
+                "KubeletHasSufficientMemory",
+                "kubelet has sufficient memory available",
+            ),
+            describe("DiskPressure", "True", "KubeletHasDiskPressure", "kubelet has disk pressure"),
+            describe("PIDPressure", "False", "KubeletHasSufficientPID", "kubelet has sufficient PID available"),
+            describe("NetworkUnavailable", "False", "RouteCreated", "a route was made"),
+            describe("Ready", "True", "KubeletReady", "kubelet is posting ready status"),
+        ];
+        let mut node = world.object(&Key::node("node-1"));
+        json::set(&mut node, "status.conditions", all.into());
+        world.put(&node, &Key::node("node-1"));
+        world.settle();
+        let before = conditions(&world);
+        assert_eq!(taints(&world, "node-1"), ["node.kubernetes.io/disk-pressure:NoSchedule"]);
+        world.report_silence(&[("node-1", 5_100), ("node-2", 0)]);
+        world.settle();
+        let silent = "Unknown|NodeStatusUnknown|Kubelet stopped posting node status.";
+        let mut expected: Vec<String> =
+            ["MemoryPressure", "DiskPressure", "PIDPressure"].map(|kind| format!("{kind}|{silent}")).to_vec();
+        expected.extend([before[3].clone(), format!("Ready|{silent}")]);
+        assert_eq!(conditions(&world), expected, "all of its kubelet, and no other");
+        assert_eq!(taints(&world, "node-1"), [format!("{UNREACHABLE}:NoSchedule"), format!("{UNREACHABLE}:NoExecute")]);
+        world.report_silence(&[("node-1", 0), ("node-2", 0)]);
+        world.settle_and_verify();
+        assert_eq!(conditions(&world), before);
+        assert_eq!(taints(&world, "node-1"), ["node.kubernetes.io/disk-pressure:NoSchedule"]);
+        assert_eq!(json::at(&world.object(&Key::node("node-1")), "metadata.annotations"), &Value::Null);
+    }
+
+    #[test]
+    fn nothing_is_evicted_while_no_node_is_ready() {
+        let mut world = ControlHarness::with_nodes(2);
+        world.create("apps", "deployments", deployment("web", 4));
+        world.settle_and_verify();
+        world.report_silence(&[("node-1", 9_000), ("node-2", 9_000)]);
+        world.settle();
+        world.advance(Duration::from_secs(60));
+        assert!(world.pods().iter().all(|(_, pod)| pod.header.deletion_ms == 0));
+        assert_eq!(world.pods().len(), 4);
+        world.dead_nodes.insert("node-1".into());
+        world.report_silence(&[("node-1", 70_000), ("node-2", 0)]);
+        world.settle();
+        assert!(
+            on(&world, "node-1").iter().all(|(_, pod)| pod.header.deletion_ms == 0),
+            "the first to be back does not make the others late"
+        );
+        world.advance(Duration::from_secs(6));
+        assert!(
+            on(&world, "node-1").iter().all(|(_, pod)| pod.header.deletion_ms != 0),
+            "now there is somewhere to go"
+        );
+    }
+
+    #[test]
+    fn a_pod_bound_after_the_taint_is_evicted_when_its_toleration_expires() {
+        let mut world = ControlHarness::with_nodes(1);
+        world.edit(&Key::node("node-1"), |node| {
+            json::set(node, "spec.taints", json!([{ "key": "k", "value": "v", "effect": "NoExecute" }]));
+        });
+        world.settle();
+        let for_seconds =
+            |s: i64| json!([{ "key": "k", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": s }]);
+        for (name, s) in [("short", 30), ("long", i64::MAX)] {
+            let spec = json!({ "tolerations": for_seconds(s), "terminationGracePeriodSeconds": 1 });
+            world.create("", "pods", crate::harness::pod(name, spec));
+        }
+        world.settle();
+        assert_eq!(on(&world, "node-1").len(), 2);
+        world.advance(Duration::from_secs(31));
+        world.settle_and_verify();
+        let left: Vec<_> = world.pods().into_iter().map(|(key, _)| key.name).collect();
+        assert_eq!(left, ["long"]);
+    }
+
+    #[test]
+    fn the_pods_of_a_deleted_node_are_removed() {
+        let mut world = with_silent_node();
+        world.remove(&Key::node("node-1"));
+        world.settle_and_verify();
+        assert!(on(&world, "node-1").is_empty());
+        assert_eq!(world.pods().len(), 6);
+    }
+
+    #[test]
+    fn a_cordon_is_a_taint() {
+        let mut world = ControlHarness::with_nodes(1);
+        let key = Key::node("node-1");
+        world.edit(&key, |node| json::set(node, "spec.unschedulable", true.into()));
+        world.settle();
+        assert_eq!(taints(&world, "node-1"), ["node.kubernetes.io/unschedulable:NoSchedule"]);
+        world.edit(&key, |node| json::remove(node, "spec.unschedulable"));
+        world.settle_and_verify();
+        assert!(taints(&world, "node-1").is_empty());
+    }
+
+    #[test]
+    fn tolerations_match_taints() {
+        let taint = json!({ "key": "k", "value": "v", "effect": "NoExecute" });
+        for (toleration, expect) in [
+            (json!({ "operator": "Exists" }), true),
+            (json!({ "key": "k", "operator": "Exists" }), true),
+            (json!({ "key": "k", "value": "v" }), true),
+            (json!({ "key": "k", "operator": "Equal", "value": "v", "effect": "NoExecute" }), true),
+            (json!({ "key": "k", "value": "w" }), false),
+            (json!({ "key": "l", "operator": "Exists" }), false),
+            (json!({ "key": "k", "operator": "Exists", "effect": "NoSchedule" }), false),
+            (json!({ "value": "v" }), false),
+        ] {
+            assert_eq!(tolerates(&toleration, &taint), expect, "{toleration}");
+        }
+    }
+}

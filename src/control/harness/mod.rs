@@ -1,0 +1,484 @@
+//! An in-memory cluster for tests, with all controllers, the scheduler, a manual clock, and fake kubelets that act
+//! instantly. Every change is checked against the invariants.
+
+#[cfg(test)]
+pub(crate) mod extreme_objects;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use objects::{Kinds, UpdateTarget};
+use serde_json::{Value, json};
+use state::{Command, CommandOp, CommandOutcome, Key, RaftEntryId, Record, State};
+
+use crate::controllers::ALL;
+use crate::node::node_health;
+use crate::object::{emit, json as read, record};
+use crate::scheduler::Scheduler;
+use crate::{ControlSettings, ReconcileContext, invariants};
+
+/// Number of reconciliations after which a test fails if the cluster has not settled.
+const MAX_RECONCILES: usize = 20_000;
+
+pub struct ControlHarness {
+    pub state: State,
+    pub now: Timestamp,
+    pub settings: ControlSettings,
+    index: u64,
+    seed: u64,
+    scheduler: Scheduler,
+    queue: BTreeSet<(usize, Key)>,
+    timers: BTreeMap<(usize, Key), Timestamp>,
+    /// Nodes whose kubelet is dead.
+    pub dead_nodes: BTreeSet<String>,
+    /// Pods with these images never become ready.
+    pub broken_images: BTreeSet<String>,
+    next_ip: u32,
+}
+
+impl ControlHarness {
+    /// Creates an empty cluster that has completed bootstrap.
+    pub fn new() -> Self {
+        Self::with_version(state::VERSION)
+    }
+
+    /// Creates an empty, bootstrapped cluster at the given state version, as during a rolling upgrade.
+    pub fn with_version(version: u32) -> Self {
+        let mut world = Self {
+            state: State::default(),
+            now: "2026-01-02T03:04:05Z".parse().expect("a time"),
+            settings: ControlSettings { masters: vec![([192, 0, 2, 1], 6443).into()], ..ControlSettings::default() },
+            index: 0,
+            seed: 1,
+            scheduler: Scheduler::default(),
+            queue: BTreeSet::new(),
+            timers: BTreeMap::new(),
+            dead_nodes: BTreeSet::new(),
+            broken_images: BTreeSet::new(),
+            next_ip: 1,
+        };
+        let version = state::RaiseVersionOp { version };
+        world.apply(&Command {
+            ops: vec![CommandOp { kind: Some(state::op::OpKind::RaiseVersion(version)) }],
+            ..Command::default()
+        });
+        world.become_leader();
+        world.settle();
+        world
+    }
+
+    /// Creates a cluster with `count` Ready nodes, each with 4 CPUs, 8 GiB of memory and capacity for 110 pods.
+    pub fn with_nodes(count: usize) -> Self {
+        let mut world = Self::new();
+        for i in 1..=count {
+            world.create("", "nodes", node(&format!("node-{i}")));
+        }
+        world.settle();
+        world
+    }
+
+    /// Resets the scheduler and enqueues all keys, as a new leader does.
+    pub fn become_leader(&mut self) {
+        self.scheduler = Scheduler::default();
+        for (row, controller) in ALL.iter().enumerate() {
+            self.queue.extend((controller.resync)(&self.state).into_iter().map(|key| (row, key)));
+        }
+    }
+
+    pub fn cx(&mut self) -> ReconcileContext {
+        self.seed += 1;
+        ReconcileContext::new(self.now, self.seed << 20, Arc::new(self.settings.clone()))
+    }
+
+    /// Applies one command, checks the invariants on changes, and enqueues the affected keys.
+    pub fn apply(&mut self, command: &Command) -> CommandOutcome {
+        self.index += 1;
+        let before = self.state.revision();
+        let applied = self.state.apply(RaftEntryId { term: 1, index: self.index }, command);
+        assert_eq!(invariants::check_history(&self.state, before), []);
+        for event in &applied.events {
+            assert_eq!(invariants::check_event(event), []);
+            for (row, controller) in ALL.iter().enumerate() {
+                if controller.watches(&event.key.group, &event.key.resource) {
+                    self.queue.extend((controller.keys)(&self.state, event).into_iter().map(|key| (row, key)));
+                }
+            }
+        }
+        applied.outcome
+    }
+
+    /// Creates an object as a client would.
+    pub fn create(&mut self, group: &str, resource: &str, object: Value) -> Key {
+        let mut cx = self.cx();
+        let command = emit::create(&self.state, group, resource, object, &mut cx).expect("admitted");
+        let key = command.preconditions[0].key.clone();
+        let outcome = self.apply(&command);
+        assert_eq!(outcome.rejection, None, "{key}");
+        key
+    }
+
+    /// Changes an object as a client's PUT would.
+    pub fn edit(&mut self, key: &Key, change: impl FnOnce(&mut Value)) {
+        let kind = Kinds::builtin().by_resource(&key.group, &key.resource).expect("a kind");
+        let old = self.object(key);
+        let mut new = old.clone();
+        change(&mut new);
+        kind.default(&mut new);
+        kind.prepare_update(&mut new, &old, UpdateTarget::Main);
+        self.put(&new, key);
+    }
+
+    /// Writes an object exactly as given, including its status.
+    pub fn put(&mut self, object: &Value, key: &Key) {
+        let kind = Kinds::builtin().by_resource(&key.group, &key.resource).expect("a kind");
+        let put = record::put(kind, object).expect("complete");
+        let outcome = self.apply(&Command { ops: vec![CommandOp::put(put)], ..Command::default() });
+        assert_eq!(outcome.rejection, None, "{key}");
+    }
+
+    /// Deletes as a client's DELETE with policy Background would.
+    pub fn delete(&mut self, key: &Key) {
+        let cx = self.cx();
+        let current = self.state.get(key).expect("exists").clone();
+        let command = emit::delete(key, &current, &cx);
+        self.apply(&command.expect("not marked yet"));
+    }
+
+    pub fn remove(&mut self, key: &Key) {
+        self.apply(&Command { ops: vec![CommandOp::delete(key.clone())], ..Command::default() });
+    }
+
+    pub fn object(&self, key: &Key) -> Value {
+        record::parse(self.state.get(key).unwrap_or_else(|| panic!("{key} is missing")))
+    }
+
+    pub fn list(&self, group: &str, resource: &str, namespace: &str) -> Vec<(Key, Value)> {
+        self.state
+            .list(group, resource, Some(namespace))
+            .map(|(key, object)| (key.clone(), record::parse(object)))
+            .collect()
+    }
+
+    /// The pods of `default` that are neither finished nor being deleted.
+    pub fn pods(&self) -> Vec<(Key, Arc<Record>)> {
+        self.state
+            .list("", "pods", Some("default"))
+            .filter(|(_, pod)| pod.header.deletion_ms == 0 && !emit::is_finished(pod))
+            .map(|(key, pod)| (key.clone(), pod.clone()))
+            .collect()
+    }
+
+    /// Returns the reason and message of each Event about the named object.
+    pub fn events_about(&self, name: &str) -> Vec<(String, String)> {
+        self.state
+            .list("", "events", None)
+            .map(|(_, event)| record::parse(event))
+            .filter(|event| read::text(event, "involvedObject.name") == name)
+            .map(|event| (read::text(&event, "reason").to_owned(), read::text(&event, "message").to_owned()))
+            .collect()
+    }
+
+    /// Returns the queued work items, as pairs of controller index and key.
+    pub fn queued(&self) -> Vec<(usize, Key)> {
+        self.queue.iter().cloned().collect()
+    }
+
+    /// Reconciles one key, applies the plan, and returns the number of its commands.
+    pub fn reconcile(&mut self, item: &(usize, Key)) -> usize {
+        self.queue.remove(item);
+        let mut cx = self.cx();
+        let plan = ALL[item.0].reconcile_within_budget(&self.state, &item.1, &mut cx);
+        if plan.commands.is_full() {
+            self.queue.insert(item.clone());
+        }
+        if let Some(again) = plan.requeue_after {
+            let at = self.now.checked_add(again).expect("a time");
+            self.timers.entry(item.clone()).and_modify(|timer| *timer = at.min(*timer)).or_insert(at);
+        }
+        for command in &plan.commands {
+            let outcome = self.apply(command);
+            if outcome.rejection.is_some() {
+                self.queue.insert(item.clone());
+            }
+        }
+        plan.commands.len()
+    }
+
+    pub fn schedule(&mut self) -> usize {
+        let mut cx = self.cx();
+        let mut scheduler = std::mem::take(&mut self.scheduler);
+        let placements = scheduler.schedule(&self.state, &mut cx);
+        self.scheduler = scheduler;
+        let commands: Vec<Command> = placements.into_iter().flat_map(|placement| placement.commands).collect();
+        for command in &commands {
+            self.apply(command);
+        }
+        commands.len()
+    }
+
+    /// Returns the pods that the fake kubelets would start or remove next.
+    pub fn kubelet_work(&self) -> Vec<Key> {
+        let works = |pod: &Record| {
+            let node = &pod.header.node;
+            let known =
+                !node.is_empty() && !self.dead_nodes.contains(node) && self.state.get(&Key::node(node)).is_some();
+            let image = read::text(&record::parse(pod)["spec"]["containers"][0], "image").to_owned();
+            let starts = emit::field(pod, "status.podIP").is_empty() && !self.broken_images.contains(&image);
+            let stops =
+                pod.header.deletion_ms != 0 && record::parse(pod)["metadata"]["deletionGracePeriodSeconds"] != 0;
+            known
+                && (stops
+                    || (pod.header.deletion_ms != 0 && pod.header.finalizers.is_empty())
+                    || (starts && !emit::is_finished(pod)))
+        };
+        self.state.list("", "pods", None).filter(|(_, pod)| works(pod)).map(|(key, _)| key.clone()).collect()
+    }
+
+    /// Starts a pod as a kubelet would, or removes it if it is terminating.
+    pub fn run_kubelet(&mut self, key: &Key) {
+        let Some(current) = self.state.get(key).cloned() else { return };
+        match (current.header.deletion_ms, current.header.finalizers.is_empty()) {
+            (0, _) => {}
+            (_, true) => return self.remove(key),
+            (_, false) => {
+                self.exit(key, 143);
+                return self.put(&with(self.object(key), "metadata.deletionGracePeriodSeconds", 0.into()), key);
+            }
+        }
+        let mut pod = record::parse(&current);
+        read::set(&mut pod, "status.phase", "Running".into());
+        let ip = self.next_ip;
+        self.next_ip += 1;
+        read::set(&mut pod, "status.podIP", format!("10.244.{}.{}", ip / 250, ip % 250 + 1).into());
+        let now = self.cx().time();
+        for kind in ["ContainersReady", "Ready"] {
+            read::set_condition(
+                &mut pod,
+                &read::ConditionSpec { kind, status: "True", reason: "", message: "" },
+                "",
+                &now,
+            );
+        }
+        self.put(&pod, key);
+    }
+
+    /// Terminates a pod's container with the exit code, unless the pod has already finished.
+    pub fn exit(&mut self, key: &Key, code: i32) {
+        if self.state.get(key).is_some_and(|pod| !emit::is_finished(pod)) {
+            let container =
+                json!({"name": "c", "state": {"terminated": {"exitCode": code, "finishedAt": self.cx().time()}}});
+            let status =
+                json!({"phase": if code == 0 { "Succeeded" } else { "Failed" }, "containerStatuses": [container]});
+            self.put(&with(self.object(key), "status", status), key);
+        }
+    }
+
+    /// Runs one random step: the scheduler, a kubelet, a controller, or a leader that dies after writing only some
+    /// commands of its plan.
+    pub fn random_step(&mut self, random: usize) {
+        match (random % 6, pick(self.queued(), random / 6)) {
+            (0, _) => drop(self.schedule()),
+            (1, _) | (_, None) => pick(self.kubelet_work(), random / 6).iter().for_each(|key| self.run_kubelet(key)),
+            (2, _) => {
+                for (row, key) in self.queued() {
+                    let mut cx = self.cx();
+                    let all =
+                        ALL[row].reconcile_within_budget(&self.state, &key, &mut cx).commands.into_iter().zip(8..);
+                    all.filter(|(_, at)| random.rotate_right(*at) & 1 == 1)
+                        .for_each(|(command, _)| drop(self.apply(&command)));
+                }
+                self.timers.clear();
+                self.queue.clear();
+                self.become_leader();
+            }
+            (3, _) => self.queued().iter().for_each(|item| _ = self.reconcile(item)),
+            (_, Some(item)) => drop(self.reconcile(&item)),
+        }
+    }
+
+    /// Sets one field as a client would, and settles.
+    pub fn change(&mut self, key: &Key, path: &str, value: Value) {
+        self.edit(key, |object| read::set(object, path, value));
+        self.settle();
+    }
+
+    /// Returns the status and reason of a condition, formatted as `True: Reason`.
+    pub fn condition(&self, key: &Key, kind: &str) -> String {
+        let describe = |one: &Value| format!("{}: {}", read::text(one, "status"), read::text(one, "reason"));
+        read::condition(&self.object(key), kind).map(describe).unwrap_or_default()
+    }
+
+    pub fn has_event(&self, name: &str, reason: &str) -> bool {
+        self.events_about(name).iter().any(|describe| describe.0 == reason)
+    }
+
+    /// Reports how long each node has been silent, in milliseconds. The pods of a node beyond its grace period do not respond.
+    pub fn report_silence(&mut self, silent: &[(&str, u64)]) -> usize {
+        let overdue =
+            silent.iter().filter(|(_, ms)| u128::from(*ms) > self.settings.node_monitor_grace_period.as_millis());
+        self.sync_nodes(&node_health::NodeObservations {
+            silence_ms: silent.iter().map(|(node, ms)| ((*node).to_owned(), *ms)).collect(),
+            pods_reachable: overdue.map(|(node, _)| ((*node).to_owned(), false)).collect(),
+        })
+    }
+
+    /// Reports the silence of one node and whether its pods respond, and settles.
+    pub fn observe(&mut self, node: &str, silence_ms: u64, pods_reachable: Option<bool>) {
+        self.sync_nodes(&node_health::NodeObservations {
+            silence_ms: [(node.to_owned(), silence_ms)].into(),
+            pods_reachable: pods_reachable.map(|reachable| (node.to_owned(), reachable)).into_iter().collect(),
+        });
+        self.settle();
+    }
+
+    /// Records the restart of a kubelet process, or with `None` its end, and settles.
+    pub fn announce_restart(&mut self, node: &str, instance: Option<&str>) {
+        let (key, cx) = (Key::node(node), self.cx());
+        let command = node_health::record_restart(&key, self.state.get(&key).expect("the node exists"), instance, &cx);
+        self.apply(&command.expect("a change"));
+        self.settle();
+    }
+
+    fn sync_nodes(&mut self, observed: &node_health::NodeObservations) -> usize {
+        let mut cx = self.cx();
+        let commands = node_health::reconcile(&self.state, observed, &mut cx);
+        for command in &commands {
+            let outcome = self.apply(command);
+            assert_eq!(outcome.rejection, None);
+        }
+        commands.len()
+    }
+
+    /// Stops a node's kubelet for long enough that the Node is Unknown, with or without pods that still respond.
+    pub fn silence(&mut self, name: &str, pods_unreachable: bool) {
+        self.dead_nodes.insert(name.into());
+        self.observe(name, 130_000, Some(!pods_unreachable));
+    }
+
+    /// Runs everything until nothing is left to do at this time.
+    pub fn settle(&mut self) {
+        for _ in 0..MAX_RECONCILES {
+            if let Some(item) = self.queue.first().cloned() {
+                self.reconcile(&item);
+            } else if self.schedule() == 0 && !self.scheduler.has_backlog() {
+                let work = self.kubelet_work();
+                if work.is_empty() {
+                    assert_eq!(invariants::check(&self.state), []);
+                    return;
+                }
+                work.iter().for_each(|key| self.run_kubelet(key));
+            }
+        }
+        panic!("not settled after {MAX_RECONCILES} plans; waiting: {:?}", self.queue);
+    }
+
+    /// Settles the cluster, checks the quiescent invariants, and asserts that a new leader would have nothing to do.
+    pub fn settle_and_verify(&mut self) {
+        self.settle();
+        assert_eq!(invariants::check_quiescent(&self.state), []);
+        self.assert_converged();
+    }
+
+    /// Asserts that reconciling every key again yields no commands.
+    pub fn assert_converged(&mut self) {
+        for row in ALL {
+            for key in (row.resync)(&self.state) {
+                let mut cx = self.cx();
+                let plan = row.reconcile_within_budget(&self.state, &key, &mut cx);
+                assert_eq!(*plan.commands, [], "{} of {key}", row.name);
+            }
+        }
+        let mut cx = self.cx();
+        let placements = Scheduler::default().schedule(&self.state, &mut cx);
+        assert!(placements.iter().all(|placement| placement.commands.is_empty()), "{placements:?}");
+    }
+
+    /// Advances the clock, stopping to settle the cluster at each requeue time.
+    pub fn advance(&mut self, by: Duration) {
+        let end = self.now.checked_add(by).expect("a time");
+        while let Some((item, at)) = self
+            .timers
+            .iter()
+            .min_by_key(|(_, at)| **at)
+            .map(|(item, at)| (item.clone(), *at))
+            .filter(|(_, at)| *at <= end)
+        {
+            self.now = at.max(self.now);
+            self.timers.remove(&item);
+            self.queue.insert(item);
+            self.settle();
+        }
+        self.now = end;
+        self.settle();
+    }
+}
+
+pub fn with(mut object: Value, path: &str, value: Value) -> Value {
+    read::set(&mut object, path, value);
+    object
+}
+
+pub fn pick<T>(mut all: Vec<T>, random: usize) -> Option<T> {
+    Some(all.swap_remove(random.checked_rem(all.len())?))
+}
+
+/// Returns an object with this name and spec in the namespace `default`.
+pub fn named(name: &str, spec: Value) -> Value {
+    with(json!({"metadata": {"name": name, "namespace": "default"}}), "spec", spec)
+}
+
+/// Returns the spec of a Job with a minimal pod template and the given additional fields.
+pub fn job_spec(more: Value) -> Value {
+    with(more, "template.spec", pod("", json!({"restartPolicy": "Never"}))["spec"].take())
+}
+
+/// Returns a Ready Node with 4 CPUs and 8 GiB of memory.
+pub fn node(name: &str) -> Value {
+    json!({
+        "apiVersion": "v1",
+        "kind": "Node",
+        "metadata": { "name": name, "labels": { "kubernetes.io/hostname": name } },
+        "spec": {},
+        "status": {
+            "allocatable": { "cpu": "4", "memory": "8Gi", "pods": "110" },
+            "capacity": { "cpu": "4", "memory": "8Gi", "pods": "110" },
+            "conditions": [{
+                "type": "Ready", "status": "True", "reason": "KubeletReady",
+                "lastHeartbeatTime": "2026-01-01T00:00:00Z", "lastTransitionTime": "2026-01-01T00:00:00Z",
+            }],
+        },
+    })
+}
+
+/// A Deployment of one container in `default`.
+pub fn deployment(name: &str, replicas: i64) -> Value {
+    json!({
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": { "name": name, "namespace": "default" },
+        "spec": {
+            "replicas": replicas,
+            "selector": { "matchLabels": { "app": name } },
+            "template": {
+                "metadata": { "labels": { "app": name } },
+                "spec": { "containers": [{ "name": "c", "image": "image:1" }] },
+            },
+        },
+    })
+}
+
+/// A pod of one container in `default`.
+pub fn pod(name: &str, spec: Value) -> Value {
+    let mut pod = json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": { "name": name, "namespace": "default", "labels": { "app": name } },
+        "spec": { "containers": [{ "name": "c", "image": "image:1" }] },
+    });
+    for (key, value) in spec.as_object().into_iter().flatten() {
+        read::set(&mut pod, &format!("spec.{key}"), value.clone());
+    }
+    pod
+}

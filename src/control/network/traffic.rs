@@ -1,0 +1,43 @@
+//! Service traffic as measured by the node proxies, and the metrics derived from it for autoscalers and the metrics
+//! API.
+//!
+//! **Invariant:** each connection or request is counted once, by the node that selected its backend pod.
+
+use objects::selector::LabelSelector;
+
+/// The recent rate of traffic from one node to one pod of a Service.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct TrafficFlow {
+    /// Namespace of the Service that received the traffic.
+    pub namespace: String,
+    /// Name of the Service that received the traffic.
+    pub service: String,
+    /// Name of the backend pod; empty if no pod responded.
+    pub pod: String,
+    /// Traffic rates per second, in the order of [`METRICS`]. The last value is the summed duration of all requests, in
+    /// seconds.
+    pub rates: [f64; 5],
+}
+
+/// Name of the metric for HTTP requests per second through an Ingress.
+pub const REQUESTS: &str = "requests_per_second";
+/// Name of the metric for new connections per second to a Service.
+pub const CONNECTIONS: &str = "connections_per_second";
+/// Name of the metric for the mean latency of HTTP requests, in seconds.
+pub const LATENCY: &str = "latency_seconds";
+/// Names of all traffic metrics, in the order in which a flow stores its rates.
+pub const METRICS: [&str; 5] = [REQUESTS, CONNECTIONS, "received_bytes_per_second", "sent_bytes_per_second", LATENCY];
+
+/// Aggregates a metric over the flows and returns it in thousandths, or `None` if the name is not in [`METRICS`].
+pub fn measure<'a>(metric: &str, flows: impl IntoIterator<Item = &'a TrafficFlow>) -> Option<i64> {
+    let at = METRICS.iter().position(|known| *known == metric)?;
+    let add = |(sum, requests), flow: &TrafficFlow| (sum + flow.rates[at], requests + flow.rates[0]);
+    let (sum, requests): (f64, f64) = flows.into_iter().fold((0.0, 0.0), add);
+    let value = if metric == LATENCY && requests > 0.0 { sum / requests } else { sum };
+    Some((value * 1000.0).round() as i64)
+}
+
+/// Returns whether a metric selector matches a Service. Traffic metrics have the single label `service`.
+pub fn selects(selector: &LabelSelector, service: &str) -> bool {
+    selector.matches_with(|label| (label == "service").then_some(service))
+}

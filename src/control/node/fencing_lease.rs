@@ -1,0 +1,348 @@
+//! Fencing leases for at-most-once pods: which of them may run now, and when one is certain to have stopped.
+//!
+//! ```text
+//! node requests ─▶ read index ─▶ lease from that state ─▶ pod runs until (request time + duration); then the guard kills it
+//! the state withholds the lease ─▶ the leader waits duration + margin ─▶ the pod is removed ─▶ a replacement starts
+//! ```
+//!
+//! Leases are derived from the state alone, so there is no lease table that a new leader could miss: it just restarts
+//! the wait.
+//!
+//! **Invariant:** every lease was requested before the state that withholds it was committed, and so has expired before
+//! the pod is fenced. Only the rates of clocks are compared, never their readings.
+//!
+//! A kubelet that announces a restart gets leases that last `RESTART_GRACE` longer, but only from a state in which its
+//! Node records that restart. The record stays until no extended lease is left, and the leader waits correspondingly
+//! longer in the meantime.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use objects::kinds::annotations::AT_MOST_ONCE;
+use state::{ChangeEvent, Command, Key, Precondition, Record, Revision, State};
+
+use crate::ReconcileContext;
+use crate::controllers::node::node_lifecycle::{delete_orphaned_pod, force_delete};
+use crate::node::node_health;
+use crate::object::emit::{self, EventSpec};
+use crate::object::{json, record};
+
+/// The first state version in which every master treats fencing as opt-in and waits for leases that a restart extended.
+pub const OPT_IN_VERSION: u32 = 6;
+/// Extra wait after a fencing lease expires, so that the node's guard process can notice and kill the pod.
+const MARGIN: Duration = Duration::from_secs(2);
+/// Tolerated clock drift: a node's clock may be slower than the leader's by one part in this number.
+const CLOCK_DRIFT_DIVISOR: u32 = 100;
+
+/// Returns the duration of a pod's fencing lease, or `None` if the pod needs none, is not bound or has finished.
+pub fn duration(pod: &Record) -> Option<Duration> {
+    let seconds = emit::field(pod, "grant-seconds").parse().ok()?;
+    (!pod.header.node.is_empty() && !emit::is_finished(pod)).then(|| Duration::from_secs(seconds))
+}
+
+/// Whether the pod opted in to running at most once and may still run, so that its replacement must wait. Unlike [`duration`],
+/// this includes pods that need no lease because they are pinned to their node.
+pub(crate) fn is_exclusive(pod: &Record) -> bool {
+    let is_running = !pod.header.node.is_empty() && !emit::is_finished(pod);
+    duration(pod).is_some() || (is_running && emit::field(pod, "at-most-once") == "true")
+}
+
+/// Returns whether a workload's pod template opts in to running at most once. Such a workload never exceeds its replica
+/// count, even during a rollout: each new pod waits until an old one has stopped.
+pub(crate) fn is_requested_by(workload: &serde_json::Value) -> bool {
+    json::entry(workload, "spec.template.metadata.annotations", AT_MOST_ONCE) == Some("true")
+}
+
+/// Whether builds before [`OPT_IN_VERSION`] may have fenced this pod without being asked to.
+pub(crate) fn was_fenced_by_default(pod: &serde_json::Value) -> bool {
+    objects::meta::controller(pod).is_some_and(|owner| owner.kind == "StatefulSet")
+        || !objects::kinds::pod_references(pod).claims.is_empty()
+}
+
+/// The pods for which a node may obtain fencing leases.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LeaseEligibility {
+    All,
+    /// Only pods that are not terminating, because the node's container runtime is down and cannot stop the others.
+    NotTerminating,
+    None,
+}
+
+impl LeaseEligibility {
+    fn from_node(node: Option<&Record>) -> Self {
+        let is_runtime_down = |node| {
+            let node = record::parse(node);
+            json::condition(&node, "Ready")
+                .is_some_and(|ready| json::text(ready, "reason") == "ContainerRuntimeNotReady")
+        };
+        match node.map(|node| (node, emit::field(node, "ready"))) {
+            Some((node, "false")) if is_runtime_down(node) => Self::NotTerminating,
+            Some((_, "true" | "false")) => Self::All,
+            _ => Self::None,
+        }
+    }
+
+    fn for_node_name(state: &State, node: &str) -> Self {
+        Self::from_node(state.get(&Key::node(node)).map(AsRef::as_ref))
+    }
+
+    fn covers(self, pod: &Record) -> bool {
+        self == Self::All || (self == Self::NotTerminating && pod.header.deletion_ms == 0)
+    }
+}
+
+/// Returns the UIDs of the pods for which a node gets a fencing lease, each with the duration counted from the node's
+/// request. The state must have been confirmed by a quorum after that request.
+pub fn leases_for_node<'a>(state: &'a State, node: &'a str) -> impl Iterator<Item = (&'a str, Duration)> {
+    let eligibility = LeaseEligibility::for_node_name(state, node);
+    let pods = state.on_node(node).filter_map(|key| state.get(key)).filter(move |pod| eligibility.covers(pod));
+    pods.filter_map(|pod| Some((pod.header.uid.as_str(), duration(pod)?)))
+}
+
+/// Returns the commands that record a restart on every Node with a fenced pod. A restored or recovered state needs them, because it
+/// may have lost the record of a lease extension that is still in force. Each kubelet removes the record when it reconnects.
+pub fn assume_extended(state: &State, now: jiff::Timestamp) -> Vec<Command> {
+    let cx = ReconcileContext::new(now, 0, Default::default());
+    let has_fenced_pod =
+        |node: &str| state.on_node(node).filter_map(|key| state.get(key)).any(|pod| duration(pod).is_some());
+    let nodes = state.list("", "nodes", None).filter(|(key, _)| has_fenced_pod(&key.name));
+    let commands = nodes.filter_map(|(key, node)| node_health::record_restart(key, node, Some("unknown"), &cx));
+    commands.map(|command| Command { time_ms: cx.now_ms(), system: true, ..command }).collect()
+}
+
+/// Tracks since when each pod's fencing lease has been withheld, and removes the pod once the lease has expired. A new
+/// tracker makes the same decisions, only later.
+#[derive(Debug, Default)]
+pub struct FencingTracker {
+    withheld: BTreeMap<Key, Duration>,
+    /// Nodes that this leader saw deleted with no restart recorded. Any other missing Node may have held extended leases.
+    deleted_without_restart: BTreeSet<String>,
+    revision: Option<Revision>,
+}
+
+impl FencingTracker {
+    /// Returns the commands that end pods that must be replaced and whose leases have expired. `now` comes from a
+    /// monotonic clock and must be read after the state was taken.
+    pub fn reconcile(&mut self, state: &State, now: Duration, cx: &mut ReconcileContext) -> Vec<Command> {
+        match self.revision.replace(state.revision()).map(|revision| state.events_after(revision)) {
+            Some(Ok(events)) => events.for_each(|event| self.handle_event(state, event, now)),
+            _ => {
+                self.withheld.clear();
+                self.deleted_without_restart.clear();
+                state.list("", "pods", None).for_each(|(key, _)| self.track_pod(state, key, now));
+            }
+        }
+        self.deleted_without_restart.retain(|node| state.on_node(node).next().is_some());
+        let due = self.withheld.iter().filter_map(|(key, since)| {
+            let pod = state.get(key)?;
+            let may_be_extended = match state.get(&Key::node(&pod.header.node)) {
+                Some(node) => node_health::restarting_instance(node).is_some(),
+                None => !self.deleted_without_restart.contains(&pod.header.node),
+            };
+            let lease_duration =
+                duration(pod)? + if may_be_extended { node_health::RESTART_GRACE } else { Duration::ZERO };
+            let wait = if state::mutants::is_chosen("hasty-fence") {
+                Duration::ZERO
+            } else {
+                lease_duration + lease_duration / CLOCK_DRIFT_DIVISOR + MARGIN
+            };
+            (now.saturating_sub(*since) >= wait).then_some((key, pod))
+        });
+        due.filter_map(|(key, pod)| fence_pod(state, key, pod, cx)).collect()
+    }
+
+    fn handle_event(&mut self, state: &State, event: &ChangeEvent, now: Duration) {
+        if let (Some(node), None, "nodes") = (&event.old, &event.new, event.key.resource.as_str()) {
+            match node_health::restarting_instance(node) {
+                Some(_) => self.deleted_without_restart.remove(&event.key.name),
+                None => self.deleted_without_restart.insert(event.key.name.clone()),
+            };
+        }
+        match (event.key.group.as_str(), event.key.resource.as_str()) {
+            ("", "pods") => {
+                if event.old.is_none() {
+                    self.withheld.remove(&event.key);
+                }
+                self.track_pod(state, &event.key, now);
+            }
+            // The node may have obtained a lease, however briefly it was eligible.
+            ("", "nodes")
+                if LeaseEligibility::from_node(event.old.as_deref())
+                    != LeaseEligibility::from_node(event.new.as_deref()) =>
+            {
+                for key in state.on_node(&event.key.name) {
+                    self.withheld.remove(key);
+                    self.track_pod(state, key, now);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn track_pod(&mut self, state: &State, key: &Key, now: Duration) {
+        let is_withheld = |pod: &Record| {
+            duration(pod).is_some() && !LeaseEligibility::for_node_name(state, &pod.header.node).covers(pod)
+        };
+        if state.get(key).is_some_and(|pod| is_withheld(pod)) {
+            self.withheld.entry(key.clone()).or_insert(now);
+        } else {
+            self.withheld.remove(key);
+        }
+    }
+}
+
+/// Returns the command that fences a pod, or `None` if the pod still tolerates its node's absence and will run there
+/// again when the node returns.
+fn fence_pod(state: &State, key: &Key, pod: &Record, cx: &mut ReconcileContext) -> Option<Command> {
+    let node = Key::node(&pod.header.node);
+    let still_withheld = match state.get(&node) {
+        Some(_) if pod.header.deletion_ms == 0 => return None,
+        Some(current) => Precondition::revision(node, current.revision),
+        None => Precondition::absent(node),
+    };
+    let object = record::parse(pod);
+    let mut command =
+        if pod.header.deletion_ms == 0 { delete_orphaned_pod(key, pod, cx)? } else { force_delete(key, pod)? };
+    command.preconditions.push(still_withheld);
+    let message =
+        format!("Fencing lease on node {} has expired: the pod has stopped and can be replaced", pod.header.node);
+    let spec = EventSpec { component: "node-controller", event_type: "Normal", reason: "Fenced", message: &message };
+    Some(emit::combine(command, emit::record_event(state, &object, &spec, cx)))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::harness::{ControlHarness, deployment};
+
+    /// Returns a cluster with one at-most-once pod, and the name of the pod's node, whose kubelet is dead.
+    fn cluster_with_dead_node() -> (ControlHarness, String) {
+        let mut world = ControlHarness::with_nodes(2);
+        let mut once = deployment("once", 1);
+        once["spec"]["template"]["metadata"]["annotations"] = json!({AT_MOST_ONCE: "true"});
+        world.create("apps", "deployments", once);
+        world.settle();
+        let node = world.pods()[0].1.header.node.clone();
+        assert_eq!(
+            Vec::from_iter(leases_for_node(&world.state, &node).map(|(_, lease_duration)| lease_duration.as_secs())),
+            [5]
+        );
+        world.dead_nodes.insert(node.clone());
+        (world, node)
+    }
+
+    /// Runs the fencing tracker at the given second and returns whether a pod is then on another node.
+    fn has_moved(world: &mut ControlHarness, fence: &mut FencingTracker, second: u64) -> bool {
+        let mut cx = world.cx();
+        for command in fence.reconcile(&world.state, Duration::from_secs(second), &mut cx) {
+            world.apply(&command);
+        }
+        world.settle();
+        world.pods().iter().any(|(_, pod)| !world.dead_nodes.contains(&pod.header.node))
+    }
+
+    #[test]
+    fn a_pod_moves_after_lease_and_margin_and_a_new_leader_restarts_the_wait() {
+        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingTracker::default());
+        world.report_silence(&[(&node, 6000)]);
+        assert_eq!(leases_for_node(&world.state, &node).count(), 0);
+        assert!(!has_moved(&mut world, &mut fence, 0));
+        world.advance(Duration::from_secs(3600));
+        assert!(!has_moved(&mut world, &mut fence, 7), "whatever the wall clock says");
+        assert!(!has_moved(&mut world, &mut FencingTracker::default(), 100));
+        assert!(has_moved(&mut world, &mut fence, 8));
+    }
+
+    #[test]
+    fn the_wait_restarts_when_a_node_returns_briefly() {
+        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingTracker::default());
+        world.report_silence(&[(&node, 6000)]);
+        assert!(!has_moved(&mut world, &mut fence, 0));
+        world.advance(Duration::from_secs(6));
+        let mut cx = world.cx();
+        let late = fence.reconcile(&world.state, Duration::from_secs(8), &mut cx);
+        world.report_silence(&[(&node, 0)]);
+        assert!(world.apply(&late[0]).rejection.is_some());
+        world.report_silence(&[(&node, 6000)]);
+        assert!(!has_moved(&mut world, &mut fence, 9));
+        assert!(has_moved(&mut world, &mut fence, 17));
+    }
+
+    #[test]
+    fn a_rollout_waits_until_the_old_pod_has_stopped() {
+        let (mut world, _) = cluster_with_dead_node();
+        let key = Key::new("apps", "deployments", "default", "once");
+        world.edit(&key, |once| once["spec"]["template"]["spec"]["containers"][0]["image"] = json!("image:2"));
+        world.settle();
+        let counts = |world: &mut ControlHarness| {
+            world.settle();
+            (world.list("", "pods", "default").len(), world.pods().len())
+        };
+        assert_eq!(counts(&mut world), (1, 0));
+        world.edit(&key, |once| once["spec"]["paused"] = json!(true));
+        assert_eq!(counts(&mut world), (1, 0), "paused");
+        let mut again = world.object(&key);
+        again["spec"]["paused"] = json!(false);
+        world.delete(&key);
+        world.create("apps", "deployments", again);
+        assert_eq!(counts(&mut world), (1, 0), "deleted and made again");
+        world.dead_nodes.clear();
+        world.advance(Duration::from_secs(3));
+        world.settle_and_verify();
+        assert_eq!(world.list("", "pods", "default")[0].1["spec"]["containers"][0]["image"], "image:2");
+    }
+
+    #[test]
+    fn the_pods_of_a_deleted_node_are_waited_for_too() {
+        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingTracker::default());
+        assert!(!has_moved(&mut world, &mut fence, 0));
+        world.remove(&Key::node(node));
+        assert!(!has_moved(&mut world, &mut fence, 0));
+        assert!(has_moved(&mut world, &mut fence, 8));
+    }
+
+    #[test]
+    fn an_extended_lease_is_waited_for_even_if_the_node_is_deleted_and_the_leader_changes() {
+        for (delete_node, new_leader) in [(false, false), (false, true), (true, false), (true, true)] {
+            let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingTracker::default());
+            world.announce_restart(&node, Some("instance"));
+            world.report_silence(&[(&node, 6000)]);
+            assert!(!has_moved(&mut world, &mut fence, 0));
+            world.advance(Duration::from_secs(10));
+            if delete_node {
+                world.remove(&Key::node(&node));
+            }
+            if new_leader {
+                fence = FencingTracker::default();
+            }
+            assert!(!has_moved(&mut world, &mut fence, 0));
+            assert!(!has_moved(&mut world, &mut fence, 127), "{delete_node} {new_leader}");
+            assert!(has_moved(&mut world, &mut fence, 129), "{delete_node} {new_leader}");
+        }
+    }
+
+    #[test]
+    fn a_restored_cluster_waits_as_if_the_lease_had_been_extended() {
+        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingTracker::default());
+        let commands = assume_extended(&world.state, world.now);
+        assert_eq!(commands.len(), 1, "only the node with a fenced pod");
+        world.apply(&commands[0]);
+        world.report_silence(&[(&node, 6000)]);
+        assert!(!has_moved(&mut world, &mut fence, 0));
+        world.advance(Duration::from_secs(10));
+        assert!(!has_moved(&mut world, &mut fence, 127));
+        assert!(has_moved(&mut world, &mut fence, 129));
+    }
+
+    #[test]
+    fn a_fenced_pod_moves_even_though_the_other_pods_of_its_silent_node_respond() {
+        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingTracker::default());
+        world.observe(&node, 6000, Some(true));
+        assert!(!has_moved(&mut world, &mut fence, 0));
+        assert!(!emit::is_ready(&world.pods()[0].1), "its guard has stopped it");
+        world.advance(Duration::from_secs(6));
+        assert!(has_moved(&mut world, &mut fence, 8));
+    }
+}

@@ -1,0 +1,400 @@
+//! Explains node outages to the operator: which stateful pods wait for a node that is not Ready, and what releases them.
+//! `hactl why` and `hactl cluster status` print these texts. Nothing here changes the cluster.
+//!
+//! **Invariant:** the out-of-service taint is recommended only for a node without heartbeats whose pods no longer
+//! respond, and always with the warning that the machine must be off.
+
+use std::collections::BTreeSet;
+
+use state::{Key, Record, State};
+
+use crate::controllers::node::node_lifecycle::OUT_OF_SERVICE;
+use crate::node::{fencing_lease, placement};
+use crate::object::{emit, record};
+use crate::storage::{self, ClaimSharing};
+
+/// Maximum number of nodes that `hactl cluster status` describes. It only counts the rest.
+const MAX_NODES: usize = 10;
+/// Maximum number of pods named in one line of `hactl cluster status`. The rest are only counted.
+const MAX_NAMED_PODS: usize = 5;
+/// The cluster status checks this many unscheduled pods with claims against each node that it describes.
+const MAX_PENDING_PODS: usize = 500;
+
+/// Whether the Node carries the [`OUT_OF_SERVICE`] taint, even if it is Ready.
+fn has_out_of_service_taint(node: &Record) -> bool {
+    placement::taints(node).iter().any(|taint| taint["key"] == OUT_OF_SERVICE)
+}
+
+/// The known condition of a node that is not Ready.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NodeOutage {
+    /// The kubelet runs and reports a problem.
+    NotReady,
+    /// The kubelet sends no heartbeats, but the pods respond or cannot be checked.
+    KubeletSilent,
+    /// Neither the kubelet nor the pods respond.
+    Unreachable,
+    /// The operator has declared the machine shut down.
+    OutOfService,
+}
+
+impl NodeOutage {
+    fn from_node(node: &Record) -> Option<Self> {
+        match emit::field(node, "ready") {
+            "true" => None,
+            _ if has_out_of_service_taint(node) => Some(Self::OutOfService),
+            "false" => Some(Self::NotReady),
+            _ if emit::field(node, "pods-unreachable").is_empty() => Some(Self::KubeletSilent),
+            _ => Some(Self::Unreachable),
+        }
+    }
+
+    /// Describes the node's state, as the rest of a sentence that begins with the node's name.
+    fn describe(self, node: &str) -> String {
+        match self {
+            Self::NotReady => format!("is not ready: `kubectl describe node {node}` says more"),
+            Self::KubeletSilent => {
+                "is not ready: its hactl is silent, but as far as other nodes can tell its pods still run. \
+                 Start hactl on that machine (`systemctl start hactl`), or check that it reaches the masters"
+                    .to_owned()
+            }
+            Self::Unreachable => "is not ready: neither its hactl nor its pods answer".to_owned(),
+            Self::OutOfService => {
+                format!(
+                    "is not ready and marked out of service. When the machine is back, run {}",
+                    untaint_command(node)
+                )
+            }
+        }
+    }
+}
+
+fn untaint_command(node: &str) -> String {
+    format!("`kubectl taint node {node} {OUT_OF_SERVICE}-`")
+}
+
+/// Why a stateful pod is not simply replaced on another node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FailoverWaitReason {
+    /// The pod's data is on the node.
+    LocalVolume,
+    /// The pod moves by itself when its fencing lease has expired.
+    FencingLease,
+    /// The pod's identity or claim moves only when the old pod is known to have stopped.
+    Unconfirmed,
+}
+
+impl FailoverWaitReason {
+    const ALL: [Self; 3] = [Self::Unconfirmed, Self::LocalVolume, Self::FencingLease];
+
+    /// Returns why a pod waits for this node, if it does. The pod is bound to the node or to none.
+    fn for_pod(state: &State, key: &Key, pod: &Record, node: &str) -> Option<Self> {
+        if emit::is_finished(pod) {
+            return None;
+        }
+        if storage::is_pinned(state, pod, node) {
+            return Some(Self::LocalVolume);
+        }
+        if pod.header.node.is_empty() {
+            return claim_holder(state, key, pod, node)
+                .and_then(|(key, holder)| Self::for_pod(state, key, holder, node));
+        }
+        if fencing_lease::duration(pod).is_some() {
+            return Some(Self::FencingLease);
+        }
+        let controller = emit::controller_of(pod).and_then(|uid| state.by_uid(uid));
+        let is_stateful = controller.is_some_and(|owner| owner.resource == "statefulsets")
+            || storage::claims_of(&key.namespace, pod).any(|claim| is_exclusive(state, &claim));
+        is_stateful.then_some(Self::Unconfirmed)
+    }
+
+    /// Returns what the operator can do, or `None` where the description of the node says it all.
+    fn advice(self, node: &str, outage: NodeOutage) -> Option<String> {
+        match (self, outage) {
+            (Self::LocalVolume, NodeOutage::Unreachable | NodeOutage::OutOfService) => Some(format!(
+                "A pod with a local volume cannot move: its data is on {node}, and it resumes when that machine returns. \
+                 Only if the machine is gone for good, run `kubectl delete node {node}` and then delete the claim: the pod \
+                 starts empty elsewhere, which gives up that data and cannot be undone. Do not delete the claim first: it \
+                 stays Terminating, and the data is deleted with the pod even if the machine has returned"
+            )),
+            (Self::FencingLease, NodeOutage::Unreachable) => {
+                Some("A pod that runs at most once moves by itself when its fencing lease has expired".to_owned())
+            }
+            (Self::Unconfirmed, NodeOutage::Unreachable) => Some(format!(
+                "A StatefulSet pod or a ReadWriteOnce claim moves only when the old pod is known to have stopped. Only if \
+                 the machine is really off (otherwise two pods may write the same data), run `kubectl taint node {node} \
+                 {OUT_OF_SERVICE}=nodeshutdown:NoExecute`. When the machine is back, run {}",
+                untaint_command(node)
+            )),
+            _ => None,
+        }
+    }
+}
+
+/// Whether the access modes of a claim keep pods on different nodes from sharing it.
+fn is_exclusive(state: &State, claim: &Key) -> bool {
+    state.get(claim).is_some_and(|claim| ClaimSharing::from_claim(&record::parse(claim)) != ClaimSharing::Any)
+}
+
+/// Returns a pod on this node that holds an exclusive claim of the given pod.
+fn claim_holder<'a>(state: &'a State, key: &Key, pod: &Record, node: &'a str) -> Option<(&'a Key, &'a Record)> {
+    let claims = BTreeSet::from_iter(storage::claims_of(&key.namespace, pod));
+    pods_on(state, node).find(|(holder_key, holder)| {
+        holder_key.namespace == key.namespace
+            && !emit::is_finished(holder)
+            && storage::claims_of(&key.namespace, holder)
+                .any(|claim| claims.contains(&claim) && is_exclusive(state, &claim))
+    })
+}
+
+fn pods_on<'a>(state: &'a State, node: &'a str) -> impl Iterator<Item = (&'a Key, &'a Record)> {
+    state.on_node(node).filter_map(|key| Some((key, &**state.get(key)?)))
+}
+
+/// Explains, for `hactl why`, which node that is not Ready a pod is on or waits for. `None` if there is no such node.
+pub fn explain_pod(state: &State, key: &Key, pod: &Record) -> Option<String> {
+    let is_bound = !pod.header.node.is_empty();
+    let nodes = state.list("", "nodes", None).filter(|(node, _)| !is_bound || node.name == pod.header.node);
+    nodes.filter_map(|(node, record)| Some((node.name.as_str(), NodeOutage::from_node(record)?))).find_map(
+        |(node, outage)| {
+            let reason = FailoverWaitReason::for_pod(state, key, pod, node);
+            let subject = match (is_bound, reason) {
+                (true, _) if pod.header.deletion_ms != 0 => "It is terminating on".to_owned(),
+                (true, _) => "It is on".to_owned(),
+                (false, None) => return None,
+                (false, Some(_)) => match claim_holder(state, key, pod, node) {
+                    Some((holder, _)) => format!("Its claim is held by pod {} on", holder.name),
+                    None => "Its volume is on".to_owned(),
+                },
+            };
+            let advice = reason.and_then(|reason| reason.advice(node, outage));
+            let advice = advice.map(|advice| format!("\n{advice}.")).unwrap_or_default();
+            Some(format!("{subject} node {node}, which {}.{advice}", outage.describe(node)))
+        },
+    )
+}
+
+/// Lists, for `hactl cluster status`, the nodes that are not Ready, restarting or out of service, and the stateful pods
+/// that wait for them. The output is limited; nodes that need a decision of the operator come first.
+pub fn describe_node_problems(state: &State) -> Vec<String> {
+    let mut nodes = Vec::from_iter(state.list("", "nodes", None).filter(|(_, node)| {
+        !emit::is_ready(node) || !emit::field(node, "restarting").is_empty() || has_out_of_service_taint(node)
+    }));
+    if nodes.is_empty() {
+        return Vec::new();
+    }
+    nodes.sort_by_cached_key(|(_, node)| NodeOutage::from_node(node) != Some(NodeOutage::Unreachable));
+    let pending = state.list("", "pods", None).map(|(key, pod)| (key, &**pod)).filter(|(_, pod)| {
+        pod.header.node.is_empty() && emit::is_active(pod) && !emit::field(pod, "volume-claims").is_empty()
+    });
+    let pending = Vec::from_iter(pending.take(MAX_PENDING_PODS));
+    let mut problems = Vec::new();
+    for (Key { name, .. }, node) in nodes.iter().take(MAX_NODES) {
+        match NodeOutage::from_node(node) {
+            Some(outage) => {
+                let reported = not_ready_message(node).filter(|_| outage == NodeOutage::NotReady);
+                let status = reported.map_or_else(|| outage.describe(name), |message| format!("is not ready: {message}"));
+                problems.push(format!("node {name} {status}"));
+                problems.extend(waiting_pods(state, name, outage, &pending));
+            }
+            None if has_out_of_service_taint(node) => problems.push(format!(
+                "node {name} is ready but still marked out of service, so it runs no pods: run {}",
+                untaint_command(name)
+            )),
+            None => problems.push(format!(
+                "node {name} announced a restart of hactl: its pods keep running, and it gets no new ones until hactl is back"
+            )),
+        }
+    }
+    if nodes.len() > MAX_NODES {
+        problems.push(format!(
+            "{} more nodes are not ready, restarting or out of service: see `kubectl get nodes`, and `hactl why POD` for a \
+             pod that waits",
+            nodes.len() - MAX_NODES
+        ));
+    }
+    problems
+}
+
+/// Returns the message of the Node's Ready condition, unless it is empty.
+fn not_ready_message(node: &Record) -> Option<String> {
+    let node = record::parse(node);
+    let message = crate::object::json::text(crate::object::json::condition(&node, "Ready")?, "message");
+    (!message.is_empty()).then(|| message.to_owned())
+}
+
+/// Returns one line for each reason for which pods wait for this node.
+fn waiting_pods(state: &State, node: &str, outage: NodeOutage, pending: &[(&Key, &Record)]) -> Vec<String> {
+    let mut waiting = Vec::new();
+    waiting.extend(
+        pods_on(state, node).filter_map(|(key, pod)| Some((key, FailoverWaitReason::for_pod(state, key, pod, node)?))),
+    );
+    waiting.extend(
+        pending.iter().filter_map(|&(key, pod)| Some((key, FailoverWaitReason::for_pod(state, key, pod, node)?))),
+    );
+    let line = |reason: FailoverWaitReason| {
+        let advice = reason.advice(node, outage)?;
+        let pods = Vec::from_iter(waiting.iter().filter(|(_, own)| *own == reason).map(|(key, _)| key));
+        let named = pods.iter().take(MAX_NAMED_PODS).map(|key| format!("{}/{}", key.namespace, key.name));
+        let named = Vec::from_iter(named).join(", ");
+        let subject = match pods.len() {
+            0 => return None,
+            1 => format!("pod {named} waits"),
+            2..=MAX_NAMED_PODS => format!("pods {named} wait"),
+            count => format!("pods {named} and {} more wait", count - MAX_NAMED_PODS),
+        };
+        Some(format!("{subject} for node {node}. {advice}"))
+    };
+    FailoverWaitReason::ALL.into_iter().filter_map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::harness::{ControlHarness, deployment, named, with};
+    use crate::object::json;
+    use crate::scheduler::explain;
+
+    const RELEASE: &str = "`kubectl taint node node-1 node.kubernetes.io/out-of-service=nodeshutdown:NoExecute`";
+    const UNTAINT: &str = "`kubectl taint node node-1 node.kubernetes.io/out-of-service-`";
+
+    /// Returns two nodes with a workload `db` on node-1, and a ReadWriteOnce claim of this class unless that is empty.
+    fn cluster(resource: &str, class: &str, replicas: i64) -> ControlHarness {
+        let mut world = ControlHarness::with_nodes(1);
+        let shared = json!({
+            "metadata": {"name": "shared"}, "provisioner": objects::kinds::DOCKER_DRIVER,
+            "parameters": {"driver": "plugin", "shared": "true"},
+        });
+        world.create(storage::CLASSES.0, storage::CLASSES.1, shared);
+        let mut spec = deployment("db", replicas)["spec"].take();
+        if !class.is_empty() {
+            let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+            world.create("", storage::CLAIMS, named("data", with(claim, "storageClassName", class.into())));
+            spec["template"]["spec"]["volumes"] =
+                json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
+        }
+        world.create("apps", resource, named("db", spec));
+        world.settle();
+        world.create("", "nodes", crate::harness::node("node-2"));
+        world.settle();
+        world
+    }
+
+    /// Returns what `hactl why` says about each pod that does not run on node-2.
+    fn why(world: &ControlHarness) -> Vec<String> {
+        let pods = world.state.list("", "pods", None).filter(|(_, pod)| pod.header.node != "node-2");
+        pods.map(|(key, pod)| explain(&world.state, key, pod).summary).collect()
+    }
+
+    fn add_taint(world: &mut ControlHarness, taint: Value) {
+        world.edit(&Key::node("node-1"), |node| json::list(node, "spec.taints").push(taint));
+    }
+
+    fn mark_out_of_service(world: &mut ControlHarness) {
+        add_taint(world, json!({"key": OUT_OF_SERVICE, "value": "nodeshutdown", "effect": "NoExecute"}));
+    }
+
+    #[test]
+    fn the_taint_is_recommended_only_where_it_is_safe_and_helps() {
+        for (resource, class, pods_unreachable, waiting, expected) in [
+            ("statefulsets", "", true, 1, RELEASE),
+            ("statefulsets", "shared", true, 1, RELEASE),
+            ("deployments", "shared", true, 2, RELEASE),
+            ("statefulsets", "local-path", true, 1, "its data is on node-1, and it resumes when that machine returns"),
+            ("deployments", "", true, 1, "neither its hactl nor its pods answer"),
+            ("statefulsets", "", false, 1, "its pods still run. Start hactl"),
+            ("deployments", "shared", false, 2, "its pods still run. Start hactl"),
+        ] {
+            let mut world = cluster(resource, class, 1);
+            world.silence("node-1", pods_unreachable);
+            world.advance(Duration::from_secs(600));
+            let mut texts = why(&world);
+            assert_eq!(texts.len(), waiting, "{resource} {class}: {texts:?}");
+            texts.push(describe_node_problems(&world.state).join("\n"));
+            for text in texts {
+                assert!(text.contains(expected), "{resource} {class}: {text}");
+                for part in [RELEASE, UNTAINT, "really off"] {
+                    assert_eq!(text.contains(part), expected == RELEASE, "{resource} {class}: {text}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn the_recommended_taint_releases_the_pod() {
+        for resource in ["statefulsets", "deployments"] {
+            let mut world = cluster(resource, "shared", 1);
+            world.silence("node-1", true);
+            world.advance(Duration::from_secs(60));
+            assert!(world.pods().iter().all(|(_, pod)| pod.header.node.is_empty()), "{resource} waits");
+            assert!(describe_node_problems(&world.state)[1].contains("default/db-"));
+            mark_out_of_service(&mut world);
+            world.advance(Duration::from_secs(60));
+            assert_eq!(world.pods()[0].1.header.node, "node-2", "{resource}");
+            let lines = describe_node_problems(&world.state);
+            assert!(lines.len() == 1 && lines[0].contains(UNTAINT), "{lines:?}");
+        }
+    }
+
+    #[test]
+    fn giving_up_the_data_of_a_bound_pod_begins_with_the_node() {
+        let mut world = cluster("statefulsets", "local-path", 1);
+        world.silence("node-1", true);
+        let text = why(&world).remove(0);
+        assert!(text.contains("`kubectl delete node node-1` and then delete the claim"), "{text}");
+        assert!(text.contains("cannot be undone"), "{text}");
+    }
+
+    #[test]
+    fn a_pending_pod_whose_data_is_on_a_dead_node_is_explained() {
+        let mut world = cluster("statefulsets", "local-path", 1);
+        world.silence("node-1", true);
+        world.remove(&Key::new("", "pods", "default", "db-0"));
+        world.settle();
+        assert!(why(&world)[0].contains("Its volume is on node node-1"), "{:?}", why(&world));
+        let line = &describe_node_problems(&world.state)[1];
+        assert!(line.starts_with("pod default/db-0 waits") && line.contains("gives up that data"), "{line}");
+    }
+
+    #[test]
+    fn ready_nodes_are_listed_while_restarting_or_out_of_service() {
+        let mut world = ControlHarness::with_nodes(2);
+        assert!(describe_node_problems(&world.state).is_empty());
+        mark_out_of_service(&mut world);
+        let now = world.cx().time();
+        world.edit(&Key::node("node-2"), |node| {
+            node["metadata"]["annotations"] = json!({objects::kinds::RESTARTING: now})
+        });
+        let lines = describe_node_problems(&world.state);
+        assert!(lines[0].starts_with("node node-1 is ready but still") && lines[0].contains(UNTAINT), "{lines:?}");
+        assert!(lines[1].starts_with("node node-2 announced a restart"), "{lines:?}");
+    }
+
+    #[test]
+    fn the_status_says_why_a_node_is_not_ready() {
+        let mut world = ControlHarness::with_nodes(1);
+        let mut node = world.object(&Key::node("node-1"));
+        node["status"]["conditions"] = json!([{"type": "Ready", "status": "False", "message": "nft is missing"}]);
+        world.put(&node, &Key::node("node-1"));
+        assert_eq!(describe_node_problems(&world.state), ["node node-1 is not ready: nft is missing"]);
+    }
+
+    #[test]
+    fn the_status_is_limited_in_a_large_outage() {
+        let mut world = cluster("statefulsets", "", 8);
+        for index in 0..MAX_NODES + 2 {
+            let name = format!("a-{index}");
+            world.create("", "nodes", crate::harness::node(&name));
+            world.silence(&name, false);
+        }
+        world.silence("node-1", true);
+        let lines = describe_node_problems(&world.state);
+        assert_eq!(lines.len(), MAX_NODES + 2, "{lines:?}");
+        assert!(lines[1].contains("default/db-4 and 3 more wait for node node-1"), "{lines:?}");
+        assert!(lines[MAX_NODES + 1].starts_with("3 more nodes"), "{lines:?}");
+    }
+}

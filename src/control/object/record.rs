@@ -1,0 +1,305 @@
+//! Converts between API objects (the `objects` crate) and stored records (the `state` crate).
+//!
+//! ```text
+//! {"apiVersion":…,"kind":…,"metadata":{"resourceVersion":        body[..split]
+//!                                                        "42"    spliced in by Record::write_json
+//!                              ,"managedFields":[…]              spliced in too, if there are any
+//!                                                ,"name":…}…}    body[split..]
+//! ```
+//!
+//! No other code builds headers or bodies. The `encryption` module encrypts Secrets between [`put`] and the store, and
+//! decrypts them between the store and [`parse`].
+//!
+//! **Invariant:** `parse(put(object))` equals the object, except for `resourceVersion`, which is the record's revision.
+
+use objects::{FieldError, FieldErrorType, Kind, meta, quota};
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+use state::{Key, PutOp, Record, RecordHeader, RecordOwner, namespace_quota};
+
+use crate::object::encryption;
+
+/// Builds the put operation for a complete JSON object, whose `metadata` gives its key. The body excludes
+/// `resourceVersion`, which the store adds, and `managedFields`, which are stored separately.
+///
+/// # Errors
+/// Fails if the object has no name, is namespaced but has no namespace, or is nested too deeply.
+pub fn put(kind: &Kind, object: &Value) -> Result<PutOp, FieldError> {
+    let (name, namespace) = (meta::name(object), meta::namespace(object));
+    if name.is_empty() {
+        return Err(FieldError::new("metadata.name", FieldErrorType::Required, "name or generateName is required"));
+    }
+    if kind.namespaced && namespace.is_empty() {
+        return Err(FieldError::new("metadata.namespace", FieldErrorType::Required, ""));
+    }
+    if is_deeper(object, MAX_DEPTH) {
+        let why = format!("is nested more than {MAX_DEPTH} levels deep");
+        return Err(FieldError::new("", FieldErrorType::Invalid, why));
+    }
+    let (body, split) = body(kind, object)
+        .map_err(|error| FieldError::new("", FieldErrorType::Invalid, format!("cannot be written as JSON: {error}")))?;
+    let managed_fields = match meta::at(object, &["metadata", "managedFields"]) {
+        Some(fields) if !meta::is_empty(fields) => fields.to_string().into_bytes(),
+        _ => Vec::new(),
+    };
+    Ok(PutOp {
+        key: key(kind, namespace, name),
+        header: header(kind, object),
+        body: body.into(),
+        split,
+        managed_fields: managed_fields.into(),
+    })
+}
+
+/// Maximum nesting depth of an object. JSON parsers, including hactl's, stop at 128 levels, and a list or watch event
+/// adds a few.
+const MAX_DEPTH: usize = 120;
+
+fn is_deeper(value: &Value, levels: usize) -> bool {
+    match value {
+        Value::Object(map) => levels == 0 || map.values().any(|value| is_deeper(value, levels - 1)),
+        Value::Array(list) => levels == 0 || list.iter().any(|value| is_deeper(value, levels - 1)),
+        _ => false,
+    }
+}
+
+/// Maximum size of an object's JSON, including managed fields, in bytes.
+pub const MAX_OBJECT_BYTES: usize = 1536 * 1024;
+
+/// Checks an object against the size limit, which applies to all writers.
+///
+/// # Errors
+/// Returns Kubernetes' "Request entity too large" message if the object exceeds the limit.
+pub fn check_size(put: &PutOp) -> Result<(), String> {
+    if put.body.len() + put.managed_fields.len() > MAX_OBJECT_BYTES {
+        return Err(format!("Request entity too large: limit is {MAX_OBJECT_BYTES}"));
+    }
+    Ok(())
+}
+
+/// Parses a record into the complete JSON object, including its `resourceVersion`.
+pub fn parse(record: &Record) -> Value {
+    // A body written by `put` always parses. A damaged record yields an empty object instead of a panic.
+    serde_json::from_slice(&record.json()).unwrap_or_else(|_| Value::Object(Map::new()))
+}
+
+/// Deserializes a record into a typed struct, or returns `None` if it does not match the type.
+pub fn typed<T: DeserializeOwned>(record: &Record) -> Option<T> {
+    serde_json::from_slice(&record.json()).ok()
+}
+
+/// Returns the storage key of an object. The namespace is ignored for cluster-scoped kinds.
+pub fn key(kind: &Kind, namespace: &str, name: &str) -> Key {
+    Key::new(kind.group, kind.plural, if kind.namespaced { namespace } else { "" }, name)
+}
+
+fn fields(kind: &Kind, object: &Value) -> std::collections::BTreeMap<String, String> {
+    let mut fields = kind.fields(object);
+    if kind.group.is_empty() && kind.plural == "secrets" {
+        fields.extend(
+            encryption::key_id_in_object(object).map(|key| (encryption::KEY_ID_FIELD.to_owned(), key.to_owned())),
+        );
+    }
+    let uses = kind.quota_usage(object);
+    fields.extend(
+        uses.amounts
+            .into_iter()
+            .map(|(resource_name, n)| (format!("{}{resource_name}", namespace_quota::USAGE_PREFIX), n.to_string())),
+    );
+    if !uses.scope_tags.is_empty() {
+        fields.insert(namespace_quota::SCOPE_TAGS_FIELD.to_owned(), uses.scope_tags.join(","));
+    }
+    if kind.group.is_empty() && kind.plural == "resourcequotas" {
+        fields.extend(quota_fields(object));
+    }
+    fields
+}
+
+/// Returns the header fields that hold a ResourceQuota's limits and scopes for the state machine.
+fn quota_fields(object: &Value) -> Vec<(String, String)> {
+    let limit = |limit: quota::QuotaHardLimit| {
+        (format!("{}{}", namespace_quota::LIMIT_PREFIX, limit.name), format!("{} {}", limit.resource, limit.amount))
+    };
+    let condition = |condition: quota::QuotaScopeRequirement| {
+        let not = if condition.negated { "!" } else { "" };
+        format!("{not}{}", condition.tags.join("|"))
+    };
+    let mut fields: Vec<_> = quota::limits(object).into_iter().map(limit).collect();
+    let scope: Vec<String> = quota::scope_requirements(object).into_iter().map(condition).collect();
+    if !scope.is_empty() {
+        fields.push((namespace_quota::SCOPE_FIELD.to_owned(), scope.join(" ")));
+    }
+    fields
+}
+
+fn header(kind: &Kind, object: &Value) -> RecordHeader {
+    let millis = |path: &[&str]| meta::time(object, path).map_or(0, |time| time.as_millisecond());
+    let pod = kind.group.is_empty() && kind.plural == "pods";
+    RecordHeader {
+        uid: meta::uid(object).to_owned(),
+        labels: meta::labels(object).into_iter().collect(),
+        owners: meta::owners(object)
+            .into_iter()
+            .map(|owner| RecordOwner {
+                uid: owner.uid,
+                controller: owner.controller,
+                block_deletion: owner.block_owner_deletion,
+            })
+            .collect(),
+        fields: fields(kind, object).into_iter().collect(),
+        allocations: kind.allocations(object),
+        node: if pod { meta::text(object, &["spec", "nodeName"]).to_owned() } else { String::new() },
+        deletion_ms: millis(&["metadata", "deletionTimestamp"]),
+        creation_ms: millis(&["metadata", "creationTimestamp"]),
+        generation: meta::generation(object),
+        finalizers: meta::finalizers(object),
+    }
+}
+
+/// Serializes an object and returns the body with the offset at which the revision is inserted. Members are sorted by
+/// name and nulls are omitted, so that equal objects have equal bytes and rewriting an object changes nothing.
+fn body(kind: &Kind, object: &Value) -> Result<(Vec<u8>, u32), serde_json::Error> {
+    let mut out = Vec::with_capacity(512);
+    out.extend_from_slice(b"{\"apiVersion\":");
+    serde_json::to_writer(&mut out, &kind.api_version())?;
+    out.extend_from_slice(b",\"kind\":");
+    serde_json::to_writer(&mut out, kind.kind)?;
+    out.extend_from_slice(b",\"metadata\":{\"resourceVersion\":");
+    let split = u32::try_from(out.len()).unwrap_or(u32::MAX);
+    if let Some(metadata) = object.get("metadata").and_then(Value::as_object) {
+        for (name, value) in members(metadata, &["resourceVersion", "managedFields"]) {
+            out.push(b',');
+            member(&mut out, name, value)?;
+        }
+    }
+    out.push(b'}');
+    if let Some(object) = object.as_object() {
+        for (name, value) in members(object, &["apiVersion", "kind", "metadata"]) {
+            out.push(b',');
+            member(&mut out, name, value)?;
+        }
+    }
+    out.push(b'}');
+    Ok((out, split))
+}
+
+/// Serializes a value in the canonical form of record bodies, in which equal values have equal bytes.
+pub(crate) fn canonical(value: &Value) -> Result<Vec<u8>, serde_json::Error> {
+    let mut out = Vec::new();
+    write(&mut out, value)?;
+    Ok(out)
+}
+
+/// Returns an object's members sorted by name, excluding nulls and the names in `without`.
+fn members<'a>(map: &'a Map<String, Value>, without: &[&str]) -> Vec<(&'a String, &'a Value)> {
+    let mut all: Vec<_> =
+        map.iter().filter(|(name, value)| !value.is_null() && !without.contains(&name.as_str())).collect();
+    all.sort_unstable_by_key(|(name, _)| *name);
+    all
+}
+
+fn member(out: &mut Vec<u8>, name: &str, value: &Value) -> Result<(), serde_json::Error> {
+    serde_json::to_writer(&mut *out, name)?;
+    out.push(b':');
+    write(out, value)
+}
+
+fn write(out: &mut Vec<u8>, value: &Value) -> Result<(), serde_json::Error> {
+    match value {
+        Value::Object(map) => {
+            out.push(b'{');
+            for (i, (name, value)) in members(map, &[]).into_iter().enumerate() {
+                if i > 0 {
+                    out.push(b',');
+                }
+                member(out, name, value)?;
+            }
+            out.push(b'}');
+            Ok(())
+        }
+        Value::Array(list) => {
+            out.push(b'[');
+            for (i, value) in list.iter().enumerate() {
+                if i > 0 {
+                    out.push(b',');
+                }
+                write(out, value)?;
+            }
+            out.push(b']');
+            Ok(())
+        }
+        scalar => serde_json::to_writer(out, scalar),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use objects::Kinds;
+    use serde_json::json;
+
+    use super::*;
+
+    fn record(object: &Value, kind: &Kind) -> Arc<Record> {
+        let put = put(kind, object).expect("complete");
+        Arc::new(Record {
+            header: put.header,
+            body: put.body,
+            split: put.split,
+            managed_fields: put.managed_fields,
+            created: 7,
+            revision: 42,
+        })
+    }
+
+    #[test]
+    fn an_object_round_trips_through_a_record() {
+        let kind = Kinds::builtin().by_resource("", "pods").expect("built in");
+        let mut object = json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {
+                "name": "a", "namespace": "b", "uid": "u", "resourceVersion": "3",
+                "creationTimestamp": "2026-01-02T03:04:05Z", "labels": {"x": "y"},
+                "managedFields": [{"manager": "m"}],
+                "ownerReferences": [{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "uid": "o", "controller": true}],
+            },
+            "spec": {"nodeName": "n1", "containers": [{"name": "c", "image": "é\"\\"}]},
+        });
+        let record = record(&object, kind);
+        assert_eq!(record.header.node, "n1");
+        assert_eq!(record.header.owners, [RecordOwner { uid: "o".into(), controller: true, block_deletion: false }]);
+        assert_eq!(record.header.creation_ms, 1_767_323_045_000);
+        assert!(!String::from_utf8_lossy(&record.body).contains("managedFields"));
+        object["metadata"]["resourceVersion"] = "42".into();
+        assert_eq!(parse(&record), object);
+    }
+
+    #[test]
+    fn equal_objects_have_equal_bytes() {
+        let kind = Kinds::builtin().by_resource("", "configmaps").expect("built in");
+        let one = json!({"metadata": {"name": "a", "namespace": "b", "uid": "u"}, "data": {"x": "1", "y": "2"}});
+        let other =
+            json!({"data": {"y": "2", "x": "1", "z": null}, "metadata": {"uid": "u", "namespace": "b", "name": "a"}});
+        assert_eq!(record(&one, kind).body, record(&other, kind).body);
+    }
+
+    #[test]
+    fn the_deepest_accepted_object_can_be_parsed() {
+        let kind = Kinds::builtin().by_resource("apps", "controllerrevisions").expect("built in");
+        let nested = |levels| (0..levels).fold(json!(1), |inner, _| json!([inner]));
+        let of = |data| json!({"metadata": {"name": "a", "namespace": "b"}, "data": data});
+        let deepest = record(&of(nested(MAX_DEPTH - 1)), kind);
+        assert_eq!(parse(&deepest)["data"], nested(MAX_DEPTH - 1));
+        let error = put(kind, &of(nested(MAX_DEPTH))).expect_err("too deep");
+        assert!(error.message.contains("nested"), "{error}");
+    }
+
+    #[test]
+    fn objects_without_a_name_are_rejected() {
+        let kind = Kinds::builtin().by_resource("", "pods").expect("built in");
+        let error = put(kind, &json!({"metadata": {"namespace": "x"}})).expect_err("no name");
+        assert_eq!(error.field, "metadata.name");
+    }
+}

@@ -1,0 +1,124 @@
+//! Simulates scheduling with added or removed nodes, for the node autoscaler. Nothing is written to the state.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde_json::Value;
+use state::{Key, Record, State};
+
+use super::cache::SchedulerCache;
+use super::node::PodInfo;
+use super::pod::SchedulingPod;
+use super::{Scheduler, filters};
+use crate::object::{emit, json, record};
+
+/// A private copy of the scheduler's cache on which the node autoscaler tries adding and removing nodes.
+pub struct SchedulingSimulation<'a> {
+    state: &'a State,
+    scheduler: Scheduler,
+    /// A template pod for each DaemonSet, with its spec.
+    daemons: Vec<(Arc<PodInfo>, Value)>,
+    /// Indexes of the nodes that have received pods in this simulation.
+    receiving_nodes: BTreeSet<usize>,
+}
+
+fn synthetic_record(resource: &str, mut object: Value) -> Option<Record> {
+    let kind = emit::kind("", resource)?;
+    kind.default(&mut object);
+    let put = record::put(kind, &object).ok()?;
+    Some(Record {
+        header: put.header,
+        body: put.body,
+        split: put.split,
+        managed_fields: put.managed_fields,
+        created: 0,
+        revision: 0,
+    })
+}
+
+impl<'a> SchedulingSimulation<'a> {
+    /// Starts a simulation from the cluster state. The cost is proportional to the number of pods.
+    pub fn from_state(state: &'a State) -> Self {
+        let daemons = state.list("apps", "daemonsets", None).filter_map(|(key, set)| {
+            let mut pod = record::parse(set)["spec"]["template"].take();
+            json::set(&mut pod, "metadata.name", key.name.as_str().into());
+            json::set(&mut pod, "metadata.namespace", key.namespace.as_str().into());
+            Some((PodInfo::from_record(key, &synthetic_record("pods", pod.clone())?).into(), pod["spec"].take()))
+        });
+        let scheduler = Scheduler { cache: SchedulerCache::from_state(state), ..Scheduler::default() };
+        Self { state, scheduler, daemons: daemons.collect(), receiving_nodes: BTreeSet::new() }
+    }
+
+    /// Adds a simulated node with the DaemonSet pods that it would run, and returns its generated name.
+    pub fn add_node(&mut self, mut node: Value) -> String {
+        let cluster = &mut self.scheduler.cache;
+        // This is not a valid Node name, so it cannot collide with a real node.
+        let name = format!("New_{}", cluster.nodes.len());
+        json::set(&mut node, "metadata.name", name.as_str().into());
+        json::set_entry(&mut node, "metadata.labels", "kubernetes.io/hostname", name.as_str().into());
+        cluster.set_node(&name, synthetic_record("nodes", node).as_ref());
+        let at = cluster.node_index(&name);
+        for (pod, spec) in &self.daemons {
+            if filters::check_node(spec, &cluster.nodes[at]).is_none() {
+                cluster.assume(self.state, at, pod.clone());
+            }
+        }
+        name
+    }
+
+    /// Places a pod on the fullest node on which it fits, and returns that node's index.
+    pub fn place(&mut self, key: &Key, current: &Record) -> Option<usize> {
+        let (pod_info, object) = (Arc::new(PodInfo::from_record(key, current)), record::parse(current));
+        let pod =
+            SchedulingPod::read(self.state, &mut self.scheduler.cache, (pod_info.clone(), current), &object["spec"])
+                .ok()?;
+        let fits = self.scheduler.find_feasible_nodes(&pod);
+        let node = fits
+            .into_iter()
+            .map(|(node, _)| node)
+            .max_by_key(|node| self.scheduler.cache.nodes[*node].requested.non_zero)?;
+        self.scheduler.cache.assume(self.state, node, pod_info);
+        self.receiving_nodes.insert(node);
+        Some(node)
+    }
+
+    /// Adds a node and returns whether the pod then fits anywhere. If it does not, the node is removed again.
+    pub fn place_on_new(&mut self, node: Value, key: &Key, current: &Record) -> bool {
+        let name = self.add_node(node);
+        let fits = self.place(key, current).is_some();
+        if !fits {
+            self.scheduler.cache.set_node(&name, None);
+        }
+        fits
+    }
+
+    /// Returns the percentage of a node's CPU or memory that its pods request, whichever is higher.
+    pub fn utilization_percent(&self, name: &str) -> i64 {
+        let Some(node) = self.scheduler.cache.by_name.get(name).map(|at| &self.scheduler.cache.nodes[*at]) else {
+            return 0;
+        };
+        let [cpu, memory] =
+            [0, 1].map(|at| node.requested.cpu_memory[at].saturating_mul(100) / node.properties.cpu_memory[at].max(1));
+        cpu.max(memory)
+    }
+
+    /// Tries to move the given pods to other nodes and remove the named node. Returns false and changes nothing unless
+    /// all pods fit.
+    pub fn try_remove_node(&mut self, name: &str, pods: Vec<(&Key, &Record)>) -> bool {
+        let (source, receiving_nodes) = (self.scheduler.cache.node_index(name), self.receiving_nodes.clone());
+        if receiving_nodes.contains(&source) {
+            return false;
+        }
+        self.scheduler.cache.set_node(name, None);
+        pods.iter().for_each(|(key, _)| self.scheduler.cache.remove(source, key));
+        let moved = pods.iter().map_while(|(key, pod)| self.place(key, pod)).count();
+        if moved < pods.len() {
+            let cluster = &mut self.scheduler.cache;
+            cluster.forget_last(moved);
+            pods.iter().for_each(|(key, pod)| cluster.add(self.state, source, PodInfo::from_record(key, pod).into()));
+            cluster.set_node(name, self.state.get(&Key::node(name)).map(AsRef::as_ref));
+            self.receiving_nodes = receiving_nodes;
+        }
+        moved == pods.len()
+    }
+}

@@ -1,0 +1,65 @@
+//! The transport through which a kubelet opens sessions with the masters. It uses gRPC, and simulations replace it.
+
+use async_trait::async_trait;
+use futures::stream::{BoxStream, StreamExt as _};
+use rpc::client::MasterFailoverClient;
+use rpc::pb;
+use rpc::pb::node_session_client::NodeSessionClient;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+/// Maximum size of a message from a master, in bytes. The largest is a full assignment with its Secrets and ConfigMaps.
+const MAX_MESSAGE_BYTES: usize = 256 << 20;
+
+/// The stream of messages that a master sends to a kubelet during a session.
+pub type IncomingMasterMessages = BoxStream<'static, Result<pb::MasterMessage, Status>>;
+
+/// Opens a kubelet's sessions with the masters and tracks their addresses.
+#[async_trait]
+pub trait MasterConnector: Send + Sync + 'static {
+    /// Opens a session with the next reachable master. Returns its address and its stream of messages.
+    ///
+    /// # Errors
+    /// Returns a message that explains why no session could be opened.
+    async fn open(&self, up: mpsc::Receiver<pb::NodeMessage>) -> Result<(String, IncomingMasterMessages), String>;
+
+    /// Makes the next session start with a different master.
+    fn switch_master(&self);
+
+    /// Returns the masters' known API addresses.
+    fn addresses(&self) -> Vec<String>;
+
+    /// Replaces the masters' known API addresses.
+    fn set_addresses(&self, addresses: Vec<String>);
+
+    /// Returns a client for further connections to the masters, such as for exec and logs, or `None` in simulations.
+    fn client(&self) -> Option<MasterFailoverClient>;
+}
+
+#[async_trait]
+impl MasterConnector for MasterFailoverClient {
+    async fn open(&self, up: mpsc::Receiver<pb::NodeMessage>) -> Result<(String, IncomingMasterMessages), String> {
+        let (address, channel) = self.connect().await.map_err(|error| error.to_string())?;
+        let mut client = NodeSessionClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        let session = client.session(ReceiverStream::new(up)).await;
+        let response = session.map_err(|status| format!("{address}: {}", status.message()))?;
+        Ok((address, response.into_inner().boxed()))
+    }
+
+    fn switch_master(&self) {
+        MasterFailoverClient::fail_over(self);
+    }
+
+    fn addresses(&self) -> Vec<String> {
+        MasterFailoverClient::addresses(self).to_vec()
+    }
+
+    fn set_addresses(&self, addresses: Vec<String>) {
+        MasterFailoverClient::set_addresses(self, addresses);
+    }
+
+    fn client(&self) -> Option<MasterFailoverClient> {
+        Some(self.clone())
+    }
+}

@@ -1,0 +1,311 @@
+//! `hactl guard`: a separate process that stops a pod before its fencing lease expires, even if the kubelet and the
+//! container runtime are down.
+//! Containers get SIGTERM (or their own stop signal) shortly before the deadline, and SIGKILL at the deadline.
+//!
+//! ```text
+//! kubelet ─ renames ─▶ /run/hactl/<node>-<boot>/deadlines ◀─ reads ─ guard ─ signals ─▶ the containers' processes
+//! ```
+//!
+//! The guard starts with the first lease and exits after the last. It reads a file rather than a socket, so that either
+//! side may die or freeze without blocking the other. **Invariant:** the sandbox is killed too, so that a container
+//! which a slow runtime starts after the deadline has no network to join, and fails.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use nix::sys::signal::{SigHandler, Signal, signal};
+use nix::time::ClockId;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::node::host::{HostMachine, LinuxHost};
+use crate::runtime::hollow::HollowRuntime;
+use crate::runtime::processes;
+
+/// Parent directory of the guards' files. It is on a tmpfs, so that a full or hanging disk cannot cause a lease to
+/// expire.
+const RUNTIME_DIR: &str = "/run/hactl";
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The fencing lease of one pod, as the guard enforces it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LeaseDeadline {
+    /// Time at which the lease expires, on the guard's clock.
+    pub until: Duration,
+    /// IDs of the containers, including sandboxes, to kill when the lease expires.
+    pub containers: BTreeSet<String>,
+    /// The stop signal of each container, by ID; empty for SIGTERM. Sandboxes have no entry, because the other
+    /// containers need them while they shut down.
+    pub stop_signals: BTreeMap<String, String>,
+    /// How long before `until` the containers get SIGTERM.
+    pub termination_grace: Duration,
+    /// Whether `until` includes the extension for a planned restart.
+    pub extended: bool,
+}
+
+impl LeaseDeadline {
+    /// When the containers get SIGTERM, by the guard's clock.
+    pub fn terminate_at(&self) -> Duration {
+        self.until.saturating_sub(self.termination_grace)
+    }
+}
+
+/// The containers that got SIGTERM, and when each gets SIGKILL. A late renewal does not cancel that: a process that has begun to
+/// shut down, such as a database that waits for its clients, may never serve again.
+#[derive(Default)]
+struct PendingKills(BTreeMap<String, Duration>);
+
+impl PendingKills {
+    /// Returns the containers that get their stop signal now.
+    fn begin(&mut self, deadlines: &LeaseDeadlines, now: Duration) -> Vec<(String, Signal)> {
+        let mut begun = Vec::new();
+        for pod in deadlines.values().filter(|pod| (pod.terminate_at()..pod.until).contains(&now)) {
+            for (id, signal) in &pod.stop_signals {
+                if !self.0.contains_key(id) {
+                    self.0.insert(id.clone(), pod.until);
+                    begun.push((id.clone(), parse_signal(signal).unwrap_or(Signal::SIGTERM)));
+                }
+            }
+        }
+        begun
+    }
+
+    /// Returns the containers whose grace period has ended.
+    fn take_overdue(&mut self, now: Duration) -> Vec<String> {
+        self.0.extract_if(.., |_, deadline| *deadline <= now).map(|(id, _)| id).collect()
+    }
+}
+
+/// Parses an image's `STOPSIGNAL`: a number, or a name with or without `SIG`.
+fn parse_signal(text: &str) -> Option<Signal> {
+    match text.parse::<i32>() {
+        Ok(number) => Signal::try_from(number).ok(),
+        Err(_) => format!("SIG{}", text.to_ascii_uppercase().trim_start_matches("SIG")).parse().ok(),
+    }
+}
+
+/// Fencing lease deadlines, by pod UID.
+pub type LeaseDeadlines = BTreeMap<String, LeaseDeadline>;
+
+/// Enforces fencing lease deadlines independently of the kubelet, and outlives it.
+pub trait FencingGuard: Send + Sync + 'static {
+    /// Returns the time on a monotonic clock that keeps running while the machine is suspended.
+    fn now(&self) -> Duration;
+    /// Returns the deadlines that were last stored since the machine booted.
+    fn load_deadlines(&self) -> LeaseDeadlines;
+    /// Returns whether the guard is able to kill this running container. May block.
+    fn can_kill(&self, id: &str) -> bool;
+    /// Replaces the deadlines that the guard enforces. May block.
+    ///
+    /// # Errors
+    /// Fails if the deadlines cannot be stored or the guard cannot be started.
+    fn store_deadlines(&self, deadlines: &LeaseDeadlines) -> io::Result<()>;
+}
+
+/// The fencing guard of a real node, which runs as a separate `hactl guard` process.
+pub struct GuardProcess {
+    dir: PathBuf,
+}
+
+impl GuardProcess {
+    pub(crate) fn for_node(cluster_id: &str, node_uid: &str) -> Self {
+        let name =
+            format!("{}-{}", crate::spec::podspec::short_hash(cluster_id, node_uid), LinuxHost.identity().boot_id);
+        Self { dir: Path::new(RUNTIME_DIR).join(name) }
+    }
+
+    /// Removes the guard's files after the node's containers are gone. The process exits when its deadlines have
+    /// passed.
+    pub(crate) fn remove(&self) {
+        // Most nodes never had a guard, and a reboot removes any leftovers.
+        let _ = fs::remove_dir_all(&self.dir);
+    }
+
+    fn read(&self) -> io::Result<LeaseDeadlines> {
+        Ok(serde_json::from_slice(&fs::read(self.dir.join("deadlines"))?)?)
+    }
+
+    /// Tries to take the guard's lock file. Returns `None` if a guard process is running.
+    fn lock(&self) -> io::Result<Option<File>> {
+        let file = File::options().create(true).append(true).open(self.dir.join("lock"))?;
+        match file.try_lock() {
+            Ok(()) => Ok(Some(file)),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(error)) => Err(error),
+        }
+    }
+
+    /// Enforces the deadlines until all have passed and their containers are dead. Returns the last deadlines that it
+    /// read.
+    fn enforce(&self, mut deadlines: LeaseDeadlines) -> LeaseDeadlines {
+        // The deadlines whose containers were confirmed dead.
+        let mut done = LeaseDeadlines::new();
+        let mut terminations = PendingKills::default();
+        loop {
+            // Read the clock before the file, so that a lease that was renewed in time is never treated as expired.
+            let now = self.now();
+            // If the file is unreadable, the previous deadlines stay in force.
+            deadlines = self.read().unwrap_or(deadlines);
+            done.retain(|uid, known| deadlines.get(uid) == Some(known));
+            let past = deadlines.iter().filter(|(uid, pod)| pod.until <= now && !done.contains_key(*uid));
+            let past: LeaseDeadlines = past.map(|(uid, pod)| (uid.clone(), pod.clone())).collect();
+            let overdue = terminations.take_overdue(now);
+            let ids: Vec<&String> = past.values().flat_map(|pod| &pod.containers).chain(&overdue).collect();
+            if ids.is_empty() || processes::kill_containers(&ids) == 0 {
+                done.extend(past);
+            }
+            let terminating = terminations.begin(&deadlines, now);
+            if !terminating.is_empty() {
+                processes::terminate_containers(&terminating);
+            }
+            if done == deadlines && terminations.0.is_empty() {
+                return deadlines;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+impl FencingGuard for GuardProcess {
+    fn can_kill(&self, id: &str) -> bool {
+        processes::can_kill(id)
+    }
+
+    fn now(&self) -> Duration {
+        // Every Linux has this clock; without it every deadline would be past.
+        ClockId::CLOCK_BOOTTIME.now().map_or(Duration::MAX, Duration::from)
+    }
+
+    fn load_deadlines(&self) -> LeaseDeadlines {
+        self.read().unwrap_or_default()
+    }
+
+    fn store_deadlines(&self, deadlines: &LeaseDeadlines) -> io::Result<()> {
+        fs::create_dir_all(&self.dir)?;
+        let draft = self.dir.join("draft");
+        fs::write(&draft, serde_json::to_vec(deadlines)?)?;
+        fs::rename(draft, self.dir.join("deadlines"))?;
+        let Some(lock) = self.lock()? else { return Ok(()) };
+        // Run the current executable, even if an upgrade has replaced its file. The child inherits the lock, so it
+        // holds it from the start.
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("hactl").arg("guard").arg(&self.dir).process_group(0).env("TOKIO_WORKER_THREADS", "1");
+        let mut child = command.stdin(lock).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        std::thread::Builder::new().name("guard".into()).spawn(move || child.wait()).map(drop)
+    }
+}
+
+/// Runs the guard process. Its standard input is the locked file. It writes no output, because a full pipe or disk
+/// could block it.
+///
+/// # Errors
+/// When it was not started by a kubelet.
+pub fn run(dir: PathBuf) -> io::Result<()> {
+    use std::os::fd::AsFd;
+    for ignored in [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP] {
+        // SAFETY: no handler is installed.
+        unsafe { signal(ignored, SigHandler::SigIgn) }?;
+    }
+    // Best effort: without a higher priority, the lease's safety margin has to cover scheduling delays.
+    let _ = fs::write("/proc/self/oom_score_adj", "-1000");
+    // SAFETY: `nice` takes and returns plain integers.
+    unsafe { libc::nice(-20) };
+    let (guard, lock) = (GuardProcess { dir }, File::from(io::stdin().as_fd().try_clone_to_owned()?));
+    let mut deadlines = guard.read()?;
+    loop {
+        let kept = guard.enforce(deadlines);
+        lock.unlock()?;
+        // A kubelet may just have written new deadlines, found the lock taken, and now relies on this process.
+        match guard.read() {
+            Ok(newer) if newer != kept && lock.try_lock().is_ok() => deadlines = newer,
+            _ => return Ok(()),
+        }
+    }
+}
+
+/// The fencing guard of a hollow node: a task on Tokio's clock that runs until this value is dropped.
+pub struct HollowGuard {
+    started_at: Instant,
+    deadlines: watch::Sender<LeaseDeadlines>,
+}
+
+impl HollowGuard {
+    /// Spawns the task that kills containers of the hollow runtime when their leases expire.
+    pub fn start(runtime: Arc<HollowRuntime>) -> Self {
+        let (begun, (deadlines, mut reported)) = (Instant::now(), watch::channel(LeaseDeadlines::new()));
+        tokio::spawn(async move {
+            loop {
+                let now = begun.elapsed();
+                let (past, ahead): (Vec<_>, Vec<_>) =
+                    reported.borrow_and_update().values().cloned().partition(|pod| pod.until <= now);
+                past.iter().flat_map(|pod| &pod.containers).for_each(|id| runtime.exit_container(id, 137));
+                let next = ahead.iter().map(|pod| pod.until - now).min().unwrap_or(Duration::MAX);
+                if let Ok(Err(_)) = tokio::time::timeout(next, reported.changed()).await {
+                    return;
+                }
+            }
+        });
+        Self { started_at: begun, deadlines }
+    }
+}
+
+impl FencingGuard for HollowGuard {
+    fn can_kill(&self, _id: &str) -> bool {
+        true
+    }
+
+    fn now(&self) -> Duration {
+        self.started_at.elapsed()
+    }
+
+    fn load_deadlines(&self) -> LeaseDeadlines {
+        self.deadlines.borrow().clone()
+    }
+
+    fn store_deadlines(&self, deadlines: &LeaseDeadlines) -> io::Result<()> {
+        self.deadlines.send_replace(deadlines.clone());
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn containers_get_one_stop_signal_before_the_deadline_and_a_late_renewal_does_not_cancel_the_kill() {
+        let seconds = Duration::from_secs;
+        let lease_until = |until| {
+            let pod = LeaseDeadline {
+                until: seconds(until),
+                containers: ["app".into(), "sandbox".into()].into(),
+                stop_signals: [("app".into(), "int".into())].into(),
+                termination_grace: seconds(2),
+                extended: false,
+            };
+            LeaseDeadlines::from([("pod".into(), pod)])
+        };
+        let mut terminations = PendingKills::default();
+        assert!(terminations.begin(&lease_until(10), seconds(7)).is_empty());
+        assert_eq!(terminations.begin(&lease_until(10), seconds(8)), [("app".to_owned(), Signal::SIGINT)]);
+        assert!(terminations.begin(&lease_until(10), seconds(9)).is_empty());
+        assert!(terminations.begin(&lease_until(20), seconds(9)).is_empty());
+        assert!(terminations.take_overdue(seconds(9)).is_empty());
+        assert_eq!(terminations.take_overdue(seconds(10)), ["app"]);
+    }
+
+    #[test]
+    fn deadlines_written_by_an_earlier_build_are_read() {
+        let old = r#"{"pod": {"until": {"secs": 9, "nanos": 0}, "containers": ["app"]}}"#;
+        let deadlines: LeaseDeadlines = serde_json::from_str(old).expect("readable");
+        assert_eq!(deadlines["pod"].terminate_at(), Duration::from_secs(9));
+    }
+}

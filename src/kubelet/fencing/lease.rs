@@ -1,0 +1,188 @@
+//! The fencing leases that this node holds for its at-most-once pods.
+//!
+//! The masters decide which node gets a lease, and `guard` stops a pod when its lease expires. **Invariant:** a lease
+//! takes effect only after the guard has recorded it, and no container of such a pod starts before the guard has
+//! recorded its ID.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1 as core;
+use objects::kinds::annotations::FENCING_LEASE_SECONDS;
+use rpc::pb;
+use tokio::sync::{Mutex, Notify, watch};
+
+use crate::fencing::guard::{FencingGuard, LeaseDeadlines};
+use crate::runtime::RuntimeContainer;
+use crate::util::blocking;
+
+/// Containers get SIGTERM when this fraction of their lease is left (1/5), but no earlier than [`MAX_TERMINATION_GRACE`] before its end.
+const TERMINATION_GRACE_DIVISOR: u32 = 5;
+const MAX_TERMINATION_GRACE: Duration = Duration::from_secs(30);
+
+/// Waiting reason and message for an at-most-once pod that has no fencing lease.
+pub const WAITING_FOR_LEASE: (&str, &str) =
+    ("WaitingForGrant", "the pod runs at most once, and the masters have not granted it to this node");
+
+/// Returns whether the pod may run only under a fencing lease.
+pub fn needs_lease(pod: &core::Pod) -> bool {
+    pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(FENCING_LEASE_SECONDS))
+}
+
+/// Tracks the fencing leases of this node's at-most-once pods and passes every change to the guard.
+pub struct FencingLeaseManager {
+    guard: Arc<dyn FencingGuard>,
+    /// The lease deadlines that the guard has recorded.
+    deadlines: watch::Sender<LeaseDeadlines>,
+    update_lock: Mutex<()>,
+    /// Notified when a pod needs its first fencing lease.
+    pub requested: Notify,
+    /// Timeout for a lease renewal request to one master.
+    pub timeout: crate::fencing::lease_timeout::LeaseTimeout,
+}
+
+impl FencingLeaseManager {
+    /// Creates a manager that starts with the leases that the previous kubelet process left with the guard.
+    pub fn new(guard: Arc<dyn FencingGuard>) -> Self {
+        Self {
+            deadlines: watch::Sender::new(guard.load_deadlines()),
+            guard,
+            update_lock: Mutex::default(),
+            requested: Notify::new(),
+            timeout: Default::default(),
+        }
+    }
+
+    /// Returns the current time on the guard's monotonic clock.
+    pub fn now(&self) -> Duration {
+        self.guard.now()
+    }
+
+    /// Returns whether any pod on this node needs a fencing lease.
+    pub fn any_needed(&self) -> bool {
+        !self.deadlines.borrow().is_empty()
+    }
+
+    /// Returns whether any pod on this node holds an unexpired fencing lease.
+    pub fn any_held(&self) -> bool {
+        self.deadlines.borrow().values().any(|pod| pod.until > self.now())
+    }
+
+    /// Whether a lease that was extended for a restart is still in force.
+    pub fn any_extended(&self) -> bool {
+        self.deadlines.borrow().values().any(|pod| pod.extended && pod.until > self.now())
+    }
+
+    /// Returns whether the pod is registered with the guard.
+    pub fn is_guarded(&self, uid: &str) -> bool {
+        self.deadlines.borrow().contains_key(uid)
+    }
+
+    /// Verifies that the guard is able to kill the processes of this sandbox's pod.
+    ///
+    /// # Errors
+    /// Fails if the guard cannot signal the sandbox's processes.
+    pub async fn check_can_kill(&self, sandbox: &str) -> Result<(), String> {
+        let (guard, sandbox) = (self.guard.clone(), sandbox.to_owned());
+        let reason = "the pod runs at most once, and its processes are out of this node's reach: hactl must run as root among the host's processes";
+        blocking::call(move || guard.can_kill(&sandbox))
+            .await
+            .unwrap_or(false)
+            .then_some(())
+            .ok_or_else(|| reason.to_owned())
+    }
+
+    /// The time until the guard begins to terminate the pod. `None` once it has, or if the pod has no lease.
+    pub fn until_termination(&self, uid: &str) -> Option<Duration> {
+        self.deadlines.borrow().get(uid)?.terminate_at().checked_sub(self.now()).filter(|left| !left.is_zero())
+    }
+
+    /// The time until the pod's lease expires and its containers must be killed. `None` once it has.
+    pub fn until_expiry(&self, uid: &str) -> Option<Duration> {
+        self.deadlines.borrow().get(uid)?.until.checked_sub(self.now()).filter(|left| !left.is_zero())
+    }
+
+    /// Waits until the pod holds a fencing lease if `granted` is true, or until it holds none otherwise.
+    pub async fn wait_for_lease(&self, uid: &str, granted: bool) {
+        let mut held = self.deadlines.subscribe();
+        loop {
+            match (self.until_termination(uid), granted) {
+                (Some(_), true) | (None, false) => return,
+                (Some(left), false) => tokio::time::sleep(left).await,
+                // The sender lives as long as `self`.
+                (None, true) => drop(held.changed().await),
+            }
+        }
+    }
+
+    /// Registers a pod with the guard. `containers` must be all containers of the pod.
+    ///
+    /// # Errors
+    /// Fails if the guard cannot be updated.
+    pub async fn register_pod(&self, uid: &str, containers: &[RuntimeContainer]) -> Result<(), String> {
+        let is_new = !self.is_guarded(uid);
+        self.change(|all| {
+            let pod = all.entry(uid.to_owned()).or_default();
+            pod.containers = containers.iter().map(|one| one.id.clone()).collect();
+            let applications = containers.iter().filter(|one| !one.is_sandbox());
+            pod.stop_signals = applications.map(|one| (one.id.clone(), one.stop_signal.clone())).collect();
+        })
+        .await?;
+        if is_new {
+            self.requested.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Registers a created container with the guard before it is started.
+    ///
+    /// # Errors
+    /// Fails if the pod has no valid lease or the guard cannot be updated. The container must not start then.
+    pub async fn register_container(&self, uid: &str, id: &str) -> Result<(), String> {
+        self.change(|all| all.entry(uid.to_owned()).or_default().containers.extend([id.to_owned()])).await?;
+        self.until_termination(uid).map(drop).ok_or_else(|| WAITING_FOR_LEASE.1.to_owned())
+    }
+
+    /// Applies a renewal response. `requested_at` is the time of the request on the guard's clock. `extension` is added
+    /// for a planned restart; the first renewal without one shortens an extended lease again.
+    pub async fn renew(
+        &self,
+        requested_at: Duration,
+        pods: &[pb::PodGrant],
+        extension: Duration,
+    ) -> Result<(), String> {
+        self.change(|all| {
+            for pod in pods {
+                if let Some(held) = all.get_mut(&pod.uid) {
+                    let duration = Duration::from_secs(pod.seconds);
+                    let until = requested_at.saturating_add(duration).saturating_add(extension);
+                    held.until = if held.extended { until } else { held.until.max(until) };
+                    held.extended = !extension.is_zero();
+                    held.termination_grace = (duration / TERMINATION_GRACE_DIVISOR).min(MAX_TERMINATION_GRACE);
+                }
+            }
+        })
+        .await
+    }
+
+    /// Unregisters a pod that has no running containers and will not start any.
+    pub async fn unregister_pod(&self, uid: &str) -> Result<(), String> {
+        self.change(|all| drop(all.remove(uid))).await
+    }
+
+    async fn change(&self, change: impl FnOnce(&mut LeaseDeadlines)) -> Result<(), String> {
+        let _turn = self.update_lock.lock().await;
+        let mut all = self.deadlines.borrow().clone();
+        change(&mut all);
+        if all != *self.deadlines.borrow() {
+            let guard = self.guard.clone();
+            let reported = blocking::call(move || guard.store_deadlines(&all).map(|()| all))
+                .await
+                .map_err(std::io::Error::other)
+                .flatten();
+            self.deadlines
+                .send_replace(reported.map_err(|error| format!("failed to update the fencing guard: {error}"))?);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,5 @@
+//! Fencing leases for at-most-once pods, and the guard process that enforces them.
+
+pub mod guard;
+pub(crate) mod lease;
+pub(crate) mod lease_timeout;

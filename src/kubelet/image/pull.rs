@@ -1,0 +1,323 @@
+//! Ensures that a container's image is present according to its pull policy and that the pod may use it, and records
+//! Events.
+//!
+//! Other modules select the registry credentials and record which credentials were used for each image.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1 as core;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::context::KubeletContext;
+use crate::image::builtin::{self, ImagePullPolicy};
+use crate::image::pull_records::{CompletedPull, has_repository};
+use crate::image::{image_reference, registry, unpack};
+use crate::node::pressure::NodePressure;
+use crate::pod::plan::ImagePullState;
+use crate::runtime::{RegistryCredentials, RuntimeImage};
+use crate::spec::env::PodObjectSource;
+use crate::spec::podspec;
+use crate::util::blocking;
+use crate::util::containment::truncated;
+use crate::volumes;
+
+/// Delay before the first progress Event of a pull. Later ones follow at doubling times, because a pod's Events are
+/// rate limited.
+const FIRST_PROGRESS_DELAY: std::time::Duration = std::time::Duration::from_secs(5);
+/// Maximum total size of the data of a pod's `imagePullSecrets`, in bytes.
+const MAX_SECRET_BYTES: usize = 4 << 20;
+/// Maximum number of credentials that are tried for one pull, the most specific first.
+const MAX_CREDENTIALS: usize = 32;
+/// A pull that has downloaded more than this is cancelled while the node is under disk pressure.
+const MAX_DOWNLOAD_BYTES_UNDER_PRESSURE: u64 = 1 << 30;
+const CANCELLED: &str = "the pull was cancelled";
+
+/// Tracks in-flight image pulls that use credentials. Their images appear in the container runtime shortly before
+/// `ImagePullRecords` records who may use them.
+#[derive(Default)]
+pub struct AuthenticatedPulls(Mutex<Vec<Weak<AuthenticatedPull>>>);
+
+struct AuthenticatedPull {
+    repository: String,
+    /// IDs of the images that the container runtime had before the pull.
+    previous_ids: BTreeSet<String>,
+}
+
+impl AuthenticatedPulls {
+    /// Registers a pull until the result is dropped.
+    fn begin(&self, repository: String, previous_ids: BTreeSet<String>) -> Arc<AuthenticatedPull> {
+        let pull = Arc::new(AuthenticatedPull { repository, previous_ids });
+        let mut all = self.lock();
+        all.retain(|other| other.strong_count() > 0);
+        all.push(Arc::downgrade(&pull));
+        pull
+    }
+
+    /// Returns whether one of the in-flight pulls may just have fetched this image.
+    fn may_have_fetched(&self, image: &RuntimeImage) -> bool {
+        let all = self.lock();
+        let mut pulls = all.iter().filter_map(Weak::upgrade);
+        pulls.any(|pull| !pull.previous_ids.contains(&image.id) && has_repository(image, &pull.repository))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<Weak<AuthenticatedPull>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Provides one image for a pod and records the pull's Events.
+struct ImagePuller<'a> {
+    shared: &'a Arc<KubeletContext>,
+    pod: &'a Arc<core::Pod>,
+    container: Option<&'a str>,
+    image: &'a str,
+    tries: u32,
+    cancel: &'a CancellationToken,
+}
+
+/// Provides the container's own image, then those whose files it mounts. Returns the id of the container's image.
+///
+/// The container must be created from that id: the pod's right to use the image was checked for it, not for the name.
+///
+/// # Errors
+/// [`ImagePullState::Failed`], also after `cancel`.
+pub async fn ensure(
+    shared: &Arc<KubeletContext>,
+    pod: &Arc<core::Pod>,
+    container: &core::Container,
+    tries: u32,
+    cancel: &CancellationToken,
+) -> Result<String, ImagePullState> {
+    let puller = |image| ImagePuller { shared, pod, container: Some(&container.name), image, tries, cancel };
+    let image = container.image.as_deref().unwrap_or_default();
+    let own = puller(image).ensure_image(builtin::policy(container.image_pull_policy.as_deref(), image)).await?;
+    let pod_dir = volumes::dir_for_pod(&shared.data_dir, pod);
+    let mounted = BTreeSet::from_iter(container.volume_mounts.iter().flatten().map(|mount| mount.name.as_str()));
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    for (name, source) in volumes.filter_map(|volume| Some((volume.name.as_str(), volume.image.as_ref()?))) {
+        if !mounted.contains(name) || unpack::is_unpacked(&pod_dir, name) {
+            continue;
+        }
+        let image = source.reference.as_deref().unwrap_or_default();
+        let puller = puller(image);
+        let id = puller.ensure_image(builtin::policy(source.pull_policy.as_deref(), image)).await?;
+        if let Err(error) = unpack::prepare_image_volume(shared, pod, name, &id).await {
+            let text = format!("Failed to unpack image \"{image}\" for volume \"{name}\": {error}");
+            puller.event("Warning", "Failed", &text);
+            return Err(puller.failed("ErrImagePull", &text));
+        }
+    }
+    Ok(own)
+}
+
+/// Returns the credentials for `image` in the pod's imagePullSecrets, and the names of the Secrets that do not exist.
+fn find_credentials(
+    source: &dyn PodObjectSource,
+    pod: &core::Pod,
+    image: &str,
+) -> (Result<Vec<RegistryCredentials>, String>, Vec<String>) {
+    let references = pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
+    let (mut names, mut found, mut missing, mut bytes) = (BTreeSet::new(), Vec::new(), Vec::new(), 0);
+    for name in references.map(|reference| &reference.name).filter(|name| !name.is_empty() && names.insert(*name)) {
+        let Some(secret) = source.secret(name) else {
+            missing.push(name.clone());
+            continue;
+        };
+        bytes += secret.data.iter().flatten().map(|(key, value)| key.len() + value.0.len()).sum::<usize>();
+        if bytes > MAX_SECRET_BYTES {
+            return (
+                Err(format!("imagePullSecrets: their data exceeds the limit of {MAX_SECRET_BYTES} bytes")),
+                missing,
+            );
+        }
+        found.push(secret);
+    }
+    let credentials = registry::credentials(&found, image);
+    (credentials.map(|all| all.into_iter().take(MAX_CREDENTIALS).collect()), missing)
+}
+
+impl ImagePuller<'_> {
+    fn event(&self, kind: &str, reason: &str, text: &str) {
+        self.shared.recorder.record_pod_event(self.pod, self.container, kind, reason, text);
+    }
+
+    fn failed(&self, reason: &'static str, message: &str) -> ImagePullState {
+        self.event("Warning", "Failed", &format!("Error: {reason}"));
+        let message = truncated(message).to_owned();
+        ImagePullState::Failed { reason, message, at: Timestamp::now(), tries: self.tries + 1 }
+    }
+
+    fn inspect_failed(&self, reason: &'static str, message: &str) -> ImagePullState {
+        self.event("Warning", "InspectFailed", message);
+        self.failed(reason, message)
+    }
+
+    fn report_already_present(&self, id: String) -> String {
+        let text = "already present on machine and can be accessed by the pod";
+        self.event("Normal", "Pulled", &format!("Container image \"{}\" {text}", self.image));
+        id
+    }
+
+    async fn inspect(&self) -> Result<Option<RuntimeImage>, ImagePullState> {
+        self.shared.runtime.image(self.image).await.map_err(|error| {
+            self.inspect_failed("ImageInspectError", &format!("Failed to inspect image \"{}\": {error}", self.image))
+        })
+    }
+
+    fn may_use(&self, found: &RuntimeImage, credentials: &[RegistryCredentials]) -> bool {
+        // In this order: a pull is recorded before it is unregistered.
+        let is_arriving = self.shared.private_pulls.may_have_fetched(found);
+        let repository = registry::repository(self.image);
+        self.shared.read_checkpoint(|checkpoint| {
+            let is_recorded = checkpoint.images.0.contains_key(&found.id);
+            (is_recorded || !is_arriving) && checkpoint.images.may_use(found, &repository, credentials)
+        })
+    }
+
+    /// Returns the id of the image once it is present and the pod may use it.
+    async fn ensure_image(&self, policy: ImagePullPolicy) -> Result<String, ImagePullState> {
+        let (shared, image) = (self.shared, self.image);
+        if let Err(reason) = image_reference::validate(image) {
+            let text =
+                format!("Failed to apply default image tag {image:?}: couldn't parse image name {image:?}: {reason}");
+            return Err(self.inspect_failed("InvalidImageName", &text));
+        }
+        let slot = shared.operations.acquire(podspec::namespace(self.pod)).await;
+        if builtin::is_builtin(image) {
+            let loaded = builtin::load(shared.runtime.as_ref(), image).await;
+            return loaded
+                .map(|id| self.report_already_present(id))
+                .map_err(|error| self.failed("ErrImagePull", &error.to_string()));
+        }
+        if image_reference::is_sandbox(image) {
+            return Err(self.failed("ErrImagePull", "the repository of the sandbox image is reserved"));
+        }
+        let existing = self.inspect().await?;
+        let (shared_in, pod, name) = (shared.clone(), self.pod.clone(), image.to_owned());
+        let found = blocking::call(move || find_credentials(&shared_in.source(podspec::namespace(&pod)), &pod, &name));
+        let (credentials, missing) = found.await.unwrap_or_else(|error| (Err(error.to_string()), Vec::new()));
+        drop(slot);
+        let usable =
+            existing.as_ref().filter(|existing| self.may_use(existing, credentials.as_deref().unwrap_or_default()));
+        match (policy, usable) {
+            (ImagePullPolicy::Never | ImagePullPolicy::IfNotPresent, Some(existing)) => {
+                shared.update_checkpoint(|checkpoint, _| {
+                    checkpoint.images.record_use(&existing.id, Timestamp::now().as_second())
+                });
+                Ok(self.report_already_present(existing.id.clone()))
+            }
+            // Use the same message for an image that only other pods may use, so that its presence is not revealed.
+            (ImagePullPolicy::Never, None) => {
+                let message = format!("Container image \"{image}\" is not present with pull policy of Never");
+                self.event("Warning", "ErrImageNeverPull", &message);
+                Err(self.failed("ErrImageNeverPull", &message))
+            }
+            _ => {
+                if !missing.is_empty() {
+                    let names = missing.join(", ");
+                    let text = format!(
+                        "Unable to retrieve some image pull secrets ({names}); attempting to pull the image may not succeed."
+                    );
+                    self.event("Warning", "FailedToRetrieveImagePullSecret", &text);
+                }
+                self.event("Normal", "Pulling", &format!("Pulling image \"{image}\""));
+                let pulled = match credentials {
+                    Ok(credentials) => self.pull(existing, credentials).await,
+                    Err(reason) => Err(reason),
+                };
+                let outcome = if pulled.is_ok() { "pulled" } else { "failed" };
+                metrics::counter!("hactl_kubelet_image_pulls_total", "outcome" => outcome).increment(1);
+                pulled.map_err(|reason| {
+                    self.event("Warning", "Failed", &format!("Failed to pull image \"{image}\": {reason}"));
+                    self.failed("ErrImagePull", &reason)
+                })
+            }
+        }
+    }
+
+    /// Pulls the image, records who may use it, and returns its id.
+    async fn pull(
+        &self,
+        before: Option<RuntimeImage>,
+        credentials: Vec<RegistryCredentials>,
+    ) -> Result<String, String> {
+        let (shared, image, repository) = (self.shared, self.image, registry::repository(self.image));
+        let requested_at = Instant::now();
+        let slot = self.cancel.run_until_cancelled(shared.pulls.acquire(podspec::namespace(self.pod)));
+        let _slot = slot.await.ok_or(CANCELLED)?;
+        shared.pull_rate_limiter.lock().await.tick().await;
+        let began = Instant::now();
+        let known = shared.runtime.images().await.map(|all| BTreeSet::from_iter(all.into_iter().map(|one| one.id)));
+        // A pull with credentials must not take an image away from those who can use it already.
+        let public_id = before.as_ref().filter(|before| self.may_use(before, &[])).map(|before| &before.id);
+        let _private = (!credentials.is_empty())
+            .then(|| shared.private_pulls.begin(repository.clone(), known.clone().unwrap_or_default()));
+        let used_credentials = self.pull_with(credentials).await?;
+        let now = shared
+            .runtime
+            .image(image)
+            .await
+            .map_err(|error| error.to_string())?
+            .ok_or("the image was removed after the pull")?;
+        let was_there = before.as_ref().is_some_and(|before| before.id == now.id);
+        // If the image list is unavailable, assume that the image existed, so that it is never garbage collected.
+        let was_known = known.ok().is_none_or(|known| known.contains(&now.id));
+        let used_credentials = used_credentials.as_ref().filter(|_| public_id != Some(&now.id));
+        let pull = CompletedPull {
+            id: &now.id,
+            name: image,
+            repository: &repository,
+            credentials: used_credentials,
+            name_existed: was_there,
+            image_existed: was_known,
+        };
+        shared.update_checkpoint(|checkpoint, _| checkpoint.images.add(&pull, Timestamp::now().as_second()));
+        let (took, whole, size) = (began.elapsed().as_millis(), requested_at.elapsed().as_millis(), now.size);
+        let text = format!(
+            "Successfully pulled image \"{image}\" in {took}ms ({whole}ms including waiting). Image size: {size} bytes."
+        );
+        self.event("Normal", "Pulled", &text);
+        Ok(now.id)
+    }
+
+    /// Tries each matching credential, or an anonymous pull if there are none. Returns the credential that succeeded.
+    async fn pull_with(&self, credentials: Vec<RegistryCredentials>) -> Result<Option<RegistryCredentials>, String> {
+        let mut candidates: Vec<Option<RegistryCredentials>> = credentials.into_iter().map(Some).collect();
+        if candidates.is_empty() {
+            candidates.push(None);
+        }
+        let mut errors: Vec<String> = Vec::new();
+        let (began, mut due) = (Instant::now(), FIRST_PROGRESS_DELAY);
+        let cancel = self.cancel.child_token();
+        let mut progress = |done: u64, all: u64| {
+            if done > MAX_DOWNLOAD_BYTES_UNDER_PRESSURE && self.shared.pressures.borrow().contains(&NodePressure::Disk)
+            {
+                cancel.cancel();
+            }
+            if all > 0 && began.elapsed() >= due {
+                due = began.elapsed() * 2;
+                self.event(
+                    "Normal",
+                    "Pulling",
+                    &format!("Pulling image \"{}\": {} of {} MiB", self.image, done >> 20, all.div_ceil(1 << 20)),
+                );
+            }
+        };
+        for candidate in candidates {
+            match cancel
+                .run_until_cancelled(self.shared.runtime.pull(self.image, candidate.clone(), &mut progress))
+                .await
+            {
+                Some(Ok(())) => return Ok(candidate),
+                Some(Err(error)) => errors.push(error.to_string()),
+                None if self.cancel.is_cancelled() => return Err(CANCELLED.to_owned()),
+                None => return Err(format!("{CANCELLED}: the node is under disk pressure")),
+            }
+        }
+        errors.dedup();
+        Err(if let [one] = errors.as_slice() { one.clone() } else { format!("[{}]", errors.join(", ")) })
+    }
+}

@@ -1,0 +1,203 @@
+//! Records the images that this kubelet has pulled: which names it may remove, and which credentials were used. Does no
+//! IO.
+//!
+//! The container runtime is shared with the machine's users and with other nodes, so images and names that existed
+//! before are never removed. **Invariant:** an image that was pulled only with credentials is not used for a pod
+//! without them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::runtime::{RegistryCredentials, RuntimeImage};
+
+/// Maximum number of credentials remembered per image and repository. Pods with further credentials contact the
+/// registry each time.
+const MAX_CREDENTIAL_HASHES: usize = 100;
+
+/// Specifies which pods may use a pulled image without authenticating to its registry again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+enum ImageAccess {
+    Anyone,
+    /// Pods whose credentials have one of these hashes.
+    Holders(BTreeSet<String>),
+}
+
+/// Ownership, access rules and last use of one image that this kubelet has pulled.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImagePullRecord {
+    /// The image names that this kubelet's pulls created.
+    pub names: BTreeSet<String>,
+    /// Access rules for the image, by repository.
+    access: BTreeMap<String, ImageAccess>,
+    /// Whether the container runtime had the image before this kubelet pulled it. None of its names may be removed
+    /// then.
+    #[serde(default)]
+    foreign: bool,
+    /// Time of the first pull, in seconds since the Unix epoch.
+    pub since: i64,
+    /// Time at which a container was last seen using the image, in seconds since the Unix epoch.
+    pub used: i64,
+}
+
+/// Records of the images that this kubelet has pulled, by image ID.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ImagePullRecords(pub BTreeMap<String, ImagePullRecord>);
+
+/// Describes an image pull that succeeded.
+pub struct CompletedPull<'a> {
+    /// ID of the pulled image.
+    pub id: &'a str,
+    /// The image reference that was pulled.
+    pub name: &'a str,
+    /// Fully qualified repository of the image, without tag or digest.
+    pub repository: &'a str,
+    /// The credentials that the registry accepted, or `None` for an anonymous pull.
+    pub credentials: Option<&'a RegistryCredentials>,
+    /// Whether the container runtime already had this image under this name.
+    pub name_existed: bool,
+    /// Whether the container runtime already had this image under any name.
+    pub image_existed: bool,
+}
+
+/// Returns whether one of the image's names is in `repository`.
+pub fn has_repository(image: &RuntimeImage, repository: &str) -> bool {
+    image.tags.iter().chain(&image.digest).any(|name| crate::image::registry::repository(name) == repository)
+}
+
+fn hash(credentials: &RegistryCredentials) -> String {
+    let text = format!("{}\0{}", credentials.username, credentials.password);
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()))
+}
+
+impl ImagePullRecords {
+    /// Returns whether a pod that names `image` by `repository`, and has these credentials for it, may use it without a
+    /// pull.
+    pub fn may_use(&self, image: &RuntimeImage, repository: &str, credentials: &[RegistryCredentials]) -> bool {
+        let Some(record) = self.0.get(&image.id) else { return true };
+        match record.access.get(repository) {
+            Some(ImageAccess::Anyone) => true,
+            Some(ImageAccess::Holders(known)) => credentials.iter().any(|one| known.contains(&hash(one))),
+            // Either a user of the machine gave the image this name, or the runtime found it by an ID, an ID prefix or
+            // a bare digest.
+            None => has_repository(image, repository),
+        }
+    }
+
+    /// Records that a container is about to be created from this image.
+    pub fn record_use(&mut self, id: &str, now: i64) {
+        if let Some(record) = self.0.get_mut(id) {
+            record.used = now;
+        }
+    }
+
+    /// Records a successful pull at `now`, in seconds since the Unix epoch.
+    pub fn add(&mut self, pull: &CompletedPull<'_>, now: i64) {
+        let new = || ImagePullRecord { foreign: pull.image_existed, since: now, ..ImagePullRecord::default() };
+        let record = self.0.entry(pull.id.to_owned()).or_insert_with(new);
+        record.used = now;
+        if !pull.name_existed && !record.foreign {
+            record.names.insert(pull.name.to_owned());
+        }
+        let access = record.access.entry(pull.repository.to_owned());
+        let access = access.or_insert_with(|| ImageAccess::Holders(BTreeSet::new()));
+        match (pull.credentials, access) {
+            (None, access) => *access = ImageAccess::Anyone,
+            (Some(with), ImageAccess::Holders(known)) if known.len() < MAX_CREDENTIAL_HASHES => {
+                known.insert(hash(with));
+            }
+            _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn credentials(password: &str) -> RegistryCredentials {
+        RegistryCredentials { username: "u".to_owned(), password: password.to_owned(), server: String::new() }
+    }
+
+    #[test]
+    fn cached_private_image_requires_matching_credentials() {
+        let mut pulled = ImagePullRecords::default();
+        let image = RuntimeImage { id: "i".to_owned(), tags: vec!["mine:1".to_owned()], ..RuntimeImage::default() };
+        let (good, other) = (credentials("good"), credentials("other"));
+        let pull = |with| CompletedPull {
+            id: "i",
+            name: "r/a:1",
+            repository: "r/a",
+            credentials: with,
+            name_existed: false,
+            image_existed: false,
+        };
+        assert!(pulled.may_use(&image, "r/a", &[]), "somebody else brought it");
+        pulled.add(&pull(Some(&good)), 1);
+        assert!(!pulled.may_use(&image, "r/a", &[]));
+        assert!(!pulled.may_use(&image, "r/a", std::slice::from_ref(&other)));
+        assert!(pulled.may_use(&image, "r/a", &[other, good.clone()]));
+        assert!(pulled.may_use(&image, "docker.io/library/mine", &[]), "the engine's owner named it so");
+        pulled.add(&pull(None), 2);
+        pulled.add(&pull(Some(&good)), 3);
+        assert!(pulled.may_use(&image, "r/a", &[]), "the registry is open by now");
+        assert_eq!((pulled.0["i"].since, pulled.0["i"].used), (1, 3));
+        assert!(!serde_json::to_string(&pulled).expect("JSON").contains("good"));
+    }
+
+    #[test]
+    fn preexisting_images_and_names_are_not_owned() {
+        let mut pulled = ImagePullRecords::default();
+        for (id, name, was_there, was_known) in [
+            ("ours", "a:1", false, false),
+            ("ours", "a:2", true, true),
+            ("ours", "a:3", false, true),
+            ("theirs", "b:1", false, true),
+            ("theirs", "b:2", false, true),
+        ] {
+            pulled.add(
+                &CompletedPull {
+                    id,
+                    name,
+                    repository: "a",
+                    credentials: None,
+                    name_existed: was_there,
+                    image_existed: was_known,
+                },
+                0,
+            );
+        }
+        assert_eq!(pulled.0["ours"].names, BTreeSet::from(["a:1".to_owned(), "a:3".to_owned()]));
+        assert_eq!(pulled.0["theirs"].names, BTreeSet::new());
+    }
+
+    #[test]
+    fn image_id_does_not_bypass_the_credential_check() {
+        let mut pulled = ImagePullRecords::default();
+        let mut found = RuntimeImage { id: "sha256:3f2a99".to_owned(), ..RuntimeImage::default() };
+        let may_use = |pulled: &ImagePullRecords, found: &RuntimeImage, name: &str| {
+            pulled.may_use(found, &crate::image::registry::repository(name), &[credentials("good")])
+        };
+        assert!(may_use(&pulled, &found, "3f2a"), "somebody else brought it");
+        let (with, repository) = (Some(&credentials("good")), "r.example/a");
+        pulled.add(
+            &CompletedPull {
+                id: &found.id,
+                name: "r.example/a:1",
+                repository,
+                credentials: with,
+                name_existed: false,
+                image_existed: false,
+            },
+            0,
+        );
+        for (name, expected) in
+            [("3f2a", false), ("sha256:3f2a99", false), ("other/a@sha256:3f2a99", false), ("r.example/a:1", true)]
+        {
+            assert_eq!(may_use(&pulled, &found, name), expected, "{name}");
+        }
+        found.tags = vec!["3f2a:latest".to_owned()];
+        assert!(may_use(&pulled, &found, "3f2a"), "it has this name");
+    }
+}

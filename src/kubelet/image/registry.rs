@@ -1,0 +1,251 @@
+//! Normalizes image names and selects registry credentials from a pod's `imagePullSecrets`. Does no IO.
+//!
+//! Matching follows `pkg/credentialprovider`: an entry for `host/path` applies to images below that path, `*` and `?`
+//! are wildcards in a host name, and the most specific entries are tried first. **Invariant:** no message contains data
+//! from a Secret.
+
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use k8s_openapi::api::core::v1 as core;
+use serde::Deserialize;
+
+use crate::runtime::RegistryCredentials;
+
+const DEFAULT_HOST: &str = "docker.io";
+/// The key for Docker Hub in Docker configuration files.
+const DEFAULT_HOST_KEY: &str = "index.docker.io";
+
+/// Some tools write base64 without its padding.
+const BASE64: GeneralPurpose = GeneralPurpose::new(
+    &base64::alphabet::STANDARD,
+    GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
+);
+
+/// Returns an image's fully qualified repository, without tag and digest. For `nginx:1` it is
+/// `docker.io/library/nginx`.
+pub fn repository(image: &str) -> String {
+    let name = image.split_once('@').map_or(image, |(name, _)| name);
+    let name = match name.rsplit_once(':') {
+        // A colon before a slash belongs to the port.
+        Some((before, tag)) if !tag.contains('/') => before,
+        _ => name,
+    };
+    match name.split_once('/') {
+        Some((DEFAULT_HOST | DEFAULT_HOST_KEY, path)) if path.contains('/') => format!("{DEFAULT_HOST}/{path}"),
+        Some((DEFAULT_HOST | DEFAULT_HOST_KEY, path)) => format!("{DEFAULT_HOST}/library/{path}"),
+        Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => name.to_owned(),
+        Some(_) => format!("{DEFAULT_HOST}/{name}"),
+        None => format!("{DEFAULT_HOST}/library/{name}"),
+    }
+}
+
+#[derive(Deserialize)]
+struct DockerConfigJson {
+    #[serde(default)]
+    auths: BTreeMap<String, DockerConfigEntry>,
+}
+
+#[derive(Deserialize)]
+struct DockerConfigEntry {
+    #[serde(default)]
+    username: String,
+    #[serde(default)]
+    password: String,
+    /// `username:password` in base64. It takes precedence over the two separate fields.
+    #[serde(default)]
+    auth: String,
+}
+
+impl DockerConfigEntry {
+    fn credentials(self, server: &str) -> Option<RegistryCredentials> {
+        let (username, password) = if self.auth.is_empty() {
+            (self.username, self.password)
+        } else {
+            let both = String::from_utf8(BASE64.decode(self.auth.trim()).ok()?).ok()?;
+            let (username, password) = both.split_once(':')?;
+            (username.to_owned(), password.to_owned())
+        };
+        Some(RegistryCredentials { username, password, server: server.to_owned() })
+    }
+}
+
+/// Returns the credentials in `secrets` that match the image's registry, the most specific first.
+///
+/// # Errors
+/// Fails if a Secret cannot be parsed. Pulling without it would only hide the mistake.
+pub fn credentials(secrets: &[core::Secret], image: &str) -> Result<Vec<RegistryCredentials>, String> {
+    let mut entries = Vec::new();
+    for secret in secrets {
+        let name = secret.metadata.name.as_deref().unwrap_or_default();
+        let unreadable = || format!("the imagePullSecret {name:?} holds no valid Docker configuration");
+        for (server, entry) in read(secret).ok_or_else(unreadable)? {
+            let place = normalize_server(&server);
+            entries.push((place, entry.credentials(&server).ok_or_else(unreadable)?));
+        }
+    }
+    // Reverse order puts an entry before any entry that is a prefix of it.
+    entries.sort_by(|(a, _), (b, _)| b.cmp(a));
+    let repository = repository(image);
+    let of = |matches: &dyn Fn(&str) -> bool| -> Vec<RegistryCredentials> {
+        entries.iter().filter(|(place, _)| matches(place)).map(|(_, credentials)| credentials.clone()).collect()
+    };
+    let found = of(&|place| covers(place, &repository));
+    if found.is_empty() && repository.starts_with("docker.io/") {
+        return Ok(of(&|place| place == DEFAULT_HOST_KEY));
+    }
+    Ok(found)
+}
+
+/// Parses the entries of a registry Secret. Other Secret types have no entries. Returns `None` if the data is invalid.
+fn read(secret: &core::Secret) -> Option<BTreeMap<String, DockerConfigEntry>> {
+    let data = |key: &str| secret.data.as_ref().and_then(|data| data.get(key)).map(|bytes| bytes.0.as_slice());
+    match secret.type_.as_deref() {
+        Some("kubernetes.io/dockerconfigjson") => {
+            serde_json::from_slice::<DockerConfigJson>(data(".dockerconfigjson")?).ok().map(|config| config.auths)
+        }
+        Some("kubernetes.io/dockercfg") => serde_json::from_slice(data(".dockercfg")?).ok(),
+        _ => Some(BTreeMap::new()),
+    }
+}
+
+/// Strips the scheme and the registry API version from a server key: `https://host/v1/path/` becomes `host/path/`.
+fn normalize_server(server: &str) -> String {
+    let plain = server.strip_prefix("https://").or_else(|| server.strip_prefix("http://")).unwrap_or(server);
+    let (host, path) = plain.split_once('/').unwrap_or((plain, ""));
+    let path = path.strip_prefix("v1/").or_else(|| path.strip_prefix("v2/")).unwrap_or(path);
+    if path.is_empty() { host.to_owned() } else { format!("{host}/{path}") }
+}
+
+/// Returns whether a normalized server key matches the repository.
+fn covers(server_pattern: &str, repository: &str) -> bool {
+    let split = |text: &str| -> (String, String, String) {
+        let (host, path) = text.split_once('/').unwrap_or((text, ""));
+        let (name, port) = host.rsplit_once(':').unwrap_or((host, ""));
+        (name.to_owned(), port.to_owned(), path.to_owned())
+    };
+    let ((name, port, path), (own_name, own_port, own_path)) = (split(server_pattern), split(repository));
+    let (parts, own_parts) = (name.split('.').collect::<Vec<_>>(), own_name.split('.').collect::<Vec<_>>());
+    port == own_port
+        && own_path.starts_with(&path)
+        && parts.len() == own_parts.len()
+        && parts.iter().zip(own_parts).all(|(pattern, part)| matches(pattern.as_bytes(), part.as_bytes()))
+}
+
+/// Matches a glob in which `*` stands for any text and `?` for one character. Patterns are user input, so the time is
+/// limited to the product of both lengths.
+fn matches(pattern: &[u8], text: &[u8]) -> bool {
+    let (mut at, mut read) = (0, 0);
+    // Position of the last `*`, and the end of the text that it matches so far.
+    let mut star = None;
+    while let Some(byte) = text.get(read) {
+        match (pattern.get(at), star) {
+            (Some(b'*'), _) => {
+                star = Some((at, read));
+                at += 1;
+            }
+            (Some(desired), _) if *desired == b'?' || desired == byte => (at, read) = (at + 1, read + 1),
+            (_, Some((place, end))) => {
+                star = Some((place, end + 1));
+                (at, read) = (place + 1, end + 1);
+            }
+            (_, None) => return false,
+        }
+    }
+    pattern[at..].iter().all(|byte| *byte == b'*')
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn secret(name: &str, auths: serde_json::Value) -> core::Secret {
+        let text = json!({"auths": auths}).to_string();
+        core::Secret {
+            metadata: k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta {
+                name: Some(name.to_owned()),
+                ..Default::default()
+            },
+            type_: Some("kubernetes.io/dockerconfigjson".to_owned()),
+            data: Some(BTreeMap::from([(".dockerconfigjson".to_owned(), k8s_openapi::ByteString(text.into_bytes()))])),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn image_names_are_fully_qualified() {
+        for (image, expected) in [
+            ("nginx", "docker.io/library/nginx"),
+            ("nginx:1.29@sha256:00", "docker.io/library/nginx"),
+            ("docker.io/nginx", "docker.io/library/nginx"),
+            ("index.docker.io/me/app:2", "docker.io/me/app"),
+            ("me/app", "docker.io/me/app"),
+            ("localhost/app", "localhost/app"),
+            ("localhost:5000/app", "localhost:5000/app"),
+            ("registry.example.com:5000/a/b:latest", "registry.example.com:5000/a/b"),
+        ] {
+            assert_eq!(repository(image), expected, "{image}");
+        }
+    }
+
+    #[test]
+    fn glob_patterns_match_in_limited_time() {
+        for (pattern, text, expected) in [
+            ("*", "", true),
+            ("a*c", "abbc", true),
+            ("a*c", "abcd", false),
+            ("*b?", "abbc", true),
+            ("a?", "a", false),
+            ("", "a", false),
+        ] {
+            assert_eq!(matches(pattern.as_bytes(), text.as_bytes()), expected, "{pattern} {text}");
+        }
+        assert!(!matches("*a".repeat(5000).as_bytes(), "a".repeat(4999).as_bytes()), "in good time");
+    }
+
+    #[test]
+    fn the_most_specific_entry_comes_first() {
+        let entry = |name: &str| json!({"username": name, "password": "p"});
+        let secrets = [
+            secret(
+                "a",
+                json!({
+                    "r.example.com": entry("host"),
+                    "r.example.com/team": entry("team"),
+                    "*.example.com": entry("any"),
+                    "r.example.com:5000": entry("port"),
+                    "https://index.docker.io/v1/": {"auth": "aHViOnA6dw"},
+                }),
+            ),
+            secret("b", json!({"https://r.example.com/v2/": {"auth": "dHdvOnA=", "username": "not this"}})),
+            core::Secret { type_: Some("Opaque".to_owned()), ..Default::default() },
+        ];
+        for (image, expected) in [
+            ("r.example.com/team/app:1", &["team", "host", "two", "any"][..]),
+            ("r.example.com/other", &["host", "two", "any"]),
+            ("s.example.com/team/app", &["any"]),
+            ("s.t.example.com/app", &[]),
+            ("r.example.com:5000/team/app", &["port"]),
+            ("nginx", &["hub"]),
+            ("me/app:2", &["hub"]),
+            ("r.example.org/app", &[]),
+        ] {
+            let found = credentials(&secrets, image).expect("readable");
+            assert_eq!(found.iter().map(|one| one.username.as_str()).collect::<Vec<_>>(), expected, "{image}");
+        }
+        assert_eq!(credentials(&secrets, "nginx").expect("readable")[0].password, "p:w");
+    }
+
+    #[test]
+    fn invalid_secret_error_contains_its_name_but_no_data() {
+        for auths in
+            [json!("hunter2"), json!({"r.example.com": {"auth": "hunter2!"}}), json!({"r.example.com": "hunter2"})]
+        {
+            let refused = credentials(&[secret("regcred", auths)], "r.example.com/app").expect_err("unreadable");
+            assert_eq!(refused, "the imagePullSecret \"regcred\" holds no valid Docker configuration");
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! The kubelet's side of the link to the node proxy (`rpc::link`).
+//!
+//! **Invariant:** no container of a pod starts before the kernel enforces every NetworkPolicy that is older than the
+//! pod.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1 as core;
+use rpc::link::{EnforcedPolicies, HostPortClaim, HostPortMapping, KubeletProxyLink, LocalPod, PodNetworkSettings};
+use tokio::sync::watch;
+
+use crate::context::KubeletContext;
+use crate::pod::checkpoint::PodCheckpoint;
+use crate::spec::env::PodObjectSource as _;
+use crate::spec::podspec;
+
+const POLICY_ENFORCEMENT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The kubelet's connection to the node proxy. It is `None` on hollow nodes, which have no proxy.
+#[derive(Default)]
+pub struct NodeProxyClient(pub Option<Arc<KubeletProxyLink>>);
+
+impl NodeProxyClient {
+    /// Subscribes to the proxy's network settings for pods (MTU and DNS address), or to its error.
+    pub fn watch_network_settings(&self) -> watch::Receiver<Option<Result<PodNetworkSettings, String>>> {
+        self.0.as_ref().map_or_else(
+            || watch::channel(Some(Ok(PodNetworkSettings::default()))).1,
+            |link| link.pod_network.subscribe(),
+        )
+    }
+
+    /// Returns the address of the cluster DNS server, if the proxy provides one.
+    pub fn dns(&self) -> Option<IpAddr> {
+        self.watch_network_settings().borrow().as_ref()?.as_ref().ok()?.dns
+    }
+
+    /// Returns the proxy's metrics in the Prometheus text format.
+    pub fn metrics(&self) -> String {
+        self.0.as_ref().map(|link| link.metrics.borrow().clone()).unwrap_or_default()
+    }
+
+    /// Publishes the pod's current address, labels and host ports to the proxy. Returns the published entry, or `None`
+    /// without a proxy or an address.
+    pub fn announce(&self, pod: &core::Pod, record: &PodCheckpoint) -> Option<Arc<LocalPod>> {
+        let (link, labels) = (self.0.as_ref()?, pod.metadata.labels.clone().unwrap_or_default());
+        let is_bound = record.status.as_ref().is_some_and(|status| {
+            let mut containers = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
+            containers.any(|container| container.state.as_ref().is_some_and(|state| state.running.is_some()))
+        });
+        // The host ports of a finished pod may already belong to another pod.
+        let host_ports = podspec::host_ports(pod).filter(|_| !record.finished).map(|port| HostPortMapping {
+            address: port.host_ip.parse().ok().filter(|address: &IpAddr| !address.is_unspecified()),
+            protocol: port.protocol,
+            host: port.host,
+            container: port.container,
+            is_bound,
+        });
+        let host_ports = Vec::from_iter(host_ports);
+        link.port_claims.send_if_modified(|claims| {
+            if host_ports.is_empty() {
+                return claims.remove(podspec::uid(pod)).is_some();
+            }
+            let name = format!("{}/{}", podspec::namespace(pod), podspec::name(pod));
+            let claim = Arc::new(HostPortClaim { pod: name, ports: host_ports.clone() });
+            claims.insert(podspec::uid(pod).into(), claim.clone()) != Some(claim)
+        });
+        let address = record.address?.into();
+        let reported = Arc::new(LocalPod { namespace: podspec::namespace(pod).into(), labels, address, host_ports });
+        link.pods.send_if_modified(|pods| {
+            pods.insert(podspec::uid(pod).into(), reported.clone()).as_ref() != Some(&reported)
+        });
+        Some(reported)
+    }
+
+    /// Announces a pod that is still terminating although its object is gone. Its host ports may be another pod's by now.
+    fn announce_orphan(&self, uid: &str, record: &PodCheckpoint) {
+        let (Some(link), Some(address), Some(identity)) = (&self.0, record.address, &record.policy_identity) else {
+            return;
+        };
+        let (namespace, labels) = (identity.namespace.clone(), identity.labels.clone());
+        let pod = Arc::new(LocalPod { namespace, labels, address: address.into(), host_ports: Vec::new() });
+        link.pods.send_modify(|pods| {
+            pods.entry(uid.into()).or_insert(pod);
+        });
+    }
+
+    /// Removes a pod and its host port claims from the proxy.
+    pub fn withdraw(&self, uid: &str) {
+        if let Some(link) = &self.0 {
+            link.pods.send_if_modified(|pods| pods.remove(uid).is_some());
+            link.port_claims.send_if_modified(|claims| claims.remove(uid).is_some());
+        }
+    }
+
+    /// Tells the proxy that the runtime has started the pod's sandbox, and so has published its host ports.
+    pub fn sandbox_started(&self, pod: &core::Pod) {
+        if let Some(link) = self.0.as_ref().filter(|_| podspec::host_ports(pod).next().is_some()) {
+            link.published_sandboxes.send_modify(|count| *count += 1);
+        }
+    }
+
+    /// Waits until the proxy enforces NetworkPolicies for the pod. If it has enforced them before, no master is needed.
+    ///
+    /// # Errors
+    /// Fails if the policies are not enforced within the timeout.
+    pub async fn wait_for_policies(&self, pod: &core::Pod, record: &PodCheckpoint) -> Result<(), String> {
+        let Some((link, reported)) = self.0.as_ref().zip(self.announce(pod, record)) else { return Ok(()) };
+        let revision = pod
+            .metadata
+            .resource_version
+            .as_ref()
+            .filter(|_| !record.policies_enforced)
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(0);
+        link.required_revision.send_modify(|desired| *desired = revision.max(*desired));
+        let holds = |enforced: &EnforcedPolicies| {
+            enforced.revision >= revision && enforced.pods.get(podspec::uid(pod)) == Some(&reported)
+        };
+        let waited =
+            tokio::time::timeout(POLICY_ENFORCEMENT_TIMEOUT, link.enforced.subscribe().wait_for(holds)).await.map(drop);
+        waited.map_err(|_| "NetworkPolicies are not enforced for this pod yet; the node's events say why".to_owned())
+    }
+}
+
+/// Publishes the existing pods and then lets the proxy start. Rules built without these pods would leave them
+/// unprotected.
+pub fn start_proxy(shared: &KubeletContext, masters: Option<rpc::client::MasterFailoverClient>) {
+    if shared.proxy.0.is_none() {
+        return;
+    }
+    for object in shared.pods() {
+        if let Ok(pod) = serde_json::from_str(object.json.get()) {
+            shared.proxy.announce(&pod, &shared.pod_checkpoint(&object.uid));
+        }
+    }
+    shared.read_checkpoint(|checkpoint| {
+        checkpoint.pods.iter().for_each(|(uid, record)| shared.proxy.announce_orphan(uid, record))
+    });
+    publish_site(shared, masters);
+}
+
+/// Tells the proxy the node's address if it changed. While another machine has the Node, the proxy gets none and pauses: it
+/// would compete for that node's floating addresses and tunnels.
+pub fn publish_site(shared: &KubeletContext, masters: Option<rpc::client::MasterFailoverClient>) {
+    let (Some(link), Some(masters)) = (&shared.proxy.0, masters) else { return };
+    let address: Option<IpAddr> = shared.host_ip().parse().ok().filter(|_| !shared.claim.is_blocked());
+    link.registration.send_if_modified(|site| {
+        let is_changed = site.as_ref().map(|site| site.address) != address;
+        *site = address.map(|address| rpc::link::NodeRegistration { masters, address });
+        is_changed
+    });
+}
+
+/// Returns whether a Service selects this pod, so that proxies may send traffic to it.
+pub fn is_behind_service(shared: &KubeletContext, pod: &core::Pod) -> bool {
+    let Some(labels) = pod.metadata.labels.as_ref().filter(|_| shared.proxy.0.is_some()) else { return false };
+    let mut selectors =
+        shared.source(podspec::namespace(pod)).services().into_iter().filter_map(|service| service.spec?.selector);
+    selectors
+        .any(|selector| !selector.is_empty() && selector.iter().all(|(name, value)| labels.get(name) == Some(value)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pod::checkpoint::PodPolicyIdentity;
+
+    #[test]
+    fn a_pod_without_an_object_is_announced_from_its_record() {
+        let link = Arc::new(KubeletProxyLink::default());
+        let proxy = NodeProxyClient(Some(link.clone()));
+        let identity = PodPolicyIdentity { namespace: "shop".into(), labels: [("app".into(), "db".into())].into() };
+        let mut record = PodCheckpoint { policy_identity: Some(identity.clone()), ..PodCheckpoint::default() };
+        proxy.announce_orphan("finished", &record);
+        record.address = Some([10, 0, 0, 2].into());
+        proxy.announce_orphan("terminating", &record);
+        let pods = link.pods.borrow();
+        assert_eq!(Vec::from_iter(pods.keys()), ["terminating"]);
+        assert_eq!(
+            (&pods["terminating"].namespace, &pods["terminating"].labels),
+            (&identity.namespace, &identity.labels)
+        );
+    }
+}

@@ -1,0 +1,245 @@
+//! Renews the node's certificate and updates its trusted CA bundles.
+//!
+//! The certificate is renewed with the same key at two thirds of its lifetime, or when the masters request it. The next
+//! connection uses the new one. Within the masters' `certificate-grace`, an expired certificate is still accepted, but
+//! only for renewal. So is a certificate that is not valid yet because a clock was wrong when it was issued.
+//!
+//! **Invariant:** a trust update from the masters is written to disk before it takes effect.
+
+use std::time::Duration;
+
+use rpc::client::MasterFailoverClient;
+use rpc::pb;
+use rpc::pb::node_session_client::NodeSessionClient;
+use rpc::pki::{self, CaBundles, CertificateReport, PkiDir, files};
+use rpc::tls;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::{Config, Error};
+
+/// Maximum interval between two checks of the certificate's expiry. It is limited because the system clock may be
+/// changed.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(600);
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Background task that renews the node's certificate and stores CA bundle updates from the masters.
+pub struct NodeCertificateManager {
+    dir: PkiDir,
+    masters: MasterFailoverClient,
+    certificate: tls::ReloadableCertificate,
+    /// The latest trust update from the masters.
+    trust_updates: watch::Receiver<Option<pb::Trust>>,
+    report: watch::Sender<CertificateReport>,
+}
+
+/// Handles through which the session and the Node status task communicate with the certificate manager.
+pub struct NodeCertificateState {
+    /// Client for the masters that authenticates with the node's current certificate.
+    pub masters: MasterFailoverClient,
+    /// Passes trust updates from the session to the certificate manager.
+    pub trust_updates: watch::Sender<Option<pb::Trust>>,
+    /// Description of the current certificate, published in an annotation of the Node.
+    pub report: watch::Receiver<CertificateReport>,
+}
+
+impl NodeCertificateManager {
+    /// Loads the node's certificate and CA bundles from the data directory.
+    ///
+    /// # Errors
+    /// Fails if the certificate or the CA bundles cannot be read.
+    pub fn load(config: &Config) -> Result<(Self, NodeCertificateState), Error> {
+        let invalid = |error: pki::PkiError| {
+            Error::Invalid(format!(
+                "the node's certificate cannot be used: {error}; join this machine again with `hactl cluster join`"
+            ))
+        };
+        let dir = PkiDir::new(&config.data_dir);
+        let certificate =
+            tls::ReloadableCertificate::new(&dir.credential(files::NODE).map_err(invalid)?, "node").map_err(invalid)?;
+        let client = tls::api_client(&dir.bundles().map_err(invalid)?.client, Some(&certificate)).map_err(invalid)?;
+        let masters = MasterFailoverClient::new(config.masters.clone(), client);
+        let (told, seen) = watch::channel(None);
+        let reported = watch::Sender::new(read_report(&dir).map_err(invalid)?);
+        let known =
+            NodeCertificateState { masters: masters.clone(), trust_updates: told, report: reported.subscribe() };
+        Ok((Self { dir, masters, certificate, trust_updates: seen, report: reported }, known))
+    }
+
+    /// Renews the certificate when it is due and applies trust updates, until `shutdown`.
+    pub async fn run(mut self, shutdown: CancellationToken) {
+        let mut retry = MIN_RETRY_DELAY;
+        loop {
+            let reported = self.trust_updates.borrow_and_update().clone();
+            let pause = match self.reconcile(reported.as_ref()).await {
+                Ok(pause) => {
+                    retry = MIN_RETRY_DELAY;
+                    pause
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "failed to renew the node's certificate; retrying");
+                    retry = (retry * 2).min(MAX_RETRY_DELAY);
+                    retry
+                }
+            };
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                () = tokio::time::sleep(pause) => {}
+                changed = self.trust_updates.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    /// Applies a trust update and renews the certificate if it is due. Returns the time until the next check.
+    async fn reconcile(&self, reported: Option<&pb::Trust>) -> Result<Duration, String> {
+        let text = |error: pki::PkiError| error.to_string();
+        if let Some(reported) = reported {
+            self.update_trust(reported).map_err(text)?;
+        }
+        let now = pki::unix_now();
+        let current = read_report(&self.dir).map_err(text)?;
+        if is_due(&current, reported, now) {
+            self.renew(&current, now).await?;
+        }
+        let current = read_report(&self.dir).map_err(text)?;
+        let end = expiry(&current);
+        self.report.send_if_modified(|known| {
+            let differs = *known != current;
+            *known = current;
+            differs
+        });
+        let left = Duration::from_secs(u64::try_from(end.renew_at() - pki::unix_now()).unwrap_or(0));
+        Ok(left.clamp(MIN_RETRY_DELAY, MAX_CHECK_INTERVAL))
+    }
+
+    fn update_trust(&self, reported: &pb::Trust) -> Result<(), pki::PkiError> {
+        let bundles = CaBundles {
+            peer: reported.peer_issuer_pem.clone(),
+            node: reported.node_issuer_pem.clone(),
+            client: reported.client_issuer_pem.clone(),
+        };
+        if bundles.pin()? == self.dir.bundles()?.pin()? {
+            return Ok(());
+        }
+        let client = tls::api_client(&bundles.client, Some(&self.certificate))?;
+        self.dir.write_bundles(&bundles)?;
+        self.masters.set_tls(client);
+        tracing::info!("updated the trusted CA bundles");
+        Ok(())
+    }
+
+    async fn renew(&self, current: &CertificateReport, now: i64) -> Result<(), String> {
+        let mut credential = self.dir.credential(files::NODE).map_err(|e| e.to_string())?;
+        let request = pki::signing_request_for_key(&credential.key_pem).map_err(|e| e.to_string())?;
+        let asked = async {
+            let (_, channel) = self.masters.connect().await.map_err(|e| e.to_string())?;
+            let asked = pb::RenewRequest { csr_pem: request };
+            let response = NodeSessionClient::new(channel).renew_certificate(asked).await;
+            response.map_err(|status| status.message().to_owned())
+        };
+        let response = match tokio::time::timeout(RENEW_TIMEOUT, asked).await {
+            Ok(Ok(response)) => response.into_inner(),
+            Ok(Err(reason)) => {
+                // Another master may accept the request.
+                self.masters.fail_over();
+                return Err(if expiry(current).is_expired(now) { expired_message(&reason) } else { reason });
+            }
+            Err(_) => return Err("the renewal request timed out".to_owned()),
+        };
+        credential.certificate_pem = response.certificate_pem;
+        // A certificate that does not match the key, or is not valid now, must not replace the current one.
+        tls::ReloadableCertificate::new(&credential, "node").map_err(|e| e.to_string())?;
+        let made = pki::expiry(&credential.certificate_pem, "the node certificate").map_err(|e| e.to_string())?;
+        if let Some(reason) = validity_error(made, pki::unix_now()) {
+            self.masters.fail_over();
+            return Err(reason);
+        }
+        self.dir.write_certificate(files::NODE, &credential.certificate_pem).map_err(|e| e.to_string())?;
+        self.certificate.replace(&credential, "node").map_err(|e| e.to_string())?;
+        tracing::info!("the node's certificate was renewed");
+        Ok(())
+    }
+}
+
+/// Appends recovery instructions to the error for a certificate that has expired and could not be renewed.
+fn expired_message(reason: &str) -> String {
+    format!(
+        "{reason}. The certificate has expired. Masters renew it within their setting certificate-grace: raise it there until this \
+         node is back, or take this machine out (`hactl cluster leave --force`, which keeps volume data; `kubectl delete \
+         node`) and join it again under the same name"
+    )
+}
+
+/// Returns an error message if a newly issued certificate is not valid according to this machine's clock.
+fn validity_error(validity: pki::CertificateValidity, now: i64) -> Option<String> {
+    (!validity.is_valid_at(now)).then(|| {
+        format!(
+            "the new certificate is valid from {} to {}, but the local Unix time is {now}: synchronize the clocks",
+            validity.not_before, validity.not_after
+        )
+    })
+}
+
+fn is_due(current: &CertificateReport, reported: Option<&pb::Trust>, now: i64) -> bool {
+    let end = expiry(current);
+    let unwanted =
+        reported.is_some_and(|reported| current.issuer != reported.signs_with || end.issued() < reported.renew_before);
+    unwanted || end.needs_renewal(now)
+}
+
+fn expiry(reported: &CertificateReport) -> pki::CertificateValidity {
+    pki::CertificateValidity { not_before: reported.not_before, not_after: reported.not_after }
+}
+
+/// Describes the certificate and CA bundles that are on disk.
+fn read_report(dir: &PkiDir) -> Result<CertificateReport, pki::PkiError> {
+    let bundles = dir.bundles()?;
+    let about = pki::summarize(&dir.credential(files::NODE)?.certificate_pem, &bundles.node, "the node certificate")?;
+    Ok(CertificateReport {
+        not_before: about.expiry.not_before,
+        not_after: about.expiry.not_after,
+        serial: about.serial,
+        issuer: about.issuer,
+        trust: bundles.pin()?,
+        file: dir.path().join("node.pem").display().to_string(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn certificate_outside_its_validity_period_is_rejected() {
+        let made = pki::CertificateValidity { not_before: 940, not_after: 1060 };
+        for (now, taken) in [(939, false), (940, true), (1059, true), (1060, false)] {
+            assert_eq!(validity_error(made, now).is_none(), taken, "{now}");
+        }
+    }
+
+    #[test]
+    fn renewal_is_due_at_two_thirds_before_validity_and_on_request() {
+        // Issued at 1000, expires at 1060.
+        let current =
+            CertificateReport { not_before: 940, not_after: 1060, issuer: "a".into(), ..CertificateReport::default() };
+        let reported = |signs_with: &str, renew_before| pb::Trust {
+            signs_with: signs_with.into(),
+            renew_before,
+            ..Default::default()
+        };
+        for (reported, now, want) in [
+            (None, 939, true),
+            (None, 940, false),
+            (None, 1039, false),
+            (None, 1040, true),
+            (Some(reported("a", 0)), 1001, false),
+            (Some(reported("b", 0)), 1001, true),
+            (Some(reported("a", 1000)), 1001, false),
+            (Some(reported("a", 1001)), 1001, true),
+        ] {
+            assert_eq!(is_due(&current, reported.as_ref(), now), want, "{reported:?} at {now}");
+        }
+    }
+}

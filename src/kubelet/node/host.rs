@@ -1,0 +1,190 @@
+//! Information about the machine that a node runs on. `LinuxHost` reads it from the kernel. A simulation supplies fixed
+//! values, so that its results do not depend on the real machine.
+
+use std::path::Path;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use rpc::pb;
+
+/// Capacity and current usage of a machine's CPU, memory, disk and process IDs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HostStats {
+    /// Number of logical CPUs.
+    pub cores: u64,
+    /// Total memory, in bytes.
+    pub memory_bytes: u64,
+    /// Available memory in bytes, or `None` if the kernel does not report it.
+    pub memory_free_bytes: Option<u64>,
+    /// Size of the file system that holds the data directory, in bytes.
+    pub disk_bytes: u64,
+    /// Available space on the data directory's file system, in bytes.
+    pub disk_free_bytes: u64,
+    /// Total inodes of the data directory's file system; 0 means unlimited.
+    pub inodes: u64,
+    /// Available inodes of the data directory's file system.
+    pub inodes_free: u64,
+    /// Number of processes and threads on the machine.
+    pub processes: u64,
+    /// Maximum number of process IDs (`kernel.pid_max`).
+    pub max_processes: u64,
+    /// Total non-idle time of all CPUs since the machine booted.
+    pub cpu_busy: Duration,
+}
+
+/// Identifiers of a machine for the Node's `status.nodeInfo`. An unknown value is empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HostIdentity {
+    /// Random ID that the kernel generates at each boot.
+    pub boot_id: String,
+    /// Contents of `/etc/machine-id`.
+    pub machine_id: String,
+    /// Product UUID from the machine's firmware.
+    pub system_uuid: String,
+    /// Kernel version, as printed by `uname -r`.
+    pub kernel: String,
+}
+
+/// The kubelet's interface to the machine that it runs on. Simulations and hollow nodes replace it.
+#[async_trait]
+pub trait HostMachine: Send + Sync + 'static {
+    /// Returns the machine's current resource statistics. Disk values refer to the file system of `data_dir`.
+    fn stats(&self, data_dir: &Path) -> HostStats;
+    /// Returns the machine's identifiers and kernel version.
+    fn identity(&self) -> HostIdentity;
+    /// Returns the [`crate::machine_id`]. `None` turns the detection of copies off.
+    fn machine_id(&self, _data_dir: &Path) -> Option<String> {
+        None
+    }
+    /// Returns the machine's addresses, or `None` if its network is not real.
+    async fn interfaces(&self) -> Option<std::io::Result<crate::node::interfaces::InterfaceAddresses>> {
+        None
+    }
+    /// Whether the kernel confines programs by AppArmor profiles.
+    fn has_apparmor(&self) -> bool {
+        false
+    }
+    /// Reports within a second whether the pods of other nodes respond. Omits targets that this machine could not try.
+    async fn ping(&self, _targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
+        Vec::new()
+    }
+}
+
+/// The real machine, whose statistics are read from `/proc` and `/sys`.
+pub struct LinuxHost;
+
+const DEFAULT_PID_MAX: u64 = 32_768;
+
+/// Returns how many threads the kernel allows on this machine. The value is read once.
+pub fn max_threads() -> u64 {
+    static THREADS_MAX: std::sync::LazyLock<u64> = std::sync::LazyLock::new(|| {
+        let limit = |name| std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).ok()?.trim().parse().ok();
+        ["pid_max", "threads-max"].into_iter().filter_map(limit).min().unwrap_or(DEFAULT_PID_MAX)
+    });
+    *THREADS_MAX
+}
+
+#[async_trait]
+impl HostMachine for LinuxHost {
+    fn machine_id(&self, data_dir: &Path) -> Option<String> {
+        let id = crate::machine_id(data_dir);
+        id.inspect_err(|error| tracing::warn!(%error, "failed to identify this machine; copies of it are not detected"))
+            .ok()
+    }
+
+    async fn interfaces(&self) -> Option<std::io::Result<crate::node::interfaces::InterfaceAddresses>> {
+        Some(
+            crate::util::blocking::call(crate::node::interfaces::InterfaceAddresses::read)
+                .await
+                .map_err(std::io::Error::other)
+                .flatten(),
+        )
+    }
+
+    async fn ping(&self, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
+        crate::network::ping::ping(targets).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to ping the pods of a silent node; its failover may take 300 s");
+            Vec::new()
+        })
+    }
+
+    fn stats(&self, data_dir: &Path) -> HostStats {
+        let memory = read("/proc/meminfo");
+        let kib = |name: &str| {
+            let line = memory.lines().find_map(|line| line.strip_prefix(name))?;
+            line.split_whitespace().next()?.parse::<u64>().ok()
+        };
+        let disk = filesystem_stats(data_dir).unwrap_or_default();
+        HostStats {
+            cores: std::thread::available_parallelism().map_or(1, usize::from) as u64,
+            memory_bytes: kib("MemTotal:").unwrap_or(0) * 1024,
+            memory_free_bytes: kib("MemAvailable:").map(|kib| kib * 1024),
+            disk_bytes: disk.bytes,
+            disk_free_bytes: disk.free_bytes,
+            inodes: disk.inodes,
+            inodes_free: disk.inodes_free,
+            processes: read("/proc/loadavg").split(['/', ' ']).nth(4).and_then(|n| n.parse().ok()).unwrap_or(0),
+            max_processes: read("/proc/sys/kernel/pid_max").parse().unwrap_or(DEFAULT_PID_MAX),
+            cpu_busy: busy_time(&read("/proc/stat")),
+        }
+    }
+
+    fn identity(&self) -> HostIdentity {
+        HostIdentity {
+            boot_id: read("/proc/sys/kernel/random/boot_id"),
+            machine_id: read("/etc/machine-id"),
+            system_uuid: read("/sys/class/dmi/id/product_uuid"),
+            kernel: read("/proc/sys/kernel/osrelease"),
+        }
+    }
+
+    fn has_apparmor(&self) -> bool {
+        read("/sys/module/apparmor/parameters/enabled") == "Y"
+    }
+}
+
+fn read(path: &str) -> String {
+    std::fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default()
+}
+
+/// Sums the non-idle CPU time in the first line of `/proc/stat`. Its columns are user, nice, system, idle, iowait, irq,
+/// softirq, steal and guest (part of user).
+fn busy_time(stat: &str) -> Duration {
+    const TICKS_PER_SECOND: u64 = 100;
+    let line = stat.lines().next().and_then(|line| line.strip_prefix("cpu ")).unwrap_or_default();
+    let ticks: Vec<u64> = line.split_whitespace().map(|word| word.parse().unwrap_or(0)).take(7).collect();
+    let busy: u64 = ticks.iter().enumerate().filter(|(at, _)| !matches!(at, 3 | 4)).map(|(_, ticks)| ticks).sum();
+    Duration::from_millis(busy.saturating_mul(1000 / TICKS_PER_SECOND))
+}
+
+#[derive(Default)]
+struct FilesystemStats {
+    bytes: u64,
+    free_bytes: u64,
+    inodes: u64,
+    inodes_free: u64,
+}
+
+/// Returns the size and free space of the file system that contains `path`.
+fn filesystem_stats(path: &Path) -> Option<FilesystemStats> {
+    let stat = nix::sys::statvfs::statvfs(path).ok()?;
+    let block = stat.fragment_size();
+    Some(FilesystemStats {
+        bytes: stat.blocks() * block,
+        free_bytes: stat.blocks_available() * block,
+        inodes: stat.files(),
+        inodes_free: stat.files_available(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn busy_time_excludes_idle_time() {
+        let stat = "cpu  100 10 50 9000 500 20 20 77 0 0\ncpu0 1 1 1 1 1 1 1 1 0 0\n";
+        assert_eq!(busy_time(stat), Duration::from_secs(2));
+        assert_eq!(busy_time(""), Duration::ZERO);
+    }
+}

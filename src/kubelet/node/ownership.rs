@@ -1,0 +1,211 @@
+//! Detects that two machines claim the same Node, for example after a VM or data directory was cloned.
+//!
+//! The masters decide which machine owns the Node. This module sends this machine's claim and handles a rejection.
+//!
+//! **Invariant:** a machine that may be a copy starts no pod from its saved assignment and runs no proxy.
+
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use rpc::pb;
+use rpc::pb::rejection::Kind;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::pod::checkpoint::{CheckpointStore, KubeletCheckpoint};
+
+/// A machine is certainly a copy after it has been rejected as one for this long. Heartbeats that a stalled master processes
+/// late can cause a single rejection.
+const CONFIRMATION_TIME: Duration = Duration::from_secs(10);
+
+/// Returns an id of this machine and its data dir. It survives reboots, and differs for a copied data dir and, where the
+/// hypervisor assigns UUIDs, for a cloned VM. `/etc/machine-id` is no help, because it is cloned too.
+///
+/// # Errors
+/// When the data dir has no lock file, which every `hactl` command that writes there creates.
+pub fn machine_id(data_dir: &Path) -> io::Result<String> {
+    let file = std::fs::metadata(data_dir.join("lock"))?;
+    // ARM boards have a serial number in place of a UUID. Some machines have neither, and some file systems no birth time.
+    let uuid = std::fs::read_to_string("/sys/class/dmi/id/product_uuid")
+        .or_else(|_| std::fs::read_to_string("/sys/firmware/devicetree/base/serial-number"))
+        .unwrap_or_default();
+    let born = file.created().ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
+    let text = format!("{} {} {}", uuid.trim(), file.ino(), born.map_or(0, |born| born.as_secs()));
+    Ok(rpc::pki::inspect::short_fingerprint(text.as_bytes()))
+}
+
+/// Whether the node's data dir was rejected in favour of another machine, or has not had a session since it came to this machine.
+pub fn is_copy(data_dir: &Path) -> bool {
+    let Ok(store) = CheckpointStore::open(data_dir) else { return false };
+    let checkpoint = store.load().machine;
+    let is_moved = !checkpoint.id.is_empty() && machine_id(data_dir).is_ok_and(|id| id != checkpoint.id);
+    checkpoint.duplicate || checkpoint.rejected || is_moved
+}
+
+/// The machine with which the data dir had its last session.
+#[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
+pub struct SavedMachine {
+    /// The machine's ID, as returned by `machine_id`.
+    pub id: String,
+    /// The node's local address during the last session.
+    pub address: String,
+    /// Whether the data directory is known to be a copy.
+    pub duplicate: bool,
+    /// Whether a master has reported since that session that another machine owns the Node.
+    #[serde(default)]
+    pub rejected: bool,
+}
+
+/// This machine's claim to own its Node, shared by the session, the pod workers and the address tracker. The default
+/// claims nothing.
+#[derive(Default)]
+pub struct NodeOwnershipClaim {
+    machine: watch::Sender<Option<pb::Machine>>,
+    is_blocked: watch::Sender<bool>,
+}
+
+impl NodeOwnershipClaim {
+    /// Creates the claim. `id` is the `machine_id`, if there is one, and `address` is the node's address on this
+    /// machine.
+    pub fn new(id: Option<String>, address: String, checkpoint: &KubeletCheckpoint) -> Self {
+        let checkpoint = &checkpoint.machine;
+        let machine = id.map(|id| pb::Machine { id, address, duplicate: checkpoint.duplicate, ..Default::default() });
+        let is_blocked = machine.as_ref().is_some_and(|own| {
+            own.duplicate || (!checkpoint.id.is_empty() && checkpoint.id != own.id && checkpoint.address != own.address)
+        });
+        if is_blocked {
+            tracing::warn!(
+                previous_address = checkpoint.address,
+                "this data dir comes from another machine; no pod starts until a master has accepted this one"
+            );
+        }
+        Self { machine: watch::Sender::new(machine), is_blocked: watch::Sender::new(is_blocked) }
+    }
+
+    /// Returns the claim for a Hello.
+    pub fn current(&self) -> Option<pb::Machine> {
+        self.machine.borrow().clone()
+    }
+
+    /// Whether another machine has the Node, or probably has.
+    pub fn is_blocked(&self) -> bool {
+        *self.is_blocked.borrow()
+    }
+
+    /// Records the node's address on this machine.
+    pub fn set_address(&self, address: &str) {
+        self.machine.send_if_modified(|machine| {
+            let outdated = machine.as_mut().filter(|machine| machine.address != address);
+            outdated.map(|machine| machine.address = address.to_owned()).is_some()
+        });
+    }
+
+    /// Waits until the address is no longer the one in `claimed`. The session is dead then, although TCP does not know yet.
+    pub async fn address_changed(&self, claimed: Option<&pb::Machine>) {
+        let address = |machine: Option<&pb::Machine>| machine.map(|machine| machine.address.clone());
+        let mut machine = self.machine.subscribe();
+        // The sender lives as long as `self`.
+        let _ = machine.wait_for(|current| address(current.as_ref()) != address(claimed)).await.map(drop);
+    }
+
+    /// Records that a master accepted `claimed`. Returns the value to save.
+    pub fn accepted(&self, claimed: &pb::Machine) -> SavedMachine {
+        self.is_blocked.send_replace(false);
+        self.update(|machine| {
+            machine.previous_address.clone_from(&claimed.address);
+            machine.sessions += 1;
+            (machine.contested, machine.duplicate) = (false, false);
+        });
+        SavedMachine { id: claimed.id.clone(), address: claimed.address.clone(), ..SavedMachine::default() }
+    }
+
+    /// Records a rejection. `duplicate_since` belongs to the caller, who resets it when a session opens. Returns whether this
+    /// rejection proves that the machine is a copy.
+    pub fn rejected(&self, kind: Kind, duplicate_since: &mut Option<Instant>) -> bool {
+        if kind != Kind::Checking {
+            self.is_blocked.send_replace(true);
+        }
+        if kind != Kind::Duplicate {
+            return false;
+        }
+        let is_certain = duplicate_since.get_or_insert_with(Instant::now).elapsed() >= CONFIRMATION_TIME;
+        let was_certain = self.current().is_some_and(|machine| machine.duplicate);
+        self.update(|machine| (machine.contested, machine.duplicate) = (true, is_certain || was_certain));
+        is_certain && !was_certain
+    }
+
+    fn update(&self, change: impl FnOnce(&mut pb::Machine)) {
+        self.machine.send_if_modified(|machine| machine.as_mut().map(change).is_some());
+    }
+}
+
+/// Returns the time until the next attempt after a rejection, and the line to log.
+pub fn explain(node: &str, rejection: &pb::Rejection) -> (Duration, Option<String>) {
+    let holder = &rejection.holder_address;
+    let cure = format!(
+        "To make this machine a node of its own, run `hactl cluster leave` here, which does not affect the other machine, and join \
+         again with another --node-name. If it is the original or a replacement, shut the other down, then run `kubectl annotate \
+         node {node} hactl.io/machine-`"
+    );
+    match rejection.kind() {
+        Kind::Checking => (Duration::from_millis(200), None),
+        Kind::Waiting => {
+            let cause = format!("node {node} belongs to another machine ({holder}); waiting until that one has failed");
+            (Duration::from_secs(1), Some(format!("{cause}. {cure}")))
+        }
+        Kind::Duplicate => {
+            let cause = format!(
+                "rejected by the masters: another machine ({holder}) is node {node}, with the same data dir, so this one \
+                 runs no pods"
+            );
+            (Duration::from_secs(3), Some(format!("{cause}. {cure}")))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn claim(id: &str, address: &str) -> NodeOwnershipClaim {
+        let machine = SavedMachine { id: "id".into(), address: "old".into(), ..SavedMachine::default() };
+        NodeOwnershipClaim::new(
+            Some(id.into()),
+            address.into(),
+            &KubeletCheckpoint { machine, ..KubeletCheckpoint::default() },
+        )
+    }
+
+    #[test]
+    fn only_a_data_dir_on_an_unrelated_machine_waits_for_the_masters() {
+        assert!(!claim("id", "old").is_blocked() && !claim("id", "new").is_blocked());
+        assert!(!claim("other", "old").is_blocked());
+        assert!(claim("other", "new").is_blocked());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_rejection_does_not_prove_a_copy() {
+        let (claim, mut since) = (claim("id", "new"), None);
+        assert!(!claim.rejected(Kind::Checking, &mut since) && !claim.is_blocked());
+        assert!(!claim.rejected(Kind::Duplicate, &mut since) && claim.is_blocked());
+        tokio::time::advance(CONFIRMATION_TIME).await;
+        assert!(!claim.rejected(Kind::Waiting, &mut since));
+        assert!(claim.rejected(Kind::Duplicate, &mut since));
+        assert!(!claim.rejected(Kind::Duplicate, &mut since), "it is proved once");
+        claim.accepted(&claim.current().expect("a claim"));
+        assert!(!claim.is_blocked() && claim.current().is_some_and(|machine| !machine.duplicate));
+    }
+
+    #[test]
+    fn a_copied_data_dir_has_another_id() {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let id = |dir: &tempfile::TempDir| {
+            std::fs::write(dir.path().join("lock"), "1").expect("written");
+            machine_id(dir.path()).expect("an id")
+        };
+        assert_eq!(id(&dirs[0]), id(&dirs[0]));
+        assert_ne!(id(&dirs[0]), id(&dirs[1]));
+    }
+}

@@ -1,0 +1,237 @@
+//! The kubelet's checkpoint on disk: its current assignment, and the pod state that the container runtime cannot
+//! provide.
+//!
+//! The checkpoint is one encrypted file that is replaced atomically. If it cannot be decrypted or parsed, it is
+//! renamed, an error is logged, and the node starts without it. Running containers are still adopted from the container
+//! runtime.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{PodStatus, ResourceRequirements};
+use rpc::pki::encryption::FileEncryptionKey;
+use rpc::pki::files::write_private;
+use serde::{Deserialize, Serialize};
+
+use crate::Error;
+use crate::image::pull_records::ImagePullRecords;
+use crate::pod::admission::NodeFit;
+use crate::pod::history::ContainerHistory;
+use crate::pod::plan::ContainerTermination;
+use crate::pod::pod_failure::PodFailure;
+use crate::volumes::tokens::CachedServiceAccountToken;
+
+/// An API object that the masters have assigned to this node, such as a pod or a Secret that it uses.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct CachedObject {
+    /// Plural resource name, such as `pods`.
+    pub resource: String,
+    /// Namespace of the object, or empty if it is cluster-scoped.
+    pub namespace: String,
+    /// Name of the object.
+    pub name: String,
+    /// UID of the object.
+    pub uid: String,
+    /// Revision at which the object last changed.
+    pub revision: u64,
+    /// The object as JSON. It is reference counted because the checkpoint is cloned on every change.
+    pub json: Arc<serde_json::value::RawValue>,
+    /// Result of the master's admission checks. Set only for a pending pod.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_fit: Option<NodeFit>,
+}
+
+/// The properties by which NetworkPolicies select a pod.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PodPolicyIdentity {
+    /// Namespace of the pod.
+    pub namespace: String,
+    /// Labels of the pod.
+    pub labels: BTreeMap<String, String>,
+}
+
+/// The state of one pod that the kubelet keeps across restarts.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct PodCheckpoint {
+    /// IP address allocated to the pod.
+    pub address: Option<std::net::Ipv4Addr>,
+    /// Whether the NetworkPolicies that are older than the pod have been enforced on this node.
+    #[serde(default, rename = "policed")]
+    pub policies_enforced: bool,
+    /// Namespace and labels of the pod, so that its policies stay enforced while it terminates after its object is
+    /// gone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy_identity: Option<PodPolicyIdentity>,
+    /// The pod's started containers as last observed.
+    #[serde(default)]
+    pub containers: ContainerHistory,
+    /// Whether the pod has reached a terminal phase and must never start again.
+    pub finished: bool,
+    /// Whether the pod was terminated because it exceeded `activeDeadlineSeconds`.
+    #[serde(default, rename = "exceeded")]
+    pub deadline_exceeded: bool,
+    /// Set if this node has rejected, evicted or shut down the pod.
+    #[serde(default, rename = "ended", skip_serializing_if = "Option::is_none")]
+    pub failure: Option<PodFailure>,
+    /// The node resources allocated to the pod when it was admitted or resized.
+    #[serde(default)]
+    pub allocation: Option<crate::pod::allocation::PodAllocation>,
+    /// Resources applied to containers by in-place resize, by container ID.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub resized: BTreeMap<String, ResourceRequirements>,
+    /// The pod's most recently computed status.
+    pub status: Option<PodStatus>,
+    /// The highest attempt number of each container, by name. It preserves restart counts if the containers are removed
+    /// manually.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub attempts: BTreeMap<String, u32>,
+    /// IDs of the containers whose postStart hook has completed.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub post_started: BTreeSet<String>,
+    /// Progress of container terminations, by container ID.
+    #[serde(default, rename = "endings", skip_serializing_if = "BTreeMap::is_empty")]
+    pub terminations: BTreeMap<String, ContainerTermination>,
+    /// ServiceAccount tokens for the pod's projected volumes, by expiration and audience.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tokens: BTreeMap<String, CachedServiceAccountToken>,
+}
+
+impl PodCheckpoint {
+    /// Returns whether the pod's last computed phase is `Succeeded` or `Failed`.
+    pub fn has_terminal_status(&self) -> bool {
+        matches!(self.status.as_ref().and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"))
+    }
+
+    /// Returns the node resources that the pod holds. A pod with a terminal status holds none, because the scheduler
+    /// reuses them as soon as it sees that status, even while the pod is being deleted.
+    pub fn allocated_resources(&self) -> Option<crate::pod::allocation::ResourceAmounts> {
+        Some(self.allocation.as_ref().filter(|_| !self.finished && !self.has_terminal_status())?.total)
+    }
+}
+
+/// The state that the kubelet persists so that it can run its pods after a restart without a master.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct KubeletCheckpoint {
+    /// Cluster epoch of the last applied assignment.
+    pub epoch: u64,
+    /// Proof of the epoch, received from one of its masters and presented to masters of earlier epochs.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub epoch_proof: String,
+    /// Revision of the last applied assignment.
+    pub revision: u64,
+    /// The node's pod CIDR, or empty if none is assigned yet.
+    pub pod_cidr: String,
+    /// The machine's boot ID when the kubelet last started, used to detect a reboot.
+    pub boot_id: String,
+    /// API addresses that the masters advertise.
+    pub masters: Vec<String>,
+    /// The addresses by which the node has last reached masters, the most recent first.
+    #[serde(default)]
+    pub reached_masters: Vec<String>,
+    /// The machine on which this data directory had its last session.
+    #[serde(default)]
+    pub machine: crate::node::ownership::SavedMachine,
+    /// The assigned objects and the static pods.
+    pub objects: Vec<CachedObject>,
+    /// Persistent state of each pod, by UID.
+    pub pods: BTreeMap<String, PodCheckpoint>,
+    /// Records of the images that this kubelet has pulled.
+    #[serde(default)]
+    pub images: ImagePullRecords,
+}
+
+/// Checkpoints whose objects total at most this many bytes are written on every change, without throttling.
+const UNTHROTTLED_BYTES: usize = 4 << 20;
+/// Disk bandwidth for the part of a checkpoint that exceeds `UNTHROTTLED_BYTES`, in bytes per second.
+const WRITE_BYTES_PER_SECOND: u32 = 16 << 20;
+
+impl KubeletCheckpoint {
+    /// Returns how long to wait before the next write, so that large ConfigMaps cannot keep the disk busy.
+    pub fn pause_after_write(&self) -> Option<std::time::Duration> {
+        let bytes: usize = self.objects.iter().map(|object| object.json.get().len()).sum();
+        let excess = bytes.checked_sub(UNTHROTTLED_BYTES)?;
+        Some(std::time::Duration::from_secs(excess as u64) / WRITE_BYTES_PER_SECOND)
+    }
+}
+
+/// Reads and writes the kubelet's encrypted checkpoint file.
+pub struct CheckpointStore {
+    path: PathBuf,
+    key: FileEncryptionKey,
+}
+
+impl CheckpointStore {
+    /// Opens the checkpoint store in the data directory, creating its encryption key if needed.
+    ///
+    /// # Errors
+    /// Fails if the key cannot be read or created.
+    pub fn open(data_dir: &Path) -> Result<CheckpointStore, Error> {
+        let dir = data_dir.join("kubelet");
+        let key =
+            FileEncryptionKey::load_or_create(&dir.join("key")).map_err(|error| Error::Invalid(error.to_string()))?;
+        Ok(CheckpointStore { path: dir.join("saved"), key })
+    }
+
+    /// Returns the last checkpoint, or an empty one if the file is missing or damaged.
+    pub fn load(&self) -> KubeletCheckpoint {
+        let Ok(ciphertext) = std::fs::read(&self.path) else {
+            return KubeletCheckpoint::default();
+        };
+        let opened = self.key.decrypt(&ciphertext, &self.path.display().to_string()).map_err(|e| e.to_string());
+        match opened.and_then(|plain| serde_json::from_slice(&plain).map_err(|e| e.to_string())) {
+            Ok(checkpoint) => checkpoint,
+            Err(error) => {
+                let aside = self.path.with_extension("damaged");
+                tracing::error!(%error, aside = %aside.display(), "failed to read pod checkpoint; moved it aside and waiting for the masters");
+                // Best effort: if the rename fails, the next checkpoint overwrites the file.
+                let _ = std::fs::rename(&self.path, &aside);
+                KubeletCheckpoint::default()
+            }
+        }
+    }
+
+    /// Encrypts the checkpoint and replaces the file atomically.
+    ///
+    /// # Errors
+    /// Fails if serialization, encryption or the write fails.
+    pub fn save(&self, checkpoint: &KubeletCheckpoint) -> Result<(), Error> {
+        let plain = serde_json::to_vec(checkpoint).map_err(|e| Error::Invalid(e.to_string()))?;
+        let ciphertext = self.key.encrypt(&plain).map_err(|e| Error::Invalid(e.to_string()))?;
+        write_private(&self.path, &ciphertext).map_err(|e| Error::Invalid(e.to_string()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checkpoint_is_encrypted_and_a_damaged_one_is_moved_aside() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let store = CheckpointStore::open(dir.path()).expect("a store");
+        assert_eq!(store.load().revision, 0);
+        let json = serde_json::value::RawValue::from_string("{\"password\":\"hunter2\"}".to_owned()).expect("json");
+        let object = CachedObject {
+            resource: "secrets".to_owned(),
+            namespace: "default".to_owned(),
+            name: "s".to_owned(),
+            uid: "u".to_owned(),
+            revision: 3,
+            json: Arc::from(json),
+            node_fit: None,
+        };
+        let checkpoint = KubeletCheckpoint { revision: 7, objects: vec![object], ..KubeletCheckpoint::default() };
+        store.save(&checkpoint).expect("saved");
+        let path = dir.path().join("kubelet/saved");
+        let bytes = std::fs::read(&path).expect("a file");
+        assert!(!bytes.windows(7).any(|part| part == b"hunter2"));
+        let again = CheckpointStore::open(dir.path()).expect("a store").load();
+        assert_eq!((again.revision, again.objects.len()), (7, 1));
+        let mut damaged = bytes;
+        damaged[40] ^= 1;
+        std::fs::write(&path, damaged).expect("written");
+        assert_eq!(store.load().revision, 0);
+        assert!(dir.path().join("kubelet/saved.damaged").exists());
+    }
+}

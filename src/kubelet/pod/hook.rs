@@ -1,0 +1,160 @@
+//! Stores container lifecycle hooks in container labels, and runs them.
+//!
+//! `plan` decides when a hook runs. As in Kubernetes, delivery is at least once: a hook may run again if the kubelet
+//! restarts meanwhile.
+
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1 as core;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+
+use crate::pod::probe::http_get::{self, HttpProbeRequest};
+use crate::pod::probe::resolve_port;
+use crate::runtime::{ContainerRuntime, RuntimeContainer, label};
+
+/// The type of a container lifecycle hook.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LifecycleHookKind {
+    /// The hook that runs right after the container has started.
+    PostStart,
+    /// The hook that runs before the container gets its stop signal.
+    PreStop,
+}
+
+impl LifecycleHookKind {
+    /// Returns the key of the container label that stores this hook.
+    pub fn label(self) -> &'static str {
+        match self {
+            LifecycleHookKind::PostStart => label::POST_START,
+            LifecycleHookKind::PreStop => label::PRE_STOP,
+        }
+    }
+}
+
+/// Returns the labels that store a container's lifecycle hooks, with named ports resolved to numbers.
+pub fn labels(desired: &core::Container) -> impl Iterator<Item = (String, String)> {
+    let hooks = desired.lifecycle.clone().unwrap_or_default();
+    let hooks = [(LifecycleHookKind::PostStart, hooks.post_start), (LifecycleHookKind::PreStop, hooks.pre_stop)];
+    hooks.into_iter().filter_map(|(kind, hook)| {
+        let mut hook = hook?;
+        if let Some(get) = &mut hook.http_get
+            && let Ok(number) = resolve_port(desired, &get.port)
+        {
+            get.port = IntOrString::Int(i32::from(number));
+        }
+        Some((kind.label().to_owned(), serde_json::to_string(&hook).ok()?))
+    })
+}
+
+/// Runs a lifecycle hook of a running container, with `timeout` as its time limit.
+///
+/// # Errors
+/// Returns the failure message for the container's status.
+pub async fn run(
+    runtime: &dyn ContainerRuntime,
+    kind: LifecycleHookKind,
+    container: &RuntimeContainer,
+    pod_ip: &str,
+    timeout: Duration,
+) -> Result<(), String> {
+    let text = |name: &str| container.label(name).to_owned();
+    let context = format!(
+        "for Container {:?} in Pod \"{}_{}({})\" failed - error: ",
+        text(label::CONTAINER),
+        text(label::POD_NAME),
+        text(label::POD_NAMESPACE),
+        text(label::POD_UID)
+    );
+    let hook: core::LifecycleHandler =
+        serde_json::from_str(container.label(kind.label())).map_err(|error| format!("Cannot run handler: {error}"))?;
+    if let Some(exec) = hook.exec {
+        let command = exec.command.unwrap_or_default();
+        let words = command.join(" ");
+        let (reason, output) = match runtime.exec(&container.id, &command, timeout).await {
+            Ok(exec) if exec.code == 0 => return Ok(()),
+            Ok(exec) => (format!("command '{words}' exited with {}: ", exec.code), exec.output),
+            Err(error) => (error.to_string(), String::new()),
+        };
+        return Err(format!("Exec lifecycle hook ([{words}]) {context}{reason}, message: {output:?}"));
+    }
+    if let Some(get) = hook.http_get {
+        let result = match resolve_port(&core::Container::default(), &get.port) {
+            Ok(port) => {
+                tokio::time::timeout(
+                    timeout,
+                    HttpProbeRequest::from_action(&get, port, pod_ip).send(http_get::HOOK_USER_AGENT),
+                )
+                .await
+            }
+            Err(reason) => Ok(Err(reason)),
+        };
+        // Any HTTP response counts as success, whatever its status code.
+        let answered = result.unwrap_or_else(|_| Err("context deadline exceeded".to_owned())).map(drop);
+        let path = get.path.unwrap_or_default();
+        return answered.map_err(|reason| format!("HTTP lifecycle hook ({path}) {context}{reason}"));
+    }
+    if let Some(sleep) = hook.sleep {
+        let desired = Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0));
+        tokio::time::sleep(desired.min(timeout)).await;
+        return Ok(());
+    }
+    // The only remaining handler is tcpSocket, which Kubernetes accepts but never runs.
+    Err("Cannot run handler: invalid handler: tcpSocket is not supported for lifecycle hooks".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::image::builtin;
+    use crate::runtime::hollow::HollowRuntime;
+    use crate::runtime::{ContainerConfig, ContainerNetworkMode};
+
+    #[tokio::test]
+    async fn each_handler_type_runs_and_reports_failures() {
+        let runtime = HollowRuntime::new("c", "n");
+        builtin::load(&runtime, &builtin::sandbox()).await.expect("loaded");
+        let refused =
+            std::net::TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("an address").port();
+        let mut number = 0;
+        let mut ran = async |hook: serde_json::Value| {
+            let desired = json!({"name": "web", "ports": [{"name": "http", "containerPort": refused}], "lifecycle": {"preStop": hook}});
+            let desired: core::Container = serde_json::from_value(desired).expect("a container");
+            let own =
+                [(label::CONTAINER, "web"), (label::POD_NAME, "p"), (label::POD_NAMESPACE, "n"), (label::POD_UID, "u")];
+            let own = own.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned()));
+            number += 1;
+            let spec = ContainerConfig {
+                name: number.to_string(),
+                image: builtin::sandbox(),
+                labels: own.chain(labels(&desired)).collect::<BTreeMap<_, _>>(),
+                network: ContainerNetworkMode::Host,
+                ..ContainerConfig::default()
+            };
+            let id = runtime.create(&spec).await.expect("created");
+            runtime.start(&id).await.expect("started");
+            let all = runtime.list(None).await.expect("a list");
+            let container = all.iter().find(|container| container.id == id).expect("it is there");
+            run(&runtime, LifecycleHookKind::PreStop, container, "127.0.0.1", Duration::from_secs(20))
+                .await
+                .err()
+                .unwrap_or_default()
+        };
+        assert_eq!(ran(json!({"exec": {"command": ["true"]}})).await, "");
+        assert_eq!(ran(json!({"sleep": {"seconds": 0}})).await, "");
+        let context = "for Container \"web\" in Pod \"p_n(u)\" failed - error:";
+        assert_eq!(
+            ran(json!({"exec": {"command": ["false", "x"]}})).await,
+            format!("Exec lifecycle hook ([false x]) {context} command 'false x' exited with 1: , message: \"\"")
+        );
+        let reason = format!("dial tcp 127.0.0.1:{refused}: connect: connection refused");
+        assert_eq!(
+            ran(json!({"httpGet": {"port": "http", "path": "/end"}})).await,
+            format!("HTTP lifecycle hook (/end) {context} Get \"http://127.0.0.1:{refused}/end\": {reason}")
+        );
+        assert!(ran(json!({"tcpSocket": {"port": 1}})).await.starts_with("Cannot run handler: invalid handler"));
+    }
+}

@@ -1,0 +1,543 @@
+//! The pod manager: applies assignments, runs one worker per pod, and forwards container runtime events to the workers.
+//!
+//! **Invariants:** assignments older than the last applied one are ignored. A pod that is not marked deleted is stopped
+//! only because an assignment removed it or a full assignment omits it. Containers of unknown pods are left alone until
+//! a full assignment has arrived.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1 as core;
+use rpc::pb;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::context::{KubeletContext, key};
+use crate::pod::checkpoint::CachedObject;
+use crate::pod::plan::DesiredPodState;
+use crate::pod::static_pods;
+use crate::pod::worker::{DesiredPod, supervise};
+use crate::runtime::{self, RuntimeContainer, RuntimeContainerState, label};
+use crate::spec::roles;
+
+/// Interval at which all pods are synced even without an event.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// Time that a restarted node waits for an assignment before it starts pods from its checkpoint.
+pub const CHECKPOINT_START_DELAY: Duration = Duration::from_secs(10);
+const RUNTIME_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between health checks of the container runtime.
+const RUNTIME_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const RUNTIME_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// Grace period for an orphaned pod, in seconds, if the labels of its containers specify none.
+const ORPHAN_GRACE_SECONDS: i64 = 30;
+
+struct PodWorkerHandle {
+    desired: watch::Sender<DesiredPod>,
+    wake: Arc<Notify>,
+    task: tokio::task::JoinHandle<()>,
+    namespace: String,
+    /// The parts of the pod that affect its files and containers, used to ignore updates that change only the status.
+    fingerprint: PodConfigFingerprint,
+    stopping: Option<Timestamp>,
+}
+
+/// A pod's spec, labels and annotations, compared to detect updates that affect its containers or volumes.
+type PodConfigFingerprint = (Option<core::PodSpec>, Option<BTreeMap<String, String>>, Option<BTreeMap<String, String>>);
+
+/// Applies the masters' assignments and runs one worker task for each pod on the node.
+pub struct PodManager {
+    shared: Arc<KubeletContext>,
+    workers: BTreeMap<String, PodWorkerHandle>,
+    cidr: watch::Sender<String>,
+    /// The container runtime's current error, or empty while it is healthy.
+    runtime_error: watch::Sender<String>,
+    generation: u64,
+    /// Whether a full assignment has arrived since the last search for orphaned pods.
+    needs_orphan_cleanup: bool,
+}
+
+/// The pod manager's in-flight calls to the container runtime. They may hang indefinitely, so they are polled while
+/// assignments continue to be applied.
+#[derive(Default)]
+struct PendingRuntimeCalls {
+    events: Option<BoxFuture<'static, runtime::Result<RuntimeEventStream>>>,
+    containers: Option<BoxFuture<'static, runtime::Result<Vec<RuntimeContainer>>>>,
+    ping: Option<BoxFuture<'static, runtime::Result<()>>>,
+}
+
+type RuntimeEventStream = futures::stream::BoxStream<'static, runtime::ContainerEvent>;
+
+/// Runs a container runtime call with a timeout.
+///
+/// # Errors
+/// Returns the call's error, or reports the runtime as unavailable after a timeout.
+pub async fn with_runtime_timeout<T>(call: impl Future<Output = runtime::Result<T>>) -> runtime::Result<T> {
+    let result = tokio::time::timeout(RUNTIME_REQUEST_TIMEOUT, call).await;
+    result.unwrap_or_else(|_| {
+        Err(runtime::Error::Unavailable(format!(
+            "the Docker Engine has not responded for {} s: check its log (journalctl -u docker) and restart it",
+            RUNTIME_REQUEST_TIMEOUT.as_secs()
+        )))
+    })
+}
+
+/// Waits for the result of a pending call and clears it. Never completes if no call is pending.
+async fn await_pending<T>(call: &mut Option<BoxFuture<'static, T>>) -> T {
+    match call {
+        Some(pending) => {
+            let response = pending.await;
+            *call = None;
+            response
+        }
+        None => std::future::pending().await,
+    }
+}
+
+impl PodManager {
+    /// Creates a manager that publishes the assigned pod CIDR and the container runtime's health on the given channels.
+    pub fn new(
+        shared: Arc<KubeletContext>,
+        cidr: watch::Sender<String>,
+        runtime_error: watch::Sender<String>,
+    ) -> PodManager {
+        PodManager { shared, workers: BTreeMap::new(), cidr, runtime_error, generation: 0, needs_orphan_cleanup: false }
+    }
+
+    /// Manages the node's pods until shutdown. Checkpointed pods whose sandbox is running get a worker at once. The
+    /// others wait up to `startup_delay` for an assignment, because they may have been rescheduled while the machine
+    /// was down.
+    pub async fn run(
+        mut self,
+        mut assignments: mpsc::Receiver<pb::Assignment>,
+        alive: BTreeSet<String>,
+        startup_delay: Duration,
+        shutdown: CancellationToken,
+    ) {
+        self.start_workers(|uid| alive.contains(uid));
+        self.set_static_pods(self.shared.objects_of(static_pods::RESOURCE));
+        static_pods::terminating_uids(&self.shared).iter().for_each(|uid| self.stop_orphan(uid, ORPHAN_GRACE_SECONDS));
+        let mut static_pods = self.shared.static_pods.subscribe();
+        let mut startup_timer = Some(Box::pin(tokio::time::sleep(startup_delay)));
+        let mut events: Option<RuntimeEventStream> = None;
+        let mut pending = PendingRuntimeCalls::default();
+        let mut reconnect = Box::pin(tokio::time::sleep(Duration::ZERO));
+        let every = |period| {
+            let mut ticks = tokio::time::interval(period);
+            ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+            ticks
+        };
+        let (mut resync, mut health_check) = (every(RESYNC_INTERVAL), every(RUNTIME_CHECK_INTERVAL));
+        let mut bridge = self.shared.bridge.clone();
+        let mut address = self.shared.host_ip.subscribe();
+        loop {
+            let release = async {
+                match startup_timer.as_mut() {
+                    Some(startup_timer) => startup_timer.await,
+                    None => std::future::pending().await,
+                }
+            };
+            let connected = events.is_some();
+            let next = async {
+                match events.as_mut() {
+                    Some(events) => events.next().await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                Some(assignment) = assignments.recv() => {
+                    // An assignment has confirmed which pods should run, so the checkpointed pods need not wait any
+                    // longer.
+                    if self.apply_assignment(assignment) && startup_timer.take().is_some() {
+                        self.start_workers(|_| true);
+                    }
+                }
+                () = release => {
+                    if self.shared.claim.is_blocked() {
+                        startup_timer = Some(Box::pin(tokio::time::sleep(CHECKPOINT_START_DELAY)));
+                    } else {
+                        startup_timer = None;
+                        self.start_workers(|_| true);
+                    }
+                }
+                Ok(()) = address.changed() => {
+                    self.objects_changed(None);
+                    self.wake_all();
+                }
+                () = &mut reconnect, if !connected && pending.events.is_none() => {
+                    let runtime = self.shared.runtime.clone();
+                    pending.events = Some(Box::pin(with_runtime_timeout(async move { runtime.events().await })));
+                }
+                result = await_pending(&mut pending.events) => match result {
+                    Ok(stream) => {
+                        events = Some(stream);
+                        self.set_runtime_error("");
+                        self.wake_all();
+                    }
+                    Err(error) => {
+                        self.set_runtime_error(&error.to_string());
+                        reconnect = Box::pin(tokio::time::sleep(RUNTIME_RETRY_INTERVAL));
+                    }
+                },
+                event = next => match event {
+                    Some(event) => {
+                        if let Some(handle) = self.workers.get(&event.pod_uid) {
+                            handle.wake.notify_one();
+                        }
+                    }
+                    None => {
+                        events = None;
+                        reconnect = Box::pin(tokio::time::sleep(Duration::from_millis(100)));
+                    }
+                },
+                listed = await_pending(&mut pending.containers) => match listed {
+                    Ok(containers) => self.stop_orphans(&containers),
+                    // Retry: a pod that may be running elsewhere by now must not stay.
+                    Err(error) => {
+                        self.needs_orphan_cleanup = true;
+                        tracing::warn!(%error, "failed to list the containers of orphaned pods");
+                    }
+                },
+                _ = health_check.tick(), if connected && pending.ping.is_none() => {
+                    let runtime = self.shared.runtime.clone();
+                    pending.ping = Some(Box::pin(with_runtime_timeout(async move { runtime.ping().await })));
+                }
+                result = await_pending(&mut pending.ping) => {
+                    let error_message = result.err().map(|error| error.to_string()).unwrap_or_default();
+                    if self.set_runtime_error(&error_message) && error_message.is_empty() {
+                        self.wake_all();
+                    }
+                }
+                _ = resync.tick() => {
+                    self.workers.retain(|_, handle| !handle.task.is_finished());
+                    if startup_timer.is_none() {
+                        // Restart workers that have failed.
+                        let known: BTreeSet<String> = self.workers.keys().cloned().collect();
+                        self.start_workers(|uid| !known.contains(uid));
+                    }
+                    metrics::gauge!("hactl_kubelet_pods").set(self.workers.len() as f64);
+                    self.wake_all();
+                }
+                () = self.shared.pod_failed.notified() => self.wake_all(),
+                Ok(()) = static_pods.changed() => {
+                    let pods = static_pods.borrow_and_update().clone();
+                    self.set_static_pods(pods);
+                }
+                Ok(()) = bridge.changed() => {
+                    let ready = bridge.borrow_and_update().is_ok();
+                    if ready {
+                        self.objects_changed(None);
+                    }
+                }
+            }
+            // While the container runtime is unavailable, postpone the search for orphaned pods.
+            if self.needs_orphan_cleanup && pending.containers.is_none() && events.is_some() {
+                self.needs_orphan_cleanup = false;
+                let runtime = self.shared.runtime.clone();
+                pending.containers = Some(Box::pin(async move { runtime.list(None).await }));
+            }
+        }
+    }
+
+    /// Publishes the container runtime's error, or an empty string if it is healthy. Returns whether the value has
+    /// changed.
+    fn set_runtime_error(&self, error_message: &str) -> bool {
+        self.runtime_error.send_if_modified(|text| {
+            let changed = *text != error_message;
+            if changed && !error_message.is_empty() {
+                tracing::error!("{error_message}");
+            }
+            error_message.clone_into(text);
+            changed
+        })
+    }
+
+    fn wake_all(&self) {
+        for handle in self.workers.values() {
+            handle.wake.notify_one();
+        }
+    }
+
+    /// Makes the workers of the given namespaces, or of all, read their referenced objects again.
+    fn objects_changed(&mut self, namespaces: Option<&BTreeSet<String>>) {
+        self.generation += 1;
+        let generation = self.generation;
+        for handle in self.workers.values() {
+            if namespaces.is_none_or(|some| some.contains(&handle.namespace)) {
+                handle.desired.send_modify(|desired| desired.generation = generation);
+            }
+        }
+    }
+
+    /// Starts workers for the pods of the current assignment whose UID matches `which`.
+    fn start_workers(&mut self, which: impl Fn(&str) -> bool) {
+        for object in self.shared.pods() {
+            if which(&object.uid) {
+                self.update_pod(&object);
+            }
+        }
+    }
+
+    /// Replaces the set of static pods.
+    fn set_static_pods(&mut self, pods: Vec<CachedObject>) {
+        for old in
+            self.shared.objects_of(static_pods::RESOURCE).iter().filter(|old| pods.iter().all(|new| new.uid != old.uid))
+        {
+            self.shared.update_checkpoint(|_, objects| objects.remove(&key(old)));
+            self.unassign(&old.uid);
+        }
+        for pod in pods {
+            self.shared.update_checkpoint(|_, objects| objects.insert(key(&pod), pod.clone()));
+            self.update_pod(&pod);
+        }
+    }
+
+    /// Applies an assignment. Returns false if it was ignored because it is older than the last applied one.
+    pub fn apply_assignment(&mut self, assignment: pb::Assignment) -> bool {
+        let position = (assignment.epoch, assignment.revision);
+        if position < self.shared.position() {
+            tracing::warn!(?position, followed = ?self.shared.position(), "ignoring an older assignment");
+            return false;
+        }
+        if !assignment.pod_cidr.is_empty() {
+            self.cidr.send_if_modified(|cidr| {
+                let changed = *cidr != assignment.pod_cidr;
+                cidr.clone_from(&assignment.pod_cidr);
+                changed
+            });
+        }
+        let full = assignment.full;
+        let (fresh, removed) = self.shared.update_checkpoint(|checkpoint, objects| {
+            checkpoint.epoch = assignment.epoch;
+            checkpoint.revision = assignment.revision;
+            if !assignment.pod_cidr.is_empty() {
+                checkpoint.pod_cidr.clone_from(&assignment.pod_cidr);
+            }
+            merge_assignment(objects, assignment)
+        });
+        let mut namespaces = BTreeSet::new();
+        for object in fresh.iter().chain(&removed) {
+            let resource = object.resource.as_str();
+            if matches!(resource, "configmaps" | "secrets" | "persistentvolumeclaims" | crate::pod::withheld::RESOURCE)
+            {
+                namespaces.insert(object.namespace.clone());
+            }
+        }
+        for object in removed.iter().filter(|object| object.resource == "pods") {
+            self.unassign(&object.uid);
+        }
+        for object in fresh.iter().filter(|object| object.resource == "pods") {
+            self.update_pod(object);
+        }
+        if fresh.iter().any(|object| object.resource == "persistentvolumes") {
+            self.shared.volumes_changed.notify_one();
+        }
+        if !namespaces.is_empty() {
+            self.objects_changed(Some(&namespaces));
+        }
+        if full {
+            self.stop_unassigned();
+            self.needs_orphan_cleanup = true;
+        }
+        true
+    }
+
+    fn unassign(&mut self, uid: &str) {
+        self.shared.outbox.forget(uid);
+        if let Some(handle) = self.workers.get_mut(uid) {
+            let since = *handle.stopping.get_or_insert_with(Timestamp::now);
+            handle.desired.send_modify(|desired| {
+                let grace = match (desired.desired_state, &desired.pod) {
+                    (DesiredPodState::Stop { grace_seconds, .. }, _) => grace_seconds,
+                    (DesiredPodState::Run, Some(pod)) => roles::grace_seconds(pod),
+                    (DesiredPodState::Run, None) => ORPHAN_GRACE_SECONDS,
+                };
+                desired.desired_state = DesiredPodState::Stop { grace_seconds: grace, since };
+                desired.assigned = false;
+            });
+        }
+    }
+
+    /// Passes the newest pod object to the pod's worker, starting the worker if needed.
+    fn update_pod(&mut self, object: &CachedObject) {
+        let pod: core::Pod = match serde_json::from_str(object.json.get()) {
+            Ok(pod) => pod,
+            Err(error) => {
+                tracing::error!(pod = object.name, %error, "failed to parse an assigned pod");
+                return;
+            }
+        };
+        let ended =
+            matches!(pod.status.as_ref().and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"));
+        // Skip a pod that is being deleted: it may have been released already, and must not get a new checkpoint.
+        let deleted = pod.metadata.deletion_timestamp.is_some();
+        if ended && !deleted && !self.shared.pod_checkpoint(&object.uid).finished {
+            let mut record = self.shared.pod_checkpoint(&object.uid);
+            record.finished = true;
+            self.shared.set_pod_checkpoint(&object.uid, record);
+        }
+        let fingerprint = (pod.spec.clone(), pod.metadata.labels.clone(), pod.metadata.annotations.clone());
+        let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or_else(|| roles::grace_seconds(&pod));
+        let earlier = self.workers.get(&object.uid).filter(|handle| !handle.task.is_finished());
+        let stopping = deleted.then(|| earlier.and_then(|handle| handle.stopping).unwrap_or_else(Timestamp::now));
+        let changed = earlier.is_none_or(|handle| handle.fingerprint != fingerprint);
+        if changed {
+            self.generation += 1;
+        }
+        let mut desired = DesiredPod {
+            pod: Some(Arc::new(pod)),
+            desired_state: stopping
+                .map_or(DesiredPodState::Run, |since| DesiredPodState::Stop { grace_seconds: grace, since }),
+            assigned: true,
+            node_fit: object.node_fit.clone().unwrap_or_default(),
+            generation: self.generation,
+        };
+        match self.workers.get_mut(&object.uid).filter(|handle| !handle.task.is_finished()) {
+            Some(handle) => {
+                if !changed {
+                    desired.generation = handle.desired.borrow().generation;
+                }
+                handle.fingerprint = fingerprint;
+                handle.stopping = stopping;
+                handle.desired.send_replace(desired);
+            }
+            None => self.spawn(&object.uid, &object.namespace, fingerprint, stopping, desired),
+        }
+    }
+
+    fn spawn(
+        &mut self,
+        uid: &str,
+        namespace: &str,
+        fingerprint: PodConfigFingerprint,
+        stopping: Option<Timestamp>,
+        desired: DesiredPod,
+    ) {
+        let (sender, receiver) = watch::channel(desired);
+        let wake = Arc::new(Notify::new());
+        let task = tokio::spawn(supervise(self.shared.clone(), uid.to_owned(), receiver, wake.clone()));
+        let handle =
+            PodWorkerHandle { desired: sender, wake, task, namespace: namespace.to_owned(), fingerprint, stopping };
+        self.workers.insert(uid.to_owned(), handle);
+    }
+
+    fn assigned(&self) -> BTreeSet<String> {
+        self.shared.pods().into_iter().map(|object| object.uid).collect()
+    }
+
+    /// Stops the pods that a full assignment omits.
+    fn stop_unassigned(&mut self) {
+        let assigned = self.assigned();
+        let unassigned: Vec<String> = self.workers.keys().filter(|uid| !assigned.contains(*uid)).cloned().collect();
+        for uid in unassigned {
+            self.unassign(&uid);
+        }
+    }
+
+    /// Stops pods that have containers, files or a checkpoint on this node, but neither an assignment nor a worker.
+    fn stop_orphans(&mut self, containers: &[RuntimeContainer]) {
+        let assigned = self.assigned();
+        let mut orphans: BTreeMap<String, i64> = crate::volumes::pod_uids_on_disk(&self.shared.data_dir)
+            .into_iter()
+            .map(|uid| (uid, ORPHAN_GRACE_SECONDS))
+            .collect();
+        // A record holds an address even if the pod has neither files nor containers.
+        self.shared.read_checkpoint(|checkpoint| {
+            orphans.extend(checkpoint.pods.keys().map(|uid| (uid.clone(), ORPHAN_GRACE_SECONDS)))
+        });
+        for container in containers {
+            let grace = container.label(label::GRACE).parse().unwrap_or(ORPHAN_GRACE_SECONDS);
+            orphans.insert(container.label(label::POD_UID).to_owned(), grace);
+        }
+        orphans.retain(|uid, _| !assigned.contains(uid) && !self.workers.contains_key(uid));
+        for (uid, grace_seconds) in orphans {
+            tracing::info!(pod = uid, "removing a pod that no master assigns to this node");
+            self.stop_orphan(&uid, grace_seconds);
+        }
+    }
+
+    fn stop_orphan(&mut self, uid: &str, grace_seconds: i64) {
+        let since = Timestamp::now();
+        let order = DesiredPodState::Stop { grace_seconds, since };
+        let desired = DesiredPod {
+            pod: None,
+            desired_state: order,
+            assigned: false,
+            node_fit: Default::default(),
+            generation: 0,
+        };
+        self.spawn(uid, "", PodConfigFingerprint::default(), Some(since), desired);
+    }
+}
+
+type ObjectsByKey = BTreeMap<(String, String, String), CachedObject>;
+
+/// Merges an assignment into `objects`. Returns the new or changed objects, and the removed ones.
+fn merge_assignment(objects: &mut ObjectsByKey, assignment: pb::Assignment) -> (Vec<CachedObject>, Vec<CachedObject>) {
+    let mut fresh = Vec::new();
+    let mut gone = Vec::new();
+    for name in assignment.removed {
+        let key = (name.resource, name.namespace, name.name);
+        if objects.get(&key).is_some_and(|known| known.uid == name.uid) {
+            gone.extend(objects.remove(&key));
+        }
+    }
+    let mut named = BTreeSet::new();
+    for assigned in assignment.objects {
+        let Some(name) = assigned.name else { continue };
+        let Ok(json) = String::from_utf8(assigned.json.to_vec())
+            .map_err(drop)
+            .and_then(|text| serde_json::value::RawValue::from_string(text).map_err(drop))
+        else {
+            tracing::error!(resource = name.resource, name = name.name, "an assigned object is not valid JSON");
+            continue;
+        };
+        let object = CachedObject {
+            resource: name.resource,
+            namespace: name.namespace,
+            name: name.name,
+            uid: name.uid,
+            revision: assigned.revision,
+            json: Arc::from(json),
+            node_fit: assigned.node_fit.map(Into::into),
+        };
+        named.insert(key(&object));
+        match objects.insert(key(&object), object.clone()) {
+            Some(old) if old.uid == object.uid && old.revision == object.revision => continue,
+            Some(old) if old.uid != object.uid => gone.push(old),
+            _ => {}
+        }
+        fresh.push(object);
+    }
+    if assignment.full {
+        let absent: Vec<_> =
+            objects.keys().filter(|key| !named.contains(*key) && key.0 != static_pods::RESOURCE).cloned().collect();
+        gone.extend(absent.iter().filter_map(|key| objects.remove(key)));
+    }
+    (fresh, gone)
+}
+
+/// Reserves the IP addresses of running sandboxes before any new address is allocated. Returns the UIDs of their pods.
+pub fn adopt(shared: &KubeletContext, containers: &[RuntimeContainer]) -> BTreeSet<String> {
+    let mut alive = BTreeSet::new();
+    for sandbox in containers.iter().filter(|container| container.is_sandbox()) {
+        let uid = sandbox.label(label::POD_UID);
+        // The address of a stopped sandbox may belong to another pod by now.
+        if sandbox.state != RuntimeContainerState::Running {
+            continue;
+        }
+        if let Ok(address) = sandbox.label(label::ADDRESS).parse::<Ipv4Addr>() {
+            shared.reserve_address(uid, address);
+        }
+        alive.insert(uid.to_owned());
+    }
+    alive
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,141 @@
+//! Tests container lifecycles in whole pods: init containers, hooks, sidecars and kubelet restarts.
+
+use super::*;
+
+/// Returns the ID of the container at this index of a status list.
+fn id(status: &Value, list: &str, index: usize) -> String {
+    let id = status[list][index]["containerID"].as_str().expect("an id");
+    id.trim_start_matches("docker://").to_owned()
+}
+
+fn container(name: &str, more: Value) -> Value {
+    let mut container = json!({ "name": name, "image": "hactl.local/sample:1" });
+    for (field, value) in more.as_object().into_iter().flatten() {
+        container[field] = value.clone();
+    }
+    container
+}
+
+#[tokio::test]
+async fn init_containers_continue_after_a_kubelet_restart() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+    let spec = json!({
+        "terminationGracePeriodSeconds": 5,
+        "initContainers": [
+            container("first", json!({})),
+            container("side", json!({ "restartPolicy": "Always" })),
+            container("second", json!({ "command": ["cat"] })),
+        ],
+        "containers": [container("web", json!({ "lifecycle": { "postStart": { "exec": { "command": ["true"] } } } }))],
+    });
+    let mut one = pod("a", spec);
+    node.assign(true, &[("pods", &one)]).await;
+    let second_runs = |status: &Value| status["initContainerStatuses"][2]["state"]["running"].is_object();
+    let status = node.status("a", "the second init container", second_runs).await;
+    assert_eq!((&status["phase"], condition(&status, "Initialized").as_str()), (&json!("Pending"), "False"));
+    let first = &status["initContainerStatuses"][0];
+    assert_eq!((&first["ready"], &first["state"]["terminated"]["exitCode"]), (&json!(true), &json!(0)));
+    let (second, side) = (id(&status, "initContainerStatuses", 2), id(&status, "initContainerStatuses", 1));
+
+    let checkpoint = node.stop().await;
+    let (_, bridge) = hollow();
+    node = start(runtime.clone(), "0000000a", bridge.clone(), dir.path(), checkpoint, Duration::ZERO).await;
+    node.revision = 100;
+    runtime.exit_container(&second, 0);
+    let status = node.ready("a").await;
+    let restarts = |list: &str| status[list].as_array().expect("statuses").iter().map(|one| &one["restartCount"]);
+    assert!(
+        restarts("initContainerStatuses").chain(restarts("containerStatuses")).all(|count| *count == 0),
+        "{status}"
+    );
+    assert_eq!(id(&status, "initContainerStatuses", 1), side, "the sidecar ran on");
+
+    // The sidecar is restarted after an exit, and is stopped last.
+    runtime.exit_container(&side, 1);
+    let back = |status: &Value| {
+        status["initContainerStatuses"][1]["restartCount"] == 1 && condition(status, "Ready") == "True"
+    };
+    let status = node.status("a", "the sidecar again", back).await;
+    let (web, side) = (id(&status, "containerStatuses", 0), id(&status, "initContainerStatuses", 1));
+    one["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+    one["metadata"]["deletionGracePeriodSeconds"] = json!(5);
+    let mut events = runtime.events().await.expect("events");
+    let mut ends = Vec::new();
+    node.assign(false, &[("pods", &one)]).await;
+    while ends.len() < 2 {
+        let all = runtime.list(None).await.expect("a list");
+        for id in [&web, &side] {
+            let ended =
+                all.iter().all(|container| container.id != *id || container.state == RuntimeContainerState::Exited);
+            if ended && !ends.contains(id) {
+                ends.push(id.clone());
+            }
+        }
+        if ends.len() < 2 {
+            events.next().await.expect("an event");
+        }
+    }
+    assert_eq!(ends, [web, side]);
+    node.gone("a").await;
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn failed_post_start_hook_stops_its_container() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (_, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+    let fails = json!({ "exec": { "command": ["false"] } });
+    let spec = json!({ "restartPolicy": "Never",
+        "containers": [container("web", json!({ "lifecycle": { "postStart": fails, "preStop": fails } }))] });
+    node.assign(true, &[("pods", &pod("a", spec))]).await;
+    let mut reported = BTreeMap::new();
+    let mut ended = false;
+    let all = |write: &W| {
+        match write {
+            W::Event(event) => {
+                let event: Value = serde_json::from_slice(event).expect("an event");
+                let text = |field: &str| event[field].as_str().unwrap_or_default().to_owned();
+                reported.insert(text("reason"), text("message"));
+            }
+            W::PodStatus(status) => {
+                let status: Value = serde_json::from_slice(&status.status_json).expect("a status");
+                ended |= status["phase"] == "Succeeded";
+            }
+            _ => {}
+        }
+        let hooks = ["FailedPostStartHook", "Killing", "FailedPreStopHook"].map(|reason| reported.get(reason).cloned());
+        hooks.into_iter().collect::<Option<Vec<String>>>().filter(|_| ended)
+    };
+    let reported = node.until("its hooks and its end", all).await;
+    assert_eq!(reported, ["PostStartHook failed", "FailedPostStartHook", "PreStopHook failed"]);
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn pod_fails_after_its_active_deadline() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+    let spec = json!({ "activeDeadlineSeconds": 1, "containers": [container("web", json!({}))] });
+    node.assign(true, &[("pods", &pod("a", spec))]).await;
+    let status = node.status("a", "its failure", |status| status["phase"] == "Failed").await;
+    assert_eq!(status["reason"], "DeadlineExceeded");
+    assert_eq!(condition(&status, "Ready"), "False");
+    let mut events = runtime.events().await.expect("events");
+    while runtime
+        .list(None)
+        .await
+        .expect("a list")
+        .iter()
+        .any(|container| container.state == RuntimeContainerState::Running)
+    {
+        events.next().await.expect("an event");
+    }
+    let checkpoint = node.stop().await;
+    // The pod stays failed after a kubelet restart.
+    let (_, bridge) = hollow();
+    let node = start(runtime, "0000000a", bridge, dir.path(), checkpoint, Duration::ZERO).await;
+    let status = node.status("a", "the same", |status| status["phase"] == "Failed").await;
+    assert_eq!(status["reason"], "DeadlineExceeded");
+    node.stop().await;
+}

@@ -1,0 +1,122 @@
+//! Tests local storage limits and disk pressure for whole pods on the hollow runtime.
+
+use std::fs;
+use std::path::PathBuf;
+
+use super::*;
+use crate::volumes::PodDir;
+
+/// Returns a pod with a limit of `ephemeral-storage`. Each container of the hollow runtime uses 1 MiB.
+fn limited_pod(uid: &str, limit: Option<&str>, empty_dir: Value) -> Value {
+    let mut spec = sample();
+    spec["volumes"] = json!([{"name": "v", "emptyDir": empty_dir}]);
+    let container = &mut spec["containers"][0];
+    container["terminationMessagePath"] = json!("/proc/volumes/log");
+    // The propagation makes the volume a mount point.
+    container["volumeMounts"] = json!([{"name": "v", "mountPath": "/v", "mountPropagation": "HostToContainer"}]);
+    if let Some(limit) = limit {
+        container["resources"] = json!({"limits": {"ephemeral-storage": limit}});
+    }
+    pod(uid, spec)
+}
+
+/// A data dir whose volumes are unmounted however the test ends.
+struct TempDataDir(tempfile::TempDir);
+
+impl TempDataDir {
+    fn new() -> Self {
+        Self(tempfile::tempdir().expect("a directory"))
+    }
+
+    fn pod_dir(&self, uid: &str) -> PodDir {
+        PodDir::new(self.0.path(), uid)
+    }
+}
+
+impl Drop for TempDataDir {
+    fn drop(&mut self) {
+        crate::release_volumes(self.0.path()).expect("released");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_file_that_a_pod_can_write_counts() {
+    type WriteFilesFn = fn(&PodDir, &[u8]);
+    let total = "exceeds the total limit of containers 2Mi";
+    let cases: [(Option<&str>, Value, WriteFilesFn, &str); 4] = [
+        (
+            Some("2Mi"),
+            json!({}),
+            |pod_dir, bytes| fs::write(pod_dir.messages().join("web_0"), bytes).expect("written"),
+            total,
+        ),
+        (
+            Some("2Mi"),
+            json!({}),
+            |pod_dir, bytes| fs::write(pod_dir.files().join("hosts"), bytes).expect("written"),
+            total,
+        ),
+        (
+            Some("2Mi"),
+            json!({}),
+            |pod_dir, bytes| fs::write(pod_dir.volume("v").join("f"), bytes).expect("written"),
+            total,
+        ),
+        (
+            None,
+            json!({"sizeLimit": "15Mi"}),
+            |pod_dir, bytes| crate::util::tree::tests::nest(&pod_dir.volume("v"), 2100, &bytes.repeat(8)),
+            "Usage of EmptyDir volume \"v\" exceeds the limit \"15Mi\"",
+        ),
+    ];
+    for (limit, empty_dir, write, expected) in cases {
+        let dir = TempDataDir::new();
+        let (_, mut node) = hollow_node(&dir.0, KubeletCheckpoint::default(), Duration::ZERO).await;
+        let (offender, bystander) = (limited_pod("a", limit, empty_dir.clone()), limited_pod("b", limit, empty_dir));
+        node.assign(true, &[("pods", &bystander)]).await;
+        node.ready("b").await;
+        node.assign(false, &[("pods", &offender)]).await;
+        node.ready("a").await;
+        write(&dir.pod_dir("a"), &vec![1; 2 << 20]);
+        tokio::spawn(crate::volumes::limits::run(node.shared.clone(), node.stop.clone()));
+        let status = node.status("a", "an eviction", |status| status["reason"] == "Evicted").await;
+        assert!(status["message"].as_str().is_some_and(|message| message.contains(expected)), "{status}");
+        assert!(!node.shared.pod_checkpoint("b").finished);
+
+        let pod_dir = dir.pod_dir("a");
+        let size = |path: PathBuf| fs::metadata(path).map_or(0, |metadata| metadata.len());
+        let freed = async {
+            while pod_dir.volumes().exists()
+                || pod_dir.files().exists()
+                || size(pod_dir.messages().join("web_0")) > 4096
+            {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(300), freed).await.expect("the pod's files are freed");
+        node.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn disk_pressure_evicts_the_pod_that_uses_the_scarce_resource() {
+    for (resource, offender, bystander) in [("ephemeral-storage", "bytes", "files"), ("inodes", "files", "bytes")] {
+        let dir = TempDataDir::new();
+        let (_, mut node) = hollow_node(&dir.0, KubeletCheckpoint::default(), Duration::ZERO).await;
+        for uid in ["bytes", "files"] {
+            node.assign(uid == "bytes", &[("pods", &limited_pod(uid, None, json!({})))]).await;
+            node.ready(uid).await;
+        }
+        fs::write(dir.pod_dir("bytes").messages().join("web_0"), vec![1; 1 << 20]).expect("written");
+        for number in 0..100 {
+            fs::write(dir.pod_dir("files").volume("v").join(number.to_string()), "").expect("written");
+        }
+        crate::node::pressure::evict_one(&node.shared, resource, (2, 1)).await.expect("evicted");
+        assert_eq!(
+            [offender, bystander].map(|uid| node.shared.pod_checkpoint(uid).finished),
+            [true, false],
+            "{resource}"
+        );
+        node.stop().await;
+    }
+}

@@ -1,0 +1,52 @@
+//! Plans resource changes of running containers: in place, or by a restart if their `resizePolicy` requires one.
+
+use k8s_openapi::api::core::v1 as core;
+
+use super::{PodAction, PodPlan, PodPlanInputs, PodWorkerState, retry_at};
+use crate::runtime::{RuntimeContainer, label};
+
+impl PodWorkerState {
+    /// Returns the resources that the container was created with or last resized to, or `None` if an older kubelet
+    /// created it.
+    pub fn resources(&self, container: &RuntimeContainer) -> Option<core::ResourceRequirements> {
+        self.resized
+            .get(&container.id)
+            .cloned()
+            .or_else(|| serde_json::from_str(container.label(label::RESOURCES)).ok())
+    }
+
+    /// Returns whether the container's current resources differ from those in its spec.
+    pub fn needs_resize(&self, desired: &core::Container, container: &RuntimeContainer) -> bool {
+        self.resources(container).unwrap_or_default() != desired.resources.clone().unwrap_or_default()
+    }
+}
+
+pub(super) fn needs_restart(
+    worker_state: &PodWorkerState,
+    desired: &core::Container,
+    current: &RuntimeContainer,
+) -> bool {
+    let mut policies =
+        desired.resize_policy.iter().flatten().filter(|policy| policy.restart_policy == "RestartContainer");
+    policies.any(|policy| {
+        let of = |all: core::ResourceRequirements| {
+            [all.requests, all.limits].map(|list| list?.remove(&policy.resource_name))
+        };
+        worker_state.resources(current).is_some_and(|has| of(has) != of(desired.resources.clone().unwrap_or_default()))
+    })
+}
+
+pub(super) fn in_place(
+    inputs: &PodPlanInputs<'_>,
+    desired: &core::Container,
+    current: &RuntimeContainer,
+    plan: &mut PodPlan,
+) {
+    if !inputs.worker_state.needs_resize(desired, current) {
+        return;
+    }
+    match inputs.worker_state.failures.get(&current.id).map(retry_at).filter(|at| *at > inputs.now) {
+        Some(at) => plan.requeue_by(at),
+        None => plan.push(PodAction::Resize { id: current.id.clone() }),
+    }
+}

@@ -1,0 +1,167 @@
+//! Plans the termination of running containers: preStop hook, stop signal, grace period, kill. Sidecars stop after the
+//! containers that they serve.
+//!
+//! ```text
+//!   BeginTermination ─► PreStop ─► wait for dependents ─► Signal ─► grace period ends ─► Kill
+//! ```
+//! **Invariant:** one grace period covers all steps, counted from the decision to terminate. Only the time after the
+//! stop signal has a minimum of its own.
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1 as core;
+use serde::{Deserialize, Serialize};
+
+use super::{PodAction, PodPlan, PodPlanInputs, add_seconds, restart};
+use crate::runtime::{ContainerRole, RuntimeContainer, RuntimeContainerState, label};
+use crate::spec::roles;
+
+/// Minimum time between a container's stop signal and SIGKILL, in seconds.
+const MIN_GRACE_SECONDS: i64 = 2;
+
+/// The progress of a container's postStart or preStop hook.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LifecycleHookState {
+    /// The hook has not been started yet.
+    #[default]
+    Due,
+    /// The hook is running.
+    Running,
+    /// The hook has completed.
+    Ended,
+}
+
+/// The progress of a running container's graceful termination.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerTermination {
+    /// Time at which the termination was decided. The grace period counts from it.
+    pub since: Timestamp,
+    /// Length of the grace period, in seconds.
+    pub grace_seconds: i64,
+    /// Progress of the container's preStop hook.
+    pub hook: LifecycleHookState,
+    /// Time at which the stop signal was sent, if it has been.
+    pub signalled: Option<Timestamp>,
+}
+
+impl ContainerTermination {
+    /// Creates a termination whose hook has not run and whose signal has not been sent.
+    pub fn new(since: Timestamp, grace_seconds: i64) -> ContainerTermination {
+        ContainerTermination { since, grace_seconds, hook: LifecycleHookState::Due, signalled: None }
+    }
+    fn deadline(&self) -> Timestamp {
+        add_seconds(self.since, self.grace_seconds)
+    }
+}
+
+/// The reason for stopping a single container while its pod keeps running.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ContainerKillReason {
+    /// The container has failed its liveness probe.
+    Liveness,
+    /// The container has failed its startup probe.
+    Startup,
+    /// The container's postStart hook has failed.
+    PostStart,
+    /// The container's image has changed, or a resize requires a restart.
+    SpecChanged,
+}
+
+impl ContainerKillReason {
+    /// Returns the message of the container's `Killing` Event.
+    pub(super) fn message(self, pod: &core::Pod, desired: &core::Container, role: ContainerRole) -> String {
+        let name = &desired.name;
+        let what = match self {
+            ContainerKillReason::PostStart => return "FailedPostStartHook".to_owned(),
+            ContainerKillReason::Liveness => "failed liveness probe",
+            ContainerKillReason::Startup => "failed startup probe",
+            ContainerKillReason::SpecChanged => "definition changed",
+        };
+        let again = self == ContainerKillReason::SpecChanged || restart::restarts_when_unhealthy(pod, desired);
+        match role {
+            ContainerRole::Main if again => format!("Container {name} {what}, will be restarted"),
+            ContainerRole::Main => format!("Container {name} {what}"),
+            _ => format!("Init container {name} {what}"),
+        }
+    }
+
+    /// Returns the container's grace period in seconds: the failed probe's if it sets one, otherwise the pod's.
+    pub(super) fn grace_seconds(self, pod: &core::Pod, desired: &core::Container) -> i64 {
+        let probe = match self {
+            ContainerKillReason::Liveness => desired.liveness_probe.as_ref(),
+            ContainerKillReason::Startup => desired.startup_probe.as_ref(),
+            ContainerKillReason::PostStart | ContainerKillReason::SpecChanged => None,
+        };
+        probe.and_then(|probe| probe.termination_grace_period_seconds).unwrap_or_else(|| roles::grace_seconds(pod))
+    }
+}
+
+/// Delay of the stop signal for a pod behind a Service, in seconds, so that all proxies stop sending traffic to it
+/// first.
+const DRAIN_SECONDS: i64 = 1;
+
+/// Plans the ordered termination of all containers except sandboxes. Returns whether none of them is running any more.
+pub(super) fn terminate_all(
+    inputs: &PodPlanInputs<'_>,
+    since: Timestamp,
+    grace_seconds: i64,
+    plan: &mut PodPlan,
+) -> bool {
+    let running: Vec<&RuntimeContainer> =
+        inputs.containers.iter().filter(|c| c.state == RuntimeContainerState::Running && !c.is_sandbox()).collect();
+    let drained = add_seconds(since, DRAIN_SECONDS);
+    let drains = inputs.worker_state.draining == Some(true) && inputs.now < drained && !running.is_empty();
+    if drains {
+        plan.requeue_by(drained);
+    }
+    for container in &running {
+        let waits = drains || running.iter().any(|other| stops_before(other.role(), container.role()));
+        let message = || format!("Stopping container {}", container.label(label::CONTAINER));
+        terminate_container(inputs, container, ContainerTermination::new(since, grace_seconds), message, waits, plan);
+    }
+    running.is_empty()
+}
+
+/// Returns whether a container with role `other` must stop before one with `role`. A sidecar outlives the main
+/// containers and the sidecars that started after it.
+fn stops_before(other: ContainerRole, role: ContainerRole) -> bool {
+    match (other, role) {
+        (ContainerRole::Main, ContainerRole::Sidecar(_)) => true,
+        (ContainerRole::Sidecar(other), ContainerRole::Sidecar(own)) => other > own,
+        _ => false,
+    }
+}
+
+/// Plans the next step in terminating one container. An earlier deadline from a previous termination wins. If `waits`
+/// is true, the signal is delayed, at most until the grace period ends.
+pub(super) fn terminate_container(
+    inputs: &PodPlanInputs<'_>,
+    container: &RuntimeContainer,
+    requested: ContainerTermination,
+    message: impl FnOnce() -> String,
+    waits: bool,
+    plan: &mut PodPlan,
+) {
+    let id = || container.id.clone();
+    let known = inputs.worker_state.terminations.get(&container.id);
+    if known.is_none() {
+        plan.push(PodAction::BeginTermination { id: id(), termination: requested.clone(), message: message() });
+    }
+    let deadline = known.map_or(requested.deadline(), |known| known.deadline().min(requested.deadline()));
+    let termination = known.unwrap_or(&requested);
+    let in_time = inputs.now < deadline;
+    if let Some(signalled) = termination.signalled {
+        let last = deadline.max(add_seconds(signalled, MIN_GRACE_SECONDS));
+        return if inputs.now < last { plan.requeue_by(last) } else { plan.push(PodAction::Kill { id: id() }) };
+    }
+    let has_pending_hook =
+        !container.label(label::PRE_STOP).is_empty() && termination.hook != LifecycleHookState::Ended;
+    if in_time && has_pending_hook && termination.hook == LifecycleHookState::Due {
+        let seconds = deadline.duration_since(inputs.now).as_secs().max(1);
+        plan.push(PodAction::PreStop { id: id(), seconds });
+    }
+    if in_time && (has_pending_hook || waits) {
+        return plan.requeue_by(deadline);
+    }
+    plan.push(PodAction::Signal { id: id() });
+    plan.requeue_by(deadline.max(add_seconds(inputs.now, MIN_GRACE_SECONDS)));
+}

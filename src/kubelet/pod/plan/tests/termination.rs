@@ -1,0 +1,154 @@
+//! Tests the planning of lifecycle hooks, failed probes and the order of container termination.
+
+use super::*;
+
+fn running_web() -> Vec<RuntimeContainer> {
+    vec![container("web", 0, Running)]
+}
+
+fn web_with_pre_stop() -> Vec<RuntimeContainer> {
+    vec![labelled(container("web", 0, Running), label::PRE_STOP, "{}")]
+}
+
+/// Returns a function that records a termination which began `ago` seconds earlier.
+fn since(
+    ago: i64,
+    grace_seconds: i64,
+    change: impl FnOnce(&mut ContainerTermination),
+) -> impl FnOnce(&mut PodWorkerState) {
+    let mut ending = ContainerTermination::new(at(NOW - ago), grace_seconds);
+    change(&mut ending);
+    move |memory| {
+        memory.terminations.insert("web0".to_owned(), ending);
+    }
+}
+
+#[test]
+fn deleted_pod_is_signalled_killed_and_released() {
+    PodPlanCase::with_sandbox(running_web())
+        .stopping(30, NOW)
+        .check("end web0 (30s: Stopping container web), signal web0, +30s");
+    // Even with a grace period of 0, a container gets a minimum time to exit.
+    PodPlanCase::with_sandbox(running_web())
+        .stopping(0, NOW)
+        .check("end web0 (0s: Stopping container web), signal web0, +2s");
+    let asked = |ago: i64| since(ago, 30, move |ending| ending.signalled = Some(at(NOW - ago)));
+    PodPlanCase::with_sandbox(running_web()).stopping(30, NOW - 10).with_state(asked(10)).check("+20s");
+    PodPlanCase::with_sandbox(running_web()).stopping(30, NOW - 30).with_state(asked(30)).check("kill web0");
+    // A second deletion can shorten the grace period, but a kubelet restart does not extend it.
+    PodPlanCase::with_sandbox(running_web()).stopping(12, NOW - 10).with_state(asked(10)).check("+2s");
+    PodPlanCase::with_sandbox(running_web()).stopping(30, NOW).with_state(asked(10)).check("+20s");
+    PodPlanCase::new(vec![container("web", 0, Exited), container("S", 0, Running)])
+        .stopping(30, NOW)
+        .check("remove web0, remove S0, release");
+    PodPlanCase::new(vec![]).stopping(30, NOW).check("release");
+}
+
+#[test]
+fn evicted_pod_stops_with_the_eviction_grace_period() {
+    let ended = |memory: &mut PodWorkerState| {
+        memory.finished = true;
+        memory.failed_by_node = Some((at(NOW), 1));
+    };
+    PodPlanCase::with_sandbox(running_web())
+        .with_state(ended)
+        .check("end web0 (1s: Stopping container web), signal web0, +2s, finished");
+    let signalled = since(2, 1, |ending| ending.signalled = Some(at(NOW - 2)));
+    PodPlanCase::with_sandbox(running_web()).with_state(signalled).with_state(ended).check("kill web0, finished");
+}
+
+#[test]
+fn pre_stop_hook_counts_against_the_grace_period() {
+    let stopping = |change: fn(&mut ContainerTermination)| {
+        PodPlanCase::with_sandbox(web_with_pre_stop()).stopping(30, NOW - 10).with_state(since(10, 30, change))
+    };
+    PodPlanCase::with_sandbox(web_with_pre_stop())
+        .stopping(30, NOW)
+        .check("end web0 (30s: Stopping container web), pre-stop web0 30s, +30s");
+    // A restarted kubelet runs the hook again.
+    stopping(|_| {}).check("pre-stop web0 20s, +20s");
+    stopping(|ending| ending.hook = LifecycleHookState::Running).check("+20s");
+    stopping(|ending| ending.hook = LifecycleHookState::Ended).check("signal web0, +20s");
+    let late = |change: fn(&mut ContainerTermination)| {
+        PodPlanCase::with_sandbox(web_with_pre_stop()).stopping(30, NOW - 30).with_state(since(30, 30, change))
+    };
+    late(|ending| ending.hook = LifecycleHookState::Running).check("signal web0, +2s");
+    late(|ending| ending.signalled = Some(at(NOW - 1))).check("+1s");
+    late(|ending| ending.signalled = Some(at(NOW - 2))).check("kill web0");
+    PodPlanCase::with_sandbox(web_with_pre_stop())
+        .stopping(0, NOW)
+        .check("end web0 (0s: Stopping container web), signal web0, +2s");
+}
+
+#[test]
+fn sidecars_end_last_and_in_reverse() {
+    let side = |place: usize| {
+        let one = container(&format!("side{place}"), 0, Running);
+        labelled(one, label::ROLE, &format!("sidecar/{place}"))
+    };
+    let known = |memory: &mut PodWorkerState| {
+        for id in ["web0", "side00", "side10"] {
+            memory.terminations.insert(id.to_owned(), ContainerTermination::new(at(NOW), 30));
+        }
+    };
+    let stopping = |containers| PodPlanCase::with_sandbox(containers).stopping(30, NOW);
+    let reported = |name: &str| format!("end {name}0 (30s: Stopping container {name})");
+    let all =
+        [reported("side0"), reported("side1"), reported("web"), "signal web0".to_owned(), "+30s".to_owned()].join(", ");
+    stopping(vec![side(0), side(1), running_web().remove(0)]).check(&all);
+    stopping(vec![side(0), side(1)]).with_state(known).check("signal side10, +30s");
+    stopping(vec![side(0)]).with_state(known).check("signal side00, +30s");
+    // After the grace period, containers no longer wait for each other.
+    let late = PodPlanCase::with_sandbox(vec![side(0), running_web().remove(0)]).stopping(0, NOW).with_state(known);
+    late.check("signal side00, signal web0, +2s");
+}
+
+#[test]
+fn unhealthy_and_changed_containers_stop_gracefully() {
+    let ill = |reason| {
+        PodPlanCase::with_sandbox(running_web()).with_state(|memory| {
+            memory.unhealthy.insert("web0".to_owned(), reason);
+        })
+    };
+    ill(ContainerKillReason::Liveness)
+        .check("end web0 (30s: Container web failed liveness probe, will be restarted), signal web0, +30s");
+    ill(ContainerKillReason::Startup)
+        .policy("Never")
+        .check("end web0 (30s: Container web failed startup probe), signal web0, +30s");
+    ill(ContainerKillReason::PostStart).check("end web0 (30s: FailedPostStartHook), signal web0, +30s");
+    let probe = json!({"tcpSocket": {"port": 1}, "terminationGracePeriodSeconds": 7});
+    let spec = json!({"containers": [{"name": "web", "livenessProbe": probe}]});
+    let own = "end web0 (7s: Container web failed liveness probe, will be restarted), signal web0, +7s";
+    ill(ContainerKillReason::Liveness).spec(spec).check(own);
+    // The termination continues even if the probe result is lost.
+    PodPlanCase::with_sandbox(running_web())
+        .with_state(since(5, 7, |ending| ending.signalled = Some(at(NOW - 5))))
+        .check("+2s");
+    PodPlanCase::with_sandbox(running_web())
+        .with_state(since(7, 7, |ending| ending.signalled = Some(at(NOW - 7))))
+        .check("kill web0");
+    let other = |state| labelled(container("web", 0, state), label::SPEC_HASH, "old");
+    let changed = "end web0 (30s: Container web definition changed, will be restarted), signal web0, +30s";
+    PodPlanCase::with_sandbox(vec![other(Running)]).check(changed);
+    PodPlanCase::with_sandbox(vec![other(Exited)]).image(ImagePullState::Ready).check("run web1/0");
+}
+
+#[test]
+fn post_start_hook_delays_later_containers() {
+    let hook = json!({"postStart": {"sleep": {"seconds": 1}}});
+    let spec = json!({"containers": [{"name": "web", "lifecycle": hook}, {"name": "app"}]});
+    let web = |state| labelled(container("web", 0, state), label::POST_START, "{}");
+    let case = |containers| PodPlanCase::with_sandbox(containers).spec(spec.clone()).image(ImagePullState::Ready);
+    let hook_is = |hook: LifecycleHookState| {
+        move |memory: &mut PodWorkerState| {
+            memory.post_start.insert("web0".to_owned(), hook);
+        }
+    };
+    case(vec![]).check("run web0/0");
+    case(vec![web(Running)]).check("post-start web0");
+    case(vec![web(Running)]).with_state(hook_is(LifecycleHookState::Running)).check("");
+    case(vec![web(Running)]).with_state(hook_is(LifecycleHookState::Ended)).check("run app0/0");
+    // A container in back-off does not delay later ones.
+    let crashed = labelled(web(Exited), label::BACK_OFF_STEP, "1");
+    case(vec![crashed]).check("run app0/0, +5s");
+}

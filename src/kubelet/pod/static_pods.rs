@@ -1,0 +1,198 @@
+//! Static pods, whose manifests are files in a directory on the node. They run independently of the masters, which show
+//! a mirror pod for each.
+//!
+//! **Invariants:** a static pod's UID is derived from its manifest. When the manifest changes, the new pod starts after
+//! the old one is gone. An invalid file changes nothing.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1 as core;
+use objects::kinds::annotations::MIRROR;
+use objects::{Kinds, meta};
+use rpc::pb;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::Config;
+use crate::context::KubeletContext;
+use crate::pod::checkpoint::CachedObject;
+use crate::util::blocking;
+
+/// Pseudo resource name under which static pods are stored among the node's assigned objects.
+pub const RESOURCE: &str = "staticpods";
+const MIRROR_PODS_RESOURCE: &str = "mirrorpods";
+/// The annotation that names a pod's file.
+const FILE_ANNOTATION: &str = "hactl.io/static-pod-file";
+const UID_SUFFIX: &str = "-static";
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before a mirror pod update is sent again if it had no effect.
+const MIRROR_RETRY_INTERVAL: Duration = Duration::from_secs(20);
+const MAX_MANIFEST_BYTES: u64 = 1 << 20;
+
+/// Returns whether the pod comes from a manifest file on the node.
+pub fn is_static(pod: &core::Pod) -> bool {
+    pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(MIRROR))
+}
+
+/// Returns the UIDs of static pods whose manifest was removed or changed and that are still terminating.
+pub fn terminating_uids(shared: &KubeletContext) -> Vec<String> {
+    let current = shared.objects_of(RESOURCE);
+    let is_leaving = |uid: &&String| uid.ends_with(UID_SUFFIX) && current.iter().all(|pod| pod.uid != **uid);
+    shared.read_checkpoint(|checkpoint| checkpoint.pods.keys().filter(is_leaving).cloned().collect())
+}
+
+/// Watches the manifest directory and keeps the static pods and their mirror pods in sync, until shutdown.
+pub async fn run(shared: Arc<KubeletContext>, config: Config, shutdown: CancellationToken) {
+    let (mut files, mut desired) = (None, shared.objects_of(RESOURCE));
+    let mut mirrors = MirrorPodReconciler::default();
+    loop {
+        let found = match config.static_pods.clone() {
+            Some(directory) => blocking::call(move || read(directory)).await.ok(),
+            None => Some(Ok(ManifestFiles::new())),
+        };
+        if let Some(found) = found.filter(|found| files.as_ref() != Some(found)) {
+            let errors;
+            (desired, errors) = pods(files.insert(found), desired, &config);
+            for error in errors {
+                tracing::warn!("{error}");
+                shared.recorder.record_node_event(&config.node_uid, "Warning", "InvalidStaticPod", &error);
+            }
+        }
+        let current = shared.objects_of(RESOURCE);
+        let staying: Vec<CachedObject> =
+            current.iter().filter(|old| desired.iter().any(|new| new.uid == old.uid)).cloned().collect();
+        if staying.len() < current.len() {
+            shared.static_pods.send_replace(staying);
+        } else if staying.len() < desired.len() && terminating_uids(&shared).is_empty() {
+            shared.static_pods.send_replace(desired.clone());
+        }
+        mirrors.reconcile(&shared, &current);
+        tokio::select! {
+            () = shutdown.cancelled() => return,
+            () = tokio::time::sleep(if config.static_pods.is_some() { FILE_CHECK_INTERVAL } else { MIRROR_RETRY_INTERVAL }) => {}
+        }
+    }
+}
+
+/// The contents or the read error of each static pod manifest, by file name.
+type ManifestFiles = BTreeMap<String, Result<String, String>>;
+
+fn read(directory: PathBuf) -> Result<ManifestFiles, String> {
+    let text = |path: &Path| match std::fs::metadata(path)? {
+        meta if meta.is_file() && meta.len() <= MAX_MANIFEST_BYTES => {
+            io::read_to_string(std::fs::File::open(path)?.take(MAX_MANIFEST_BYTES))
+        }
+        _ => Err(io::Error::other("it is not a regular file of at most 1 MiB")),
+    };
+    let entries = std::fs::read_dir(&directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    let entries = entries.map_err(|error| format!("static-pods: cannot read {}: {error}", directory.display()))?;
+    let names = entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok());
+    // Skip hidden files and editor backups.
+    let names =
+        names.filter(|name| !name.starts_with('.') && [".yaml", ".yml", ".json"].iter().any(|end| name.ends_with(end)));
+    Ok(names.map(|name| (name.clone(), text(&directory.join(name)).map_err(|error| error.to_string()))).collect())
+}
+
+/// Returns the static pods that should run, and an error message for each invalid manifest.
+fn pods(
+    files: &Result<ManifestFiles, String>,
+    before: Vec<CachedObject>,
+    config: &Config,
+) -> (Vec<CachedObject>, Vec<String>) {
+    let files = match files {
+        Ok(files) => files,
+        Err(reason) => return (before, vec![reason.clone()]),
+    };
+    let (mut pods, mut errors) = (Vec::<CachedObject>::new(), Vec::new());
+    for (file, text) in files {
+        let pod = text.clone().and_then(|text| pod(file, &text, config)).map(Some).unwrap_or_else(|reason| {
+            errors.push(format!("static pod {file}: {reason}"));
+            before.iter().find(|old| meta::annotation(&parse(old), FILE_ANNOTATION) == file).cloned()
+        });
+        match pod {
+            Some(pod) if pods.iter().any(|other| name(other) == name(&pod)) => {
+                errors.push(format!("static pod {file}: another file has a pod of this name"));
+            }
+            pod => pods.extend(pod),
+        }
+    }
+    (pods, errors)
+}
+
+fn pod(file: &str, text: &str, config: &Config) -> Result<CachedObject, String> {
+    let mut pod: Value = serde_yaml::from_str(text).map_err(|error| error.to_string())?;
+    let kind = Kinds::builtin().by_api_version(meta::text(&pod, &["apiVersion"]), meta::text(&pod, &["kind"]));
+    let kind = kind.filter(|kind| kind.kind == "Pod").ok_or("it must have apiVersion v1 and kind Pod")?;
+    // Hash the manifest before defaulting, because an upgrade may change the defaults.
+    let digest = ring::digest::digest(&ring::digest::SHA256, format!("{}/{file}/{pod}", config.node_uid).as_bytes());
+    let uid = hex::encode(&digest.as_ref()[..16]) + UID_SUFFIX;
+    let unknown = kind.decode(&mut pod).map_err(|error| error.to_string())?;
+    if !unknown.is_empty() {
+        return Err(format!("unknown fields: {}", unknown.join(", ")));
+    }
+    let name = format!("{}-{}", meta::name(&pod), config.node_name);
+    meta::set(&mut pod, &["metadata", "name"], name.as_str().into());
+    meta::set(&mut pod, &["metadata", "uid"], uid.as_str().into());
+    meta::set_if_empty(&mut pod, &["metadata", "namespace"], "default".into());
+    for (annotation, value) in
+        [(MIRROR, uid.as_str()), ("kubernetes.io/config.source", "file"), (FILE_ANNOTATION, file)]
+    {
+        meta::set(&mut pod, &["metadata", "annotations", annotation], value.into());
+    }
+    meta::set(&mut pod, &["spec", "nodeName"], config.node_name.as_str().into());
+    meta::set(&mut pod, &["spec", "tolerations"], json!([{"operator": "Exists", "effect": "NoExecute"}]));
+    meta::remove(&mut pod, &["metadata", "deletionTimestamp"]);
+    kind.default(&mut pod);
+    kind.prepare_create(&mut pod);
+    let errors = kind.validate(&pod, None);
+    if !errors.is_empty() {
+        return Err(objects::aggregate(&errors));
+    }
+    let json = serde_json::value::to_raw_value(&pod).map_err(|error| error.to_string())?.into();
+    let namespace = meta::namespace(&pod).into();
+    Ok(CachedObject { resource: RESOURCE.into(), namespace, name, uid, revision: 0, json, node_fit: None })
+}
+
+fn parse(object: &CachedObject) -> Value {
+    serde_json::from_str(object.json.get()).unwrap_or_default()
+}
+
+fn name(object: &CachedObject) -> (&str, &str) {
+    (&object.namespace, &object.name)
+}
+
+/// Remembers when each mirror pod update was sent, by static pod UID and mirror pod revision.
+#[derive(Default)]
+struct MirrorPodReconciler(BTreeMap<(Option<String>, Option<u64>), Instant>);
+
+impl MirrorPodReconciler {
+    /// Asks the masters to have mirror pods for exactly these static pods. The masters skip writes that change nothing.
+    fn reconcile(&mut self, shared: &KubeletContext, pods: &[CachedObject]) {
+        self.0.retain(|_, sent_at| sent_at.elapsed() < MIRROR_RETRY_INTERVAL);
+        let mirrors = shared.objects_of(MIRROR_PODS_RESOURCE);
+        for named in pods.iter().chain(&mirrors) {
+            let [pod, mirror] = [pods, &mirrors].map(|all| all.iter().find(|one| name(one) == name(named)));
+            let seen = (pod.map(|pod| pod.uid.clone()), mirror.map(|mirror| mirror.revision));
+            if self.0.contains_key(&seen) {
+                continue;
+            }
+            self.0.retain(|(uid, _), _| uid.is_none() || *uid != seen.0);
+            self.0.insert(seen, Instant::now());
+            let (namespace, name) = (named.namespace.clone(), named.name.clone());
+            let pod_json = pod.map(|pod| pod.json.get().to_owned()).unwrap_or_default().into();
+            shared.outbox.push_mirror_pod(pb::Mirror { namespace: namespace.clone(), name: name.clone(), pod_json });
+            // Resend the status, because the worker may have reported it before the mirror pod existed.
+            if let Some(pod) = pod.filter(|_| mirror.is_some())
+                && let Some(status) = shared.pod_checkpoint(&pod.uid).status
+            {
+                let status_json = json!(status).to_string().into();
+                shared.outbox.push_pod_status(pb::PodStatus { namespace, name, uid: pod.uid.clone(), status_json });
+            }
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! The pod worker's admission steps: rejecting or evicting the pod, allocating its resources, resizing it and tracking
+//! its fencing lease.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1 as core;
+
+use super::PodWorker;
+use crate::fencing::lease;
+use crate::node::pressure;
+use crate::pod::admission::{self, NodeFit, PodAdmitResult};
+use crate::pod::allocation::PodAllocation;
+use crate::pod::pod_failure::PodFailure;
+use crate::pod::static_pods;
+use crate::runtime::{RuntimeContainer, RuntimeContainerState, label};
+use crate::spec::{podspec, security};
+
+/// Interval at which a deferred resize or a delayed rejection is checked again.
+pub const DEFERRED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a pod that waits for terminating pods is checked again.
+const ADMISSION_RETRY: Duration = Duration::from_millis(500);
+
+impl PodWorker {
+    /// Admits a new pod, or fails a pod that this node rejects or evicts. Returns the delay until the next check if the
+    /// decision is still open; no container may start until then.
+    pub(super) fn check_admission(
+        &mut self,
+        pod: &core::Pod,
+        fit: &NodeFit,
+        containers: &[RuntimeContainer],
+    ) -> Option<Duration> {
+        if self.state.finished {
+            return None;
+        }
+        let is_unstarted = containers.is_empty() && self.state.attempts.is_empty();
+        // No controller would replace a rejected static pod, and a running pod is not rejected because the checkpoint
+        // was lost.
+        let is_new = is_unstarted && !static_pods::is_static(pod);
+        let mut rejection = None;
+        if is_unstarted && let Err((reason, why)) = security::admit(pod, self.shared.sources.host.has_apparmor()) {
+            rejection = Some(PodFailure::rejected(reason, &why));
+        } else if is_new && self.checkpoint.allocation.is_none() {
+            match admission::admit(&self.shared, pod, fit) {
+                PodAdmitResult::Admit(allocation) => self.checkpoint.allocation = Some(allocation),
+                PodAdmitResult::Reject(failure) => rejection = Some(failure),
+                PodAdmitResult::Wait => {
+                    self.report_wait(pod, "Waiting for terminating pods to release their host ports or resources");
+                    return Some(ADMISSION_RETRY);
+                }
+            }
+        } else {
+            self.allocate(pod, self.checkpoint.allocation.is_none());
+        }
+        if let Some(failure) = &rejection {
+            let delay = self.shared.admissions().delay(pod, self.created, tokio::time::Instant::now());
+            if let Some(delay) = delay {
+                self.report_wait(
+                    pod,
+                    &format!("Back-off rejecting another pod of this controller: {}", failure.event_message()),
+                );
+                return Some(delay.min(DEFERRED_RETRY_INTERVAL));
+            }
+        }
+        let failure = self
+            .shared
+            .take_pod_failure(&self.uid)
+            .or(rejection)
+            .or_else(|| is_new.then(|| self.node_condition_rejection(pod)).flatten());
+        if let Some(failure) = failure {
+            self.mark_failed(pod, failure);
+        }
+        None
+    }
+
+    fn report_wait(&mut self, pod: &core::Pod, message: &str) {
+        if !std::mem::replace(&mut self.reported_wait, true) {
+            self.shared.recorder.record_pod_event(pod, None, "Warning", "AdmissionDelayed", message);
+        }
+    }
+
+    fn mark_failed(&mut self, pod: &core::Pod, failure: PodFailure) {
+        self.shared.recorder.record_pod_event(pod, None, "Warning", &failure.reason, failure.event_message());
+        self.state.finished = true;
+        self.state.pending_resize = None;
+        self.state.failed_by_node = Some((failure.at, failure.grace_seconds));
+        self.checkpoint.finished = true;
+        self.checkpoint.status.get_or_insert_default().phase = Some("Failed".to_owned());
+        self.checkpoint.failure = Some(failure);
+    }
+
+    fn node_condition_rejection(&self, pod: &core::Pod) -> Option<PodFailure> {
+        if *self.shared.shutting_down.borrow() {
+            return Some(PodFailure::rejected("NodeShutdown", "the node is shutting down."));
+        }
+        pressure::admit(pod, &self.shared.pressures.borrow())
+            .err()
+            .map(|reason| PodFailure::rejected("Evicted", &reason))
+    }
+
+    /// Allocates the resources in the pod's spec if they fit on the node, or regardless of that if `force` is true.
+    fn allocate(&mut self, pod: &core::Pod, force: bool) {
+        let before = self.state.pending_resize.take();
+        if self.checkpoint.allocation.as_ref().is_some_and(|allocation| allocation.matches_spec(pod)) {
+            return;
+        }
+        let requested = PodAllocation::from_pod(pod);
+        match self.shared.allocate(&self.uid, &requested) {
+            Err(insufficient) if !force => {
+                if self.checkpoint.allocation.is_some()
+                    && before.is_none_or(|before| before.is_infeasible != insufficient.is_infeasible)
+                {
+                    let reason = if insufficient.is_infeasible { "ResizeInfeasible" } else { "ResizeDeferred" };
+                    self.shared.recorder.record_pod_event(pod, None, "Warning", reason, &insufficient.message);
+                }
+                self.state.pending_resize = Some(insufficient);
+            }
+            _ => self.checkpoint.allocation = Some(requested),
+        }
+    }
+
+    /// Returns the pod with its container resources replaced by the allocated ones.
+    pub(super) fn allocated(&self, pod: &Arc<core::Pod>) -> Arc<core::Pod> {
+        let other = self.checkpoint.allocation.as_ref().filter(|allocation| !allocation.matches_spec(pod));
+        other.map_or_else(|| pod.clone(), |allocation| Arc::new(allocation.apply_to(pod)))
+    }
+
+    pub(super) async fn resize(&mut self, pod: &core::Pod, container: &RuntimeContainer) {
+        let (id, name) = (&container.id, container.label(label::CONTAINER));
+        let Some(desired) = podspec::find_container(pod, name) else { return };
+        let (runtime, resources) = (&self.shared.runtime, podspec::resources(&desired));
+        let used = runtime.usage(std::slice::from_ref(id)).await.ok().and_then(|used| Some(used.get(id)?.memory_bytes));
+        let done = match resources.memory.zip(used) {
+            // A limit below the current usage would make the kernel kill the container.
+            Some((limit, used)) if limit.unsigned_abs() < used => {
+                Err(format!("attempting to set container {name:?} memory limit ({limit}) below current usage"))
+            }
+            _ => runtime.update(id, resources).await.map_err(|error| error.to_string()),
+        };
+        match done {
+            Ok(()) => {
+                self.state.failures.remove(id);
+                self.state.resized.insert(id.clone(), desired.resources.unwrap_or_default());
+                self.shared.recorder.record_pod_event(
+                    pod,
+                    Some(name),
+                    "Normal",
+                    "ResizeCompleted",
+                    "Container resized in place",
+                );
+            }
+            Err(reason) => {
+                self.shared.recorder.record_pod_event(pod, Some(name), "Warning", "ResizeError", &reason);
+                self.record_failure(id, "Error", reason);
+            }
+        }
+    }
+
+    /// Takes the pod away from the guard after the leader has removed its fencing lease.
+    pub(super) async fn release_unneeded_lease(&mut self, pod: &core::Pod) {
+        if lease::needs_lease(pod) || !self.shared.leases.is_guarded(&self.uid) {
+            return;
+        }
+        (self.guarded, self.state.lacks_lease, self.state.lease_grace_left) = (false, false, None);
+        if let Err(reason) = self.shared.leases.unregister_pod(&self.uid).await {
+            self.shared.recorder.record_pod_event(pod, None, "Warning", "FailedGuard", &reason);
+        }
+    }
+
+    /// Keeps an at-most-once pod registered with the guard while any of its containers may run, and records whether it
+    /// holds a lease.
+    pub(super) async fn sync_fencing_lease(&mut self, pod: &core::Pod, containers: &[RuntimeContainer]) {
+        if !lease::needs_lease(pod) {
+            return;
+        }
+        let leases = &self.shared.leases;
+        let was_granted = self.guarded && !self.state.lacks_lease;
+        self.guarded = !self.state.finished || containers.iter().any(|one| one.state == RuntimeContainerState::Running);
+        let existing = Vec::from_iter(containers.iter().filter(|one| !crate::pod::history::is_record(one)).cloned());
+        let result = match self.guarded {
+            true => leases.register_pod(&self.uid, &existing).await,
+            false => leases.unregister_pod(&self.uid).await,
+        };
+        if let Err(reason) = result {
+            self.shared.recorder.record_pod_event(pod, None, "Warning", "FailedGuard", &reason);
+        }
+        self.state.lacks_lease = self.guarded && leases.until_termination(&self.uid).is_none();
+        self.state.lease_grace_left = leases.until_expiry(&self.uid).filter(|_| self.state.lacks_lease);
+        if self.state.lacks_lease {
+            self.state.fenced = containers.iter().map(|one| one.id.clone()).collect();
+        }
+        if was_granted && self.state.lacks_lease {
+            let text =
+                "The masters did not renew the fencing lease of this at-most-once pod in time; stopping its containers";
+            tracing::warn!(pod = podspec::name(pod), "{text}");
+            self.shared.recorder.record_pod_event(pod, None, "Warning", "GrantExpired", text);
+        }
+    }
+
+    /// Registers a newly created container of an at-most-once pod with the guard.
+    ///
+    /// # Errors
+    /// Fails if the container must not start.
+    pub(super) async fn check_may_start(&self, id: &str) -> Result<(), String> {
+        if self.guarded { self.shared.leases.register_container(&self.uid, id).await } else { Ok(()) }
+    }
+}

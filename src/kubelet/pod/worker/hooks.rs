@@ -1,0 +1,78 @@
+//! Runs the lifecycle hooks of a pod's containers in the background and records their results.
+
+use std::time::Duration;
+
+use super::PodWorker;
+use crate::pod::hook::{self, LifecycleHookKind};
+use crate::pod::plan::{ContainerKillReason, LifecycleHookState};
+use crate::runtime::{RuntimeContainer, label};
+use crate::spec::podspec;
+use crate::util::containment::catch_panic;
+
+/// Timeout for a postStart hook, which may run as long as its container.
+pub const POST_START_TIMEOUT: Duration = Duration::MAX;
+
+/// The result of running one lifecycle hook of a container.
+pub struct LifecycleHookResult {
+    container: RuntimeContainer,
+    kind: LifecycleHookKind,
+    result: Result<(), String>,
+}
+
+impl PodWorker {
+    pub(super) fn start_hook(
+        &mut self,
+        container: Option<&RuntimeContainer>,
+        kind: LifecycleHookKind,
+        timeout: Duration,
+    ) {
+        let Some(container) = container.cloned() else { return };
+        self.set_hook_state(&container.id, kind, LifecycleHookState::Running);
+        // Only a pod on the host's network may have the node call the node's own address.
+        let on_host = self.desired.borrow().pod.as_deref().is_none_or(podspec::host_network);
+        let address = self.checkpoint.address.map(|address| address.to_string());
+        let address = address.or_else(|| on_host.then(|| self.shared.host_ip())).unwrap_or_default();
+        let shared = self.shared.clone();
+        self.hooks.spawn(async move {
+            let hook = hook::run(shared.runtime.as_ref(), kind, &container, &address, timeout);
+            let result = catch_panic("lifecycle_hook", &container.id, hook).await.flatten();
+            LifecycleHookResult { container, kind, result }
+        });
+    }
+
+    fn set_hook_state(&mut self, id: &str, kind: LifecycleHookKind, hook: LifecycleHookState) {
+        match kind {
+            LifecycleHookKind::PostStart => {
+                self.state.post_start.insert(id.to_owned(), hook);
+            }
+            LifecycleHookKind::PreStop => {
+                if let Some(termination) = self.state.terminations.get_mut(id) {
+                    termination.hook = hook;
+                }
+            }
+        }
+    }
+
+    pub(super) fn handle_hook_result(&mut self, LifecycleHookResult { container, kind, result }: LifecycleHookResult) {
+        let name = container.label(label::CONTAINER);
+        // The hook's output may contain secrets, so it appears only in the pod's status and not in Events.
+        let event = |reason: &str, message: &str| {
+            if let Some(pod) = &self.desired.borrow().pod {
+                self.shared.recorder.record_pod_event(pod, Some(name), "Warning", reason, message);
+            }
+        };
+        match (kind, result) {
+            (LifecycleHookKind::PostStart, Err(reason)) => {
+                event("FailedPostStartHook", "PostStartHook failed");
+                self.record_failure(name, "PostStartHookError", reason);
+                self.state.unhealthy.insert(container.id.clone(), ContainerKillReason::PostStart);
+            }
+            (kind, result) => {
+                if result.is_err() {
+                    event("FailedPreStopHook", "PreStopHook failed");
+                }
+                self.set_hook_state(&container.id, kind, LifecycleHookState::Ended);
+            }
+        }
+    }
+}

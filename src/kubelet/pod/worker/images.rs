@@ -1,0 +1,87 @@
+//! Starts and cancels the image pulls of a pod, and remembers which image each container may use.
+
+use jiff::Timestamp;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::{DesiredPod, PodWorker};
+use crate::pod::plan::{DesiredPodState, ImagePullState};
+use crate::spec::{podspec, security};
+use crate::util::containment::catch_panic;
+
+/// The latest request for a container's image.
+pub struct ImagePullRequest {
+    reference: String,
+    /// ID of the image that the pod was authorized to use, once the pull has succeeded.
+    pub id: Option<String>,
+    /// Cancels the pull when the request is dropped.
+    _cancel: DropGuard,
+}
+
+/// The outcome of a background image pull for one container: the image ID or the failure.
+pub struct ImagePullResult {
+    container: String,
+    reference: String,
+    id: Result<String, ImagePullState>,
+}
+
+impl PodWorker {
+    pub(super) fn start_pull(&mut self, desired: &DesiredPod, container: &str) {
+        let Some(pod) = desired.pod.clone() else { return };
+        let Some(spec) = podspec::find_container(&pod, container) else { return };
+        let reference = spec.image.clone().unwrap_or_default();
+        let tries = match self.state.images.get(container) {
+            Some(ImagePullState::Failed { reason: "InvalidImageName", tries, .. }) => *tries,
+            Some(ImagePullState::Failed { tries, .. }) => {
+                let text = format!("Back-off pulling image \"{reference}\"");
+                self.shared.recorder.record_pod_event(&pod, Some(container), "Normal", "BackOff", &text);
+                self.shared.recorder.record_pod_event(
+                    &pod,
+                    Some(container),
+                    "Warning",
+                    "Failed",
+                    "Error: ImagePullBackOff",
+                );
+                *tries
+            }
+            _ => 0,
+        };
+        self.state.images.insert(container.to_owned(), ImagePullState::Pulling);
+        let cancel = CancellationToken::new();
+        let request = ImagePullRequest { reference: reference.clone(), id: None, _cancel: cancel.clone().drop_guard() };
+        self.image_requests.insert(container.to_owned(), request);
+        let (shared, results, container) = (self.shared.clone(), self.pull_results.0.clone(), container.to_owned());
+        tokio::spawn(async move {
+            let ensure = crate::image::pull::ensure(&shared, &pod, &spec, tries, &cancel);
+            let id = catch_panic("image_pull", podspec::uid(&pod), ensure).await.unwrap_or_else(|message| {
+                shared.recorder.record_pod_event(&pod, Some(&container), "Warning", "InternalError", &message);
+                Err(ImagePullState::Failed { reason: "ErrImagePull", message, at: Timestamp::now(), tries: tries + 1 })
+            });
+            if !cancel.is_cancelled() {
+                // If the worker has ended, the result is no longer needed.
+                let _ = results.send(ImagePullResult { container, reference, id }).await;
+            }
+        });
+    }
+
+    pub(super) fn handle_pull_result(&mut self, ImagePullResult { container, reference, id }: ImagePullResult) {
+        let request = self.image_requests.get_mut(&container).filter(|request| request.reference == reference);
+        let Some(request) = request else { return };
+        let state = id.map(|id| request.id = Some(id)).err().unwrap_or(ImagePullState::Ready);
+        self.state.images.insert(container, state);
+    }
+
+    /// Forgets requests for an image that the container no longer names, and cancels all pulls of a pod that ends.
+    pub(super) fn cancel_unneeded_pulls(&mut self, desired: &DesiredPod) {
+        let Some(pod) = desired.pod.as_deref() else { return };
+        let is_ending = self.state.finished || desired.desired_state != DesiredPodState::Run;
+        let ephemeral = podspec::ephemeral(pod).iter().map(|one| (&one.name, &one.image));
+        for (name, image) in security::containers(pod).map(|one| (&one.name, &one.image)).chain(ephemeral) {
+            let Some(request) = self.image_requests.get(name) else { continue };
+            let is_pulling = self.state.images.get(name) == Some(&ImagePullState::Pulling);
+            if request.reference != image.as_deref().unwrap_or_default() || (is_ending && is_pulling) {
+                self.image_requests.remove(name);
+                self.state.images.remove(name);
+            }
+        }
+    }
+}

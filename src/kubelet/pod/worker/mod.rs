@@ -1,0 +1,541 @@
+//! The pod worker: one task per pod that lists its containers, plans, executes the actions, reports the status and
+//! waits for a change.
+//!
+//! One pod's image pull, slow start or grace period never delays another pod. **Invariant:** a worker acts only on
+//! containers that are labelled with its pod's UID.
+
+mod admit;
+mod configure;
+mod create;
+mod hooks;
+mod images;
+mod report;
+mod restore;
+mod supervise;
+mod token_renewal;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1 as core;
+use rpc::pb;
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use tokio::task::JoinSet;
+
+use crate::context::KubeletContext;
+use crate::pod::admission::NodeFit;
+use crate::pod::checkpoint::{PodCheckpoint, PodPolicyIdentity};
+use crate::pod::hook;
+use crate::pod::plan::{
+    self, DesiredPodState, ImagePullState, PodAction, PodPlan, PodPlanInputs, PodWorkerState, SyncFailure,
+};
+use crate::pod::probe::{self, ProbeKind, ProbeUpdate};
+use crate::pod::status::DEADLINE_EXCEEDED;
+use crate::runtime::{Error, RuntimeContainer, RuntimeContainerState, label};
+use crate::spec::env::DownwardApiValues;
+use crate::spec::podspec;
+use crate::util::blocking;
+use crate::util::containment::truncated;
+use crate::volumes::{self, PodDir};
+use create::ContainerStartParams;
+pub use supervise::supervise;
+
+/// The desired state of one pod, which the pod manager sends to the pod's worker.
+#[derive(Debug, Clone)]
+pub struct DesiredPod {
+    /// The pod object, or `None` for an orphaned pod of which only containers or files are left.
+    pub pod: Option<Arc<core::Pod>>,
+    /// Whether the pod should run or terminate.
+    pub desired_state: DesiredPodState,
+    /// Whether the pod is still assigned to this node, so that its removal must be reported to the masters.
+    pub assigned: bool,
+    /// The result of the master's admission checks.
+    pub node_fit: NodeFit,
+    /// Incremented when an object that the pod uses may have changed.
+    pub generation: u64,
+}
+
+/// Retry delay after a container runtime error, or after a failed action that has no back-off of its own.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum time for which a container removal occupies a slot of the concurrent runtime operations.
+const MAX_REMOVAL_SLOT_TIME: Duration = Duration::from_secs(2);
+
+/// Maximum number of concurrent exec probes per pod. Each costs the container runtime a process and three calls.
+const MAX_CONCURRENT_EXEC_PROBES: usize = 8;
+
+/// The task that reconciles the containers, volumes and status of one pod.
+pub struct PodWorker {
+    shared: Arc<KubeletContext>,
+    uid: String,
+    desired: watch::Receiver<DesiredPod>,
+    wake: Arc<Notify>,
+    state: PodWorkerState,
+    hooks: JoinSet<hooks::LifecycleHookResult>,
+    probes: BTreeMap<(String, ProbeKind), probe::ProbeHandle>,
+    probe_updates: (mpsc::Sender<ProbeUpdate>, mpsc::Receiver<ProbeUpdate>),
+    pull_results: (mpsc::Sender<images::ImagePullResult>, mpsc::Receiver<images::ImagePullResult>),
+    /// The latest image request of each container, by container name.
+    image_requests: BTreeMap<String, images::ImagePullRequest>,
+    exec_probes: Arc<Semaphore>,
+    messages: BTreeMap<String, String>,
+    digests: BTreeMap<String, String>,
+    checkpoint: PodCheckpoint,
+    renewal: token_renewal::TokenRenewal,
+    last_sent_status: Option<(core::PodStatus, Timestamp)>,
+    released: bool,
+    /// Whether the pod needs a fencing lease and may still have running containers.
+    guarded: bool,
+    /// Exit times of containers by ID, limited to the time at which each exit was observed.
+    exit_times: BTreeMap<String, Timestamp>,
+    /// The generation of the desired state at the last refresh.
+    generation: u64,
+    /// Whether the container history has been completed from the pod's status.
+    recovered: bool,
+    created: tokio::time::Instant,
+    /// Whether an Event has reported that the pod waits for admission.
+    reported_wait: bool,
+}
+
+impl PodWorker {
+    /// Creates the worker for a pod, restoring its state from the checkpoint.
+    pub fn new(
+        shared: Arc<KubeletContext>,
+        uid: &str,
+        desired: watch::Receiver<DesiredPod>,
+        wake: Arc<Notify>,
+    ) -> PodWorker {
+        let record = shared.pod_checkpoint(uid);
+        PodWorker {
+            uid: uid.to_owned(),
+            desired,
+            wake,
+            state: restore::restore_state(&record),
+            hooks: JoinSet::new(),
+            probes: BTreeMap::new(),
+            probe_updates: mpsc::channel(16),
+            pull_results: mpsc::channel(16),
+            image_requests: BTreeMap::new(),
+            exec_probes: Arc::new(Semaphore::new(MAX_CONCURRENT_EXEC_PROBES)),
+            messages: BTreeMap::new(),
+            digests: BTreeMap::new(),
+            checkpoint: record,
+            renewal: token_renewal::TokenRenewal::default(),
+            last_sent_status: None,
+            released: false,
+            guarded: false,
+            exit_times: BTreeMap::new(),
+            generation: 0,
+            recovered: false,
+            created: tokio::time::Instant::now(),
+            reported_wait: false,
+            shared,
+        }
+    }
+
+    /// Syncs the pod until it is gone from both this node and the assignment, or until the kubelet stops.
+    pub async fn run(mut self) {
+        loop {
+            let desired = self.desired.borrow_and_update().clone();
+            if self.released && desired.desired_state == DesiredPodState::Run {
+                // The masters were restored from a snapshot that predates the pod's deletion.
+                self.shared.outbox.forget(&self.uid);
+                self = PodWorker::new(self.shared, &self.uid, self.desired, self.wake);
+            }
+            let has_lease = self.shared.leases.until_termination(&self.uid).is_some();
+            let wait = if self.released { None } else { self.sync_pod(&desired).await };
+            // Exit at once: a static pod may return with the same UID, and then needs a new worker.
+            if self.released && !desired.assigned {
+                return;
+            }
+            let wait = if self.released { None } else { wait.into_iter().chain(self.renew_tokens(&desired)).min() };
+            let sleep = async {
+                match wait {
+                    Some(wait) => tokio::time::sleep(wait).await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                () = sleep => {}
+                () = self.wake.notified() => {}
+                () = self.shared.leases.wait_for_lease(&self.uid, !has_lease), if self.guarded => {}
+                changed = self.desired.changed() => {
+                    // The kubelet is stopping. Containers keep running.
+                    if changed.is_err() {
+                        return;
+                    }
+                    let generation = self.desired.borrow().generation;
+                    if generation != self.generation {
+                        self.generation = generation;
+                        self.refresh().await;
+                    }
+                }
+                Some(report) = self.probe_updates.1.recv() => self.handle_probe_update(report),
+                Some(result) = self.pull_results.1.recv() => self.handle_pull_result(result),
+                Some(Ok(outcome)) = self.hooks.join_next() => self.handle_hook_result(outcome),
+                response = self.renewal.result() => self.handle_renewal_result(response).await,
+            }
+            // Drain all queued results, so that one sync handles them however many containers the pod has.
+            for _ in 0..self.probe_updates.1.len() {
+                if let Ok(report) = self.probe_updates.1.try_recv() {
+                    self.handle_probe_update(report);
+                }
+            }
+            while let Ok(result) = self.pull_results.1.try_recv() {
+                self.handle_pull_result(result);
+            }
+        }
+    }
+
+    /// Syncs the pod once: lists its containers, plans, reports the status and executes the plan. Returns the delay
+    /// until the next sync.
+    async fn sync_pod(&mut self, desired: &DesiredPod) -> Option<Duration> {
+        if let Some(pod) = &desired.pod {
+            // Before the container runtime is asked, which may take longer than the lease lasts.
+            self.release_unneeded_lease(pod).await;
+            self.shared.proxy.announce(pod, &self.checkpoint);
+            let labels = pod.metadata.labels.clone().unwrap_or_default();
+            self.checkpoint.policy_identity =
+                Some(PodPolicyIdentity { namespace: podspec::namespace(pod).into(), labels });
+            if desired.desired_state != DesiredPodState::Run && self.state.draining.is_none() {
+                self.state.draining = Some(crate::network::proxy::is_behind_service(&self.shared, pod));
+            }
+        }
+        self.cancel_unneeded_pulls(desired);
+        let mut containers = match self.shared.runtime.list(Some(&self.uid)).await {
+            Ok(containers) => containers,
+            Err(error) => {
+                tracing::debug!(pod = %self.uid, %error, "failed to list the pod's containers");
+                return Some(RETRY_DELAY);
+            }
+        };
+        let now = Timestamp::now();
+        if let Some(pod) = desired.pod.as_ref().filter(|_| !self.recovered && !containers.is_empty()) {
+            // The previous kubelet process may have left subPath mounts behind.
+            self.unmount_sub_paths(pod).await;
+        }
+        self.merge_history(desired.pod.as_deref(), &mut containers, now).await;
+        self.prune_state(&containers);
+        self.clamp_timestamps(&mut containers, now);
+        if let Some(pod) = &desired.pod {
+            self.sync_probes(pod, &containers, desired.desired_state, now);
+            if desired.desired_state == DesiredPodState::Run
+                && let Some(requeue_after) = self.check_admission(pod, &desired.node_fit, &containers)
+            {
+                return Some(requeue_after);
+            }
+            self.sync_fencing_lease(pod, &containers).await;
+        }
+        let desired = &DesiredPod { pod: desired.pod.as_ref().map(|pod| self.allocated(pod)), ..desired.clone() };
+        let plan = plan::compute_pod_actions(&PodPlanInputs {
+            pod: desired.pod.as_deref(),
+            desired_state: desired.desired_state,
+            containers: &containers,
+            worker_state: &self.state,
+            start_time: self.start_time(desired.pod.as_deref()).unwrap_or(now),
+            now,
+        });
+        self.state.finished |= plan.finished;
+        self.checkpoint.finished |= plan.finished;
+        self.release_unused_address(&containers);
+        if let Some(pod) = desired.pod.as_ref().filter(|_| plan.deadline_exceeded) {
+            self.state.deadline_exceeded = true;
+            self.checkpoint.deadline_exceeded = true;
+            self.shared.recorder.record_pod_event(pod, None, "Normal", DEADLINE_EXCEEDED.0, DEADLINE_EXCEEDED.1);
+        }
+        // After the containers of a terminating pod are removed, keep the last status, which shows how they exited.
+        let is_status_final = desired.desired_state != DesiredPodState::Run
+            && containers.is_empty()
+            && self.checkpoint.has_terminal_status();
+        // Report `Failed` only after the containers have stopped, because a controller then creates a replacement.
+        let is_stopping = self.checkpoint.failure.is_some()
+            && containers.iter().any(|one| one.state == RuntimeContainerState::Running && !one.is_sandbox());
+        if let Some(pod) = desired.pod.as_ref().filter(|_| !is_status_final && !is_stopping) {
+            self.report_status(pod, desired.desired_state, &containers, now).await;
+            // The proxy serves the host ports once the status shows a running container.
+            self.shared.proxy.announce(pod, &self.checkpoint);
+        }
+        let deferred = self
+            .state
+            .pending_resize
+            .as_ref()
+            .filter(|insufficient| !insufficient.is_infeasible)
+            .map(|_| admit::DEFERRED_RETRY_INTERVAL);
+        let lease_grace_left = self.state.lease_grace_left;
+        self.execute(desired, &containers, plan).await.into_iter().chain(deferred).chain(lease_grace_left).min()
+    }
+
+    /// Executes the plan's actions. Returns the delay until the next sync, if one is needed.
+    async fn execute(
+        &mut self,
+        desired: &DesiredPod,
+        containers: &[RuntimeContainer],
+        plan: PodPlan,
+    ) -> Option<Duration> {
+        let mut requeue_now = false;
+        let mut retry = false;
+        for action in &plan.actions {
+            let find = |id: &str| containers.iter().find(|container| container.id == id);
+            tracing::debug!(pod = %self.uid, ?action, "executing pod action");
+            let result = match action {
+                PodAction::Pull { container } => {
+                    self.start_pull(desired, container);
+                    Ok(())
+                }
+                PodAction::CreateSandbox { attempt } => {
+                    requeue_now = true;
+                    self.sync_sandbox(desired, *attempt).await;
+                    Ok(())
+                }
+                PodAction::Run { container, attempt, step } => {
+                    requeue_now = true;
+                    self.start_container(desired, containers, container, *attempt, *step).await;
+                    Ok(())
+                }
+                PodAction::Resize { id } => {
+                    requeue_now = true;
+                    if let Some((pod, container)) = desired.pod.as_ref().zip(find(id)) {
+                        self.resize(pod, container).await;
+                    }
+                    Ok(())
+                }
+                PodAction::PostStart { id } => {
+                    self.start_hook(find(id), hook::LifecycleHookKind::PostStart, hooks::POST_START_TIMEOUT);
+                    Ok(())
+                }
+                PodAction::BeginTermination { id, termination, message } => {
+                    self.state.terminations.insert(id.clone(), termination.clone());
+                    if let Some((pod, container)) = desired.pod.as_ref().zip(find(id)) {
+                        let name = container.label(label::CONTAINER);
+                        self.shared.recorder.record_pod_event(pod, Some(name), "Normal", "Killing", message);
+                    }
+                    Ok(())
+                }
+                PodAction::PreStop { id, seconds } => {
+                    let limit = Duration::from_secs(u64::try_from(*seconds).unwrap_or(0));
+                    self.start_hook(find(id), hook::LifecycleHookKind::PreStop, limit);
+                    Ok(())
+                }
+                PodAction::Signal { id } => self.signal(find(id)).await,
+                PodAction::Kill { id } => {
+                    retry = true;
+                    self.shared.runtime.signal(id, "SIGKILL").await
+                }
+                PodAction::Remove { id } if find(id).is_some_and(crate::pod::history::is_record) => {
+                    requeue_now = true;
+                    self.checkpoint.containers.forget(id);
+                    Ok(())
+                }
+                PodAction::Remove { id } => {
+                    requeue_now = true;
+                    let namespace = find(id).map_or("", |container| container.label(label::POD_NAMESPACE));
+                    remove_container(&self.shared, namespace, id).await.map(|()| self.checkpoint.containers.forget(id))
+                }
+                PodAction::Release => self.release(desired, containers.is_empty()).await,
+            };
+            if let Err(error) = result {
+                tracing::warn!(pod = %self.uid, ?action, %error, "pod action failed; retrying");
+                retry = true;
+                requeue_now = false;
+                break;
+            }
+        }
+        if self.released {
+            return None;
+        }
+        self.save_checkpoint();
+        if requeue_now {
+            return Some(Duration::ZERO);
+        }
+        let until = plan.requeue_at.map(|at| {
+            let wait = at.duration_since(Timestamp::now());
+            Duration::try_from(wait).unwrap_or(Duration::ZERO) + Duration::from_millis(5)
+        });
+        if retry { Some(until.map_or(RETRY_DELAY, |until| until.min(RETRY_DELAY))) } else { until }
+    }
+
+    fn downward_api_values(&self, pod: &core::Pod) -> DownwardApiValues {
+        DownwardApiValues {
+            pod_ip: self.pod_ip(pod).unwrap_or_default(),
+            host_ip: self.shared.host_ip(),
+            node: self.shared.allocatable,
+        }
+    }
+
+    fn pod_ip(&self, pod: &core::Pod) -> Option<String> {
+        if podspec::host_network(pod) {
+            return Some(self.shared.host_ip());
+        }
+        self.checkpoint.address.map(|address| address.to_string())
+    }
+
+    fn record_failure(&mut self, subject: &str, reason: &'static str, message: String) {
+        let tries = self.state.failures.get(subject).map_or(0, |failure| failure.attempts) + 1;
+        let (at, message) = (Timestamp::now(), truncated(&message).to_owned());
+        self.state.failures.insert(subject.to_owned(), SyncFailure { reason, message, at, attempts: tries });
+    }
+
+    async fn sync_sandbox(&mut self, desired: &DesiredPod, attempt: u32) {
+        let Some(pod) = desired.pod.clone() else { return };
+        if attempt > 0 {
+            let text = "Pod sandbox changed, it will be killed and re-created.";
+            self.shared.recorder.record_pod_event(&pod, None, "Normal", "SandboxChanged", text);
+        }
+        if let Err((reason, message)) = self.create_sandbox(&pod, attempt).await {
+            tracing::warn!(pod = podspec::name(&pod), reason, message, "failed to create pod sandbox");
+            self.shared.recorder.record_pod_event(&pod, None, "Warning", reason, &message);
+            self.record_failure(label::SANDBOX, reason, message);
+        } else {
+            self.state.failures.remove(label::SANDBOX);
+        }
+    }
+
+    /// Runs a blocking volume operation for the pod off the async threads.
+    async fn run_volume_operation(
+        &self,
+        pod: &Arc<core::Pod>,
+        work: fn(&core::Pod, &PodDir, &dyn crate::spec::env::PodObjectSource) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let (shared, mut pod) = (self.shared.clone(), pod.clone());
+        if shared.withheld_reason(&pod).is_some() {
+            crate::pod::withheld::require_volume_sources(Arc::make_mut(&mut pod));
+        }
+        let done = blocking::call(move || {
+            let pod_dir = volumes::dir_for_pod(&shared.data_dir, &pod);
+            work(&pod, &pod_dir, &shared.source(podspec::namespace(&pod)))
+        });
+        done.await.unwrap_or_else(|error| Err(error.to_string()))
+    }
+
+    async fn unmount_sub_paths(&self, pod: &Arc<core::Pod>) {
+        if let Err(error) = self.run_volume_operation(pod, volumes::unmount_sub_paths).await {
+            tracing::warn!(pod = podspec::name(pod), error, "failed to unmount the pod's subPaths on the node");
+        }
+    }
+
+    /// Handles a change of the pod's referenced objects: clears back-offs so that failed actions are retried at once,
+    /// and updates the volumes.
+    async fn refresh(&mut self) {
+        // The volumes of a finished or released pod must not be recreated.
+        if self.released || self.state.finished {
+            return;
+        }
+        self.state.failures.clear();
+        self.state.images.retain(|_, state| *state == ImagePullState::Pulling);
+        let pod = self.desired.borrow().pod.clone();
+        if let Some(pod) = pod
+            && let Err(error) = self.run_volume_operation(&pod, volumes::refresh).await
+        {
+            tracing::warn!(pod = podspec::name(&pod), %error, "failed to update the pod's volumes");
+        }
+    }
+
+    async fn start_container(
+        &mut self,
+        desired: &DesiredPod,
+        containers: &[RuntimeContainer],
+        name: &str,
+        attempt: u32,
+        step: u32,
+    ) {
+        let Some(pod) = desired.pod.clone() else { return };
+        let Some(spec) = podspec::find_container(&pod, name) else { return };
+        let newest = plan::latest(containers);
+        let Some(sandbox) = newest.get(label::SANDBOX).map(|sandbox| sandbox.id.as_str()) else { return };
+        // Forget the pull result, so that the pull policy `Always` is applied before every start.
+        self.state.images.remove(name);
+        let result = match target_container_id(&pod, name, &newest) {
+            Ok(target_id) => {
+                let params = ContainerStartParams { sandbox_id: sandbox, target_id, attempt, back_off_step: step };
+                let result = self.create_container(&pod, &spec, params).await;
+                self.unmount_sub_paths(&pod).await;
+                result
+            }
+            Err(error) => Err(error),
+        };
+        match result {
+            Ok(()) => {
+                self.state.failures.remove(name);
+                metrics::counter!("hactl_kubelet_containers_started_total").increment(1);
+            }
+            Err((reason, message)) => {
+                self.shared.recorder.record_pod_event(
+                    &pod,
+                    Some(name),
+                    "Warning",
+                    "Failed",
+                    &format!("Error: {message}"),
+                );
+                self.record_failure(name, reason, message);
+            }
+        }
+    }
+
+    async fn signal(&mut self, container: Option<&RuntimeContainer>) -> Result<(), Error> {
+        let Some(container) = container else { return Ok(()) };
+        let signal = if container.stop_signal.is_empty() { "SIGTERM" } else { &container.stop_signal };
+        match self.shared.runtime.signal(&container.id, signal).await {
+            // An image can name a signal that does not exist. The container is still killed when its grace period ends.
+            Err(Error::Rejected(error)) => tracing::warn!(pod = %self.uid, signal, error, "failed to send stop signal"),
+            result => result?,
+        }
+        if let Some(termination) = self.state.terminations.get_mut(&container.id) {
+            termination.signalled = Some(Timestamp::now());
+        }
+        Ok(())
+    }
+
+    /// Removes the pod's files, lease, address and checkpoint, and reports its removal. Does nothing unless the last
+    /// listing showed no containers.
+    async fn release(&mut self, desired: &DesiredPod, empty: bool) -> Result<(), Error> {
+        if !empty {
+            // Wait until the next sync confirms that the containers are gone.
+            return Ok(());
+        }
+        let pod_dir = PodDir::new(&self.shared.data_dir, &self.uid);
+        let done = blocking::call(move || volumes::release(&pod_dir)).await;
+        done.unwrap_or_else(|e| Err(e.to_string())).map_err(Error::Rejected)?;
+        self.shared.leases.unregister_pod(&self.uid).await.map_err(Error::Rejected)?;
+        (self.released, self.guarded) = (true, false);
+        // Cancel a token renewal, whose response would recreate the removed files.
+        self.renewal = token_renewal::TokenRenewal::default();
+        self.probes.clear();
+        self.shared.release(&self.uid);
+        if desired.assigned
+            && let Some(pod) = &desired.pod
+        {
+            self.shared.outbox.push_pod_removed(pb::PodGone {
+                namespace: podspec::namespace(pod).to_owned(),
+                name: podspec::name(pod).to_owned(),
+                uid: self.uid.clone(),
+            });
+        }
+        Ok(())
+    }
+}
+
+/// Removes a container. A removal takes as long as the container has files, so a slow one frees its slot for other
+/// pods.
+async fn remove_container(shared: &KubeletContext, namespace: &str, id: &str) -> Result<(), Error> {
+    let slot = shared.operations.acquire(namespace).await;
+    let mut removal = shared.runtime.remove(id);
+    if let Ok(result) = tokio::time::timeout(MAX_REMOVAL_SLOT_TIME, &mut removal).await {
+        return result;
+    }
+    drop(slot);
+    removal.await
+}
+
+/// Returns the ID of the running container that an ephemeral container targets, if it names one.
+fn target_container_id<'a>(
+    pod: &core::Pod,
+    name: &str,
+    newest: &BTreeMap<&str, &'a RuntimeContainer>,
+) -> Result<Option<&'a str>, create::ContainerStartError> {
+    let Some(target) = podspec::target_container(pod, name) else { return Ok(None) };
+    let found = newest.get(target).filter(|container| container.state == RuntimeContainerState::Running);
+    let missing =
+        || ("CreateContainerConfigError", format!("unable to find target container {target:?}: it does not run"));
+    found.map(|container| Some(container.id.as_str())).ok_or_else(missing)
+}

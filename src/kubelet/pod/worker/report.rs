@@ -1,0 +1,220 @@
+//! Manages the pod worker's probes, and generates and reports the pod's status.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1 as core;
+use rpc::pb;
+
+use super::PodWorker;
+use crate::pod::plan::{self, ContainerKillReason, DesiredPodState};
+use crate::pod::probe::{self, ProbeKind, ProbeTarget, ProbeUpdate};
+use crate::pod::status::{self, PodStatusInputs};
+use crate::runtime::{ContainerLogQuery, RuntimeContainer, RuntimeContainerState, label};
+use crate::spec::{podspec, roles};
+use crate::volumes;
+
+/// Minimum interval in seconds for resending an unchanged status that differs from the masters' copy.
+const RESEND_SECONDS: i64 = 10;
+/// Maximum number of log lines that are used as the termination message with `FallbackToLogsOnError`.
+const MAX_FALLBACK_LOG_LINES: u64 = 80;
+const MAX_FALLBACK_LOG_BYTES: usize = 2048;
+
+impl PodWorker {
+    /// Starts the probes of running containers and stops all other probes.
+    pub(super) fn sync_probes(
+        &mut self,
+        pod: &core::Pod,
+        containers: &[RuntimeContainer],
+        desired_state: DesiredPodState,
+        now: Timestamp,
+    ) {
+        let running = |id: &str| containers.iter().any(|c| c.id == id && c.state == RuntimeContainerState::Running);
+        let alive = desired_state == DesiredPodState::Run;
+        self.probes.retain(|(id, kind), _| running(id) && (alive || *kind == ProbeKind::Readiness));
+        let newest = plan::latest(containers);
+        for desired in roles::long_running_containers(pod) {
+            let Some(container) =
+                newest.get(desired.name.as_str()).filter(|c| c.state == RuntimeContainerState::Running)
+            else {
+                continue;
+            };
+            if !self.state.is_post_start_done(container) {
+                continue;
+            }
+            let id = &container.id;
+            if desired.startup_probe.is_none() {
+                self.state.started.insert(id.clone());
+            }
+            let started = self.state.started.contains(id);
+            if started && desired.readiness_probe.is_none() {
+                self.state.ready.insert(id.clone());
+            }
+            let ends = self.state.unhealthy.contains_key(id) || self.state.terminations.contains_key(id);
+            let kinds = [
+                (ProbeKind::Startup, &desired.startup_probe, !started),
+                (ProbeKind::Readiness, &desired.readiness_probe, started),
+                (ProbeKind::Liveness, &desired.liveness_probe, started),
+            ];
+            for (kind, probe, due) in kinds {
+                let key = (id.clone(), kind);
+                let Some(probe) = probe.as_ref().filter(|_| due && alive && !ends) else { continue };
+                if self.probes.contains_key(&key) {
+                    continue;
+                }
+                let since = container
+                    .started
+                    .and_then(|at| Duration::try_from(now.duration_since(at)).ok())
+                    .unwrap_or_default();
+                let ip = self.pod_ip(pod).unwrap_or_default();
+                let target =
+                    ProbeTarget { spec: desired, id, pod_ip: &ip, since_start: since, execs: &self.exec_probes };
+                let started =
+                    probe::start(self.shared.runtime.clone(), kind, probe, &target, self.probe_updates.0.clone());
+                self.probes.insert(key, started);
+            }
+        }
+    }
+
+    pub(super) fn handle_probe_update(&mut self, update: ProbeUpdate) {
+        let Some(pod) = self.desired.borrow().pod.clone() else { return };
+        if let Some((reason, message)) = &update.event {
+            self.shared.recorder.record_pod_event(&pod, Some(&update.container), "Warning", reason, message);
+        }
+        let id = update.container_id;
+        match (update.kind, update.new_state) {
+            (ProbeKind::Readiness, Some(true)) => {
+                self.state.ready.insert(id);
+            }
+            (ProbeKind::Readiness, Some(false)) => {
+                self.state.ready.remove(&id);
+            }
+            (ProbeKind::Startup, Some(true)) => {
+                self.state.started.insert(id);
+            }
+            (ProbeKind::Startup | ProbeKind::Liveness, Some(false)) => {
+                self.probes.retain(|(probed, _), _| *probed != id);
+                self.state.ready.remove(&id);
+                let reason = if update.kind == ProbeKind::Startup {
+                    ContainerKillReason::Startup
+                } else {
+                    ContainerKillReason::Liveness
+                };
+                self.state.unhealthy.insert(id, reason);
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) async fn report_status(
+        &mut self,
+        pod: &Arc<core::Pod>,
+        desired_state: DesiredPodState,
+        containers: &[RuntimeContainer],
+        now: Timestamp,
+    ) {
+        for container in containers.iter().filter(|c| c.state == RuntimeContainerState::Exited && !c.is_sandbox()) {
+            if !self.messages.contains_key(&container.id) {
+                let text = self.read_termination_message(pod, container).await;
+                self.messages.insert(container.id.clone(), text);
+                self.record_back_off_event(pod, container);
+            }
+        }
+        for container in containers.iter().filter(|c| !c.is_sandbox()) {
+            if !self.digests.contains_key(&container.image_id)
+                && let Ok(Some(image)) = self.shared.runtime.image(&container.image_id).await
+            {
+                // Also record an image without a digest, so that it is inspected only once.
+                let known = image.digest.unwrap_or_else(|| image.id.clone());
+                self.digests.insert(container.image_id.clone(), known);
+            }
+        }
+        let digests: BTreeMap<String, String> = self
+            .digests
+            .iter()
+            .filter(|(_, digest)| digest.contains('@'))
+            .map(|(id, digest)| (id.clone(), digest.clone()))
+            .collect();
+        self.checkpoint.containers.record_details(&self.messages, &self.digests);
+        let previous = self.checkpoint.status.clone().or_else(|| pod.status.clone());
+        let pod_ip = self.pod_ip(pod);
+        let status = status::generate_pod_status(&PodStatusInputs {
+            pod,
+            desired_state,
+            containers,
+            worker_state: &self.state,
+            messages: &self.messages,
+            digests: &digests,
+            previous: previous.as_ref(),
+            pod_ip,
+            host_ip: self.shared.host_ip(),
+            now,
+        });
+        let status = match &self.checkpoint.failure {
+            Some(end) => end.apply_to_status(status),
+            None => status,
+        };
+        self.checkpoint.status = Some(status.clone());
+        self.save_checkpoint();
+        let due = match &self.last_sent_status {
+            Some((sent, _)) if *sent != status => true,
+            // The masters have a different status, because a write was lost or an older state was restored.
+            Some((_, at)) => {
+                pod.status.as_ref() != Some(&status) && now.duration_since(*at).as_secs() >= RESEND_SECONDS
+            }
+            None => pod.status.as_ref() != Some(&status),
+        };
+        if !due {
+            return;
+        }
+        let Ok(json) = serde_json::to_vec(&status) else { return };
+        self.last_sent_status = Some((status, now));
+        self.shared.outbox.push_pod_status(pb::PodStatus {
+            namespace: podspec::namespace(pod).to_owned(),
+            name: podspec::name(pod).to_owned(),
+            uid: self.uid.clone(),
+            status_json: json.into(),
+        });
+    }
+
+    /// Returns an exited container's termination message. With `FallbackToLogsOnError`, a failed container without one
+    /// gets the end of its log.
+    async fn read_termination_message(&self, pod: &core::Pod, exited: &RuntimeContainer) -> String {
+        let name = exited.label(label::CONTAINER);
+        let pod_dir = volumes::dir_for_pod(&self.shared.data_dir, pod);
+        let (container, attempt) = (name.to_owned(), exited.attempt());
+        // An unreadable message is treated as empty.
+        let text = crate::util::blocking::call(move || volumes::termination_message(&pod_dir, &container, attempt))
+            .await
+            .unwrap_or_default();
+        let policy = podspec::find_container(pod, name).and_then(|container| container.termination_message_policy);
+        let falls_back = policy.as_deref() == Some("FallbackToLogsOnError") && !crate::pod::history::is_record(exited);
+        if !text.is_empty() || !falls_back || exited.exit_code == 0 || !exited.error.is_empty() {
+            return text;
+        }
+        let query = ContainerLogQuery { tail: Some(MAX_FALLBACK_LOG_LINES), ..ContainerLogQuery::default() };
+        let mut last = Vec::new();
+        if let Ok(mut log) = self.shared.runtime.logs(&exited.id, &query).await {
+            while let Some(Ok(part)) = log.next().await {
+                last.extend_from_slice(&part);
+                last.drain(..last.len().saturating_sub(MAX_FALLBACK_LOG_BYTES));
+            }
+        }
+        String::from_utf8_lossy(&last).into_owned()
+    }
+
+    /// Records a `CloudBackoff` Event for an exited container whose restart is delayed.
+    fn record_back_off_event(&self, pod: &core::Pod, exited: &RuntimeContainer) {
+        let (_, wait, _) = plan::back_off(exited);
+        let name = exited.label(label::CONTAINER);
+        if wait > 0 && podspec::find_container(pod, name).is_some_and(|desired| plan::restarts(pod, exited, &desired)) {
+            let (pod_name, namespace) = (podspec::name(pod), podspec::namespace(pod));
+            let text =
+                format!("Back-off restarting failed container {name} in pod {pod_name}_{namespace}({})", self.uid);
+            self.shared.recorder.record_pod_event(pod, Some(name), "Warning", "BackOff", &text);
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Restarts a pod's worker after a panic. The pod's containers keep running, and the new worker adopts them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use super::{DesiredPod, PodWorker};
+use crate::context::KubeletContext;
+use crate::util::containment::catch_panic;
+
+/// Initial delay before restarting a worker. It doubles up to the maximum, and is reset after a run longer than the
+/// maximum.
+const MIN_BACK_OFF: Duration = Duration::from_secs(1);
+const MAX_BACK_OFF: Duration = Duration::from_secs(300);
+
+/// Runs the worker of the pod `uid` until the pod is gone or the node shuts down.
+pub async fn supervise(
+    shared: Arc<KubeletContext>,
+    uid: String,
+    mut desired: watch::Receiver<DesiredPod>,
+    wake: Arc<Notify>,
+) {
+    let mut back_off = MIN_BACK_OFF;
+    loop {
+        let started = Instant::now();
+        let (pod, order) = {
+            let desired = desired.borrow();
+            (desired.pod.clone(), desired.desired_state)
+        };
+        let worker = async { PodWorker::new(shared.clone(), &uid, desired.clone(), wake.clone()).run().await };
+        let Err(message) = catch_panic("pod_worker", &uid, worker).await else { return };
+        if let Some(pod) = &pod {
+            shared.recorder.record_pod_event(pod, None, "Warning", "InternalError", &message);
+        }
+        if started.elapsed() > MAX_BACK_OFF {
+            back_off = MIN_BACK_OFF;
+        }
+        // A deletion does not wait for the back-off.
+        let deleted = tokio::time::timeout(back_off, desired.wait_for(|desired| desired.desired_state != order));
+        let is_shutting_down = matches!(deleted.await, Ok(Err(_)));
+        if is_shutting_down {
+            return;
+        }
+        back_off = (back_off * 2).min(MAX_BACK_OFF);
+    }
+}

@@ -1,0 +1,119 @@
+//! Fetches a pod's ServiceAccount tokens before its volumes are created, and renews them in the background.
+//!
+//! **Invariant:** a pod that has its tokens never waits for a master. An expired token stays in place until a new one
+//! arrives.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1 as core;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{DesiredPod, PodWorker};
+use crate::pod::plan::DesiredPodState;
+use crate::spec::podspec;
+use crate::volumes;
+use crate::volumes::tokens::{self, CachedServiceAccountToken};
+
+/// Time for which a pod's first token request is retried while the masters elect a leader or catch up. The pod waits
+/// meanwhile.
+const INITIAL_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Minimum interval between two token renewals. It doubles after each failure, up to a factor of 32.
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_BACK_OFF_DOUBLINGS: u32 = 5;
+
+type TokenRenewalResult = Result<BTreeMap<String, CachedServiceAccountToken>, String>;
+
+/// The in-flight renewal of a pod's ServiceAccount tokens, and the back-off before the next one.
+#[derive(Default)]
+pub struct TokenRenewal {
+    request: Option<AbortOnDropHandle<TokenRenewalResult>>,
+    not_before: Option<Timestamp>,
+    failures: u32,
+}
+
+impl TokenRenewal {
+    /// Waits for the result of the in-flight renewal. Never completes if there is none.
+    pub async fn result(&mut self) -> TokenRenewalResult {
+        let Some(request) = &mut self.request else { return std::future::pending().await };
+        let response = request.await.unwrap_or_else(|error| Err(error.to_string()));
+        self.request = None;
+        response
+    }
+}
+
+fn until(at: Timestamp, now: Timestamp) -> Duration {
+    Duration::try_from(at.duration_since(now)).unwrap_or(Duration::ZERO)
+}
+
+impl PodWorker {
+    /// Fetches the pod's tokens that have never been issued.
+    pub(super) async fn fetch_tokens(&mut self, pod: &core::Pod) -> Result<(), String> {
+        let (mut missing, _) = tokens::due(pod, &self.checkpoint.tokens, self.epoch(), Timestamp::now());
+        missing.retain(|desired| !self.checkpoint.tokens.contains_key(&desired.key()));
+        if !missing.is_empty() {
+            let fresh = self.shared.tokens.fetch(pod, &missing, INITIAL_FETCH_TIMEOUT).await?;
+            self.store_tokens(fresh);
+        }
+        Ok(())
+    }
+
+    /// Starts renewing the tokens that are due. Returns the delay until the next renewal.
+    pub(super) fn renew_tokens(&mut self, desired: &DesiredPod) -> Option<Duration> {
+        let pod =
+            desired.pod.as_ref().filter(|_| desired.desired_state == DesiredPodState::Run && !self.state.finished)?;
+        if self.renewal.request.is_some() {
+            return None;
+        }
+        let now = Timestamp::now();
+        let (mut due, next) = tokens::due(pod, &self.checkpoint.tokens, self.epoch(), now);
+        if self.checkpoint.address.is_none() {
+            // The sandbox has not been created yet. Its creation fetches the missing tokens.
+            due.retain(|desired| self.checkpoint.tokens.contains_key(&desired.key()));
+        }
+        if due.is_empty() {
+            return next.map(|at| until(at, now));
+        }
+        if let Some(retry_at) = self.renewal.not_before.filter(|retry_at| *retry_at > now) {
+            return Some(until(retry_at, now));
+        }
+        let (shared, pod) = (self.shared.clone(), pod.clone());
+        self.renewal.request =
+            Some(AbortOnDropHandle::new(tokio::spawn(
+                async move { shared.tokens.fetch(&pod, &due, Duration::ZERO).await },
+            )));
+        None
+    }
+
+    pub(super) async fn handle_renewal_result(&mut self, response: TokenRenewalResult) {
+        let pod = self.desired.borrow().pod.clone();
+        let Some(pod) = pod.filter(|_| !self.state.finished) else { return };
+        let done = match response {
+            Ok(fresh) => {
+                self.store_tokens(fresh);
+                self.run_volume_operation(&pod, volumes::refresh).await
+            }
+            Err(reason) => Err(reason),
+        };
+        // Also delay after a success, so that a wrong clock cannot cause a busy loop.
+        self.renewal.not_before = Some(
+            Timestamp::now() + MIN_RENEWAL_INTERVAL * 2_u32.pow(self.renewal.failures.min(MAX_BACK_OFF_DOUBLINGS)),
+        );
+        self.renewal.failures = if done.is_ok() { 0 } else { self.renewal.failures + 1 };
+        if let Err(reason) = done {
+            tracing::warn!(pod = podspec::name(&pod), reason, "failed to renew the pod's ServiceAccount tokens");
+        }
+    }
+
+    fn epoch(&self) -> u64 {
+        self.shared.position().0
+    }
+
+    fn store_tokens(&mut self, mut fresh: BTreeMap<String, CachedServiceAccountToken>) {
+        let epoch = self.epoch();
+        fresh.values_mut().for_each(|token| token.epoch = epoch);
+        self.checkpoint.tokens.extend(fresh);
+        self.shared.set_pod_checkpoint(&self.uid, self.checkpoint.clone());
+    }
+}

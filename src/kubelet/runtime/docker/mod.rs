@@ -1,0 +1,846 @@
+//! Implements the container runtime interface on Docker Engine's socket. This is the only module that uses bollard.
+//!
+//! Every listing filters by the cluster and node labels, and every change acts on an ID that came from such a listing
+//! or from a creation. Logs use Docker's `local` driver with a size limit.
+
+mod bodies;
+mod chains;
+mod engine;
+mod exits;
+mod images;
+pub(crate) mod inspect_cache;
+mod logs;
+mod preflight;
+mod pulls;
+mod storage;
+mod terminal_log;
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bollard::container::LogOutput;
+use bollard::exec::{CreateExecOptions, ResizeExecOptions, StartExecOptions, StartExecResults};
+use bollard::models::{
+    ContainerInspectResponse, ContainerStateStatusEnum, Ipam, IpamConfig, NetworkCreateRequest,
+    NetworkDisconnectRequest,
+};
+use bollard::query_parameters as query;
+use bollard::{API_DEFAULT_VERSION, Docker as Client};
+use bytes::Bytes;
+use futures::stream::{BoxStream, Stream, StreamExt};
+use jiff::Timestamp;
+use tokio::net::TcpStream;
+use tokio::sync::OnceCell;
+
+use crate::network;
+use crate::util::blocking;
+
+use super::docker::inspect_cache::ContainerInspectCache;
+use super::netns;
+use super::processes::{is_in_container, kill_tree};
+use super::{
+    AttachedStreams, CgroupResources, ContainerConfig, ContainerEvent, ContainerLogQuery, ContainerNetworkMode,
+    ContainerRuntime, ContainerRuntimeInfo, ContainerStats, ContainerStdio, Error, ExecResult, MAX_EXEC_OUTPUT_BYTES,
+    PodBridgeConfig, PodConnection, ProcessOutputChunk, PullProgressCallback, RegistryCredentials, Result,
+    RuntimeContainer, RuntimeContainerState, RuntimeImage, TerminalTarget, cgroup, label,
+};
+
+pub use preflight::DockerPreflightReport;
+
+/// Address of the Docker Engine's socket when `--docker-host` is not set.
+pub const DEFAULT_HOST: &str = "unix:///var/run/docker.sock";
+
+/// The prefix of all labels that the kubelet sets.
+const LABEL_PREFIX: &str = "hactl.io/";
+/// Timeout for an ordinary Docker API call, in seconds. It does not limit the duration of pull, log and event streams.
+const REQUEST_TIMEOUT_SECONDS: u64 = 120;
+/// Seconds of past Docker events that are replayed to a new subscriber.
+const EVENTS_OVERLAP_SECONDS: i64 = 2;
+/// Size of the buffer for reading an exec session's output, in bytes.
+const OUTPUT_BUFFER_BYTES: usize = 32 * 1024;
+/// Initial interval for polling the state of an exec session. It doubles up to the maximum.
+const MIN_EXEC_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_EXEC_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum time to wait for an exec session's process to start so that it can be killed.
+const EXEC_START_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The container runtime that runs a node's pods on a local Docker Engine.
+pub struct DockerRuntime {
+    host: String,
+    cluster_id: String,
+    node_uid: String,
+    client: OnceCell<Client>,
+    inspect_cache: Arc<ContainerInspectCache>,
+    downloads: pulls::ImageDownloadTracker,
+}
+
+impl DockerRuntime {
+    /// Creates a runtime for one node. It connects on the first call, so Docker may be started later.
+    pub fn new(host: &str, cluster_id: &str, node_uid: &str) -> DockerRuntime {
+        let host = if host.is_empty() { DEFAULT_HOST } else { host };
+        DockerRuntime {
+            host: host.to_owned(),
+            cluster_id: cluster_id.to_owned(),
+            node_uid: node_uid.to_owned(),
+            client: OnceCell::new(),
+            inspect_cache: Arc::default(),
+            downloads: pulls::ImageDownloadTracker::default(),
+        }
+    }
+
+    async fn client(&self) -> Result<&Client> {
+        self.client
+            .get_or_try_init(|| async {
+                if !self.host.starts_with("unix://") && !self.host.starts_with('/') {
+                    return Err(Error::Rejected(format!(
+                        "the Docker host {:?} is not a local socket: give one like {DEFAULT_HOST}",
+                        self.host
+                    )));
+                }
+                let client = Client::connect_with_unix(&self.host, REQUEST_TIMEOUT_SECONDS, API_DEFAULT_VERSION)
+                    .map_err(|e| self.unavailable(&e))?;
+                client.negotiate_version().await.map_err(|e| self.error(e))
+            })
+            .await
+    }
+
+    /// Returns the client for a call whose URL contains `name`: a container, an exec, a volume or an image.
+    async fn client_for(&self, name: &str) -> Result<&Client> {
+        check_url_path(name)?;
+        self.client().await
+    }
+
+    fn unavailable(&self, cause: &dyn std::fmt::Display) -> Error {
+        unavailable_error(&self.host, cause)
+    }
+
+    fn error(&self, error: bollard::errors::Error) -> Error {
+        convert_error(&self.host, error)
+    }
+
+    fn own_filter(&self, more: Option<(&str, &str)>) -> HashMap<String, Vec<String>> {
+        let mut labels =
+            vec![format!("{}={}", label::CLUSTER, self.cluster_id), format!("{}={}", label::NODE, self.node_uid)];
+        if let Some((name, value)) = more {
+            labels.push(format!("{name}={value}"));
+        }
+        HashMap::from([("label".to_owned(), labels)])
+    }
+
+    /// Returns a container's usage from Docker's stats API, or `None` if it is not running.
+    async fn stats(&self, id: &str) -> Result<Option<ContainerStats>> {
+        let options = query::StatsOptionsBuilder::default().stream(false).one_shot(true).build();
+        let client = self.client_for(id).await?;
+        let response = match client.stats(id, Some(options)).next().await {
+            None => return Ok(None),
+            Some(Err(bollard::errors::Error::DockerResponseServerError { status_code: 404 | 409, .. })) => {
+                return Ok(None);
+            }
+            Some(response) => response.map_err(|e| self.error(e))?,
+        };
+        let cpu = response.cpu_stats.and_then(|cpu| cpu.cpu_usage).and_then(|usage| usage.total_usage);
+        let memory = response.memory_stats.unwrap_or_default();
+        let kept = memory.stats.unwrap_or_default();
+        // The key differs between cgroup v1 and v2.
+        let idle = ["total_inactive_file", "inactive_file"].iter().find_map(|name| kept.get(*name)).copied();
+        Ok(cpu.zip(memory.usage).map(|(cpu, memory)| ContainerStats {
+            cpu: Duration::from_nanos(cpu),
+            memory_bytes: memory.saturating_sub(idle.unwrap_or(0)),
+            processes: response.pids_stats.and_then(|pids| pids.current).unwrap_or(0),
+        }))
+    }
+
+    /// Returns the limit of open files for the containers of a sandbox, or `None` if it cannot be determined.
+    async fn open_files_limit(&self, client: &Client, sandbox: &str) -> Result<Option<i64>> {
+        let inspect = client.inspect_container(sandbox, None).await.map_err(|e| self.error(e))?;
+        let pid = inspect.state.and_then(|state| state.pid).and_then(|pid| i32::try_from(pid).ok()).unwrap_or(0);
+        let id = inspect.id.unwrap_or_default();
+        let limit = blocking::call(move || engine::open_files_limit(pid, &id)).await.ok().flatten();
+        if limit.is_none() && pid > 0 {
+            tracing::warn!(
+                sandbox,
+                "cannot see the sandbox's process; the container gets Docker's limit of open files"
+            );
+        }
+        Ok(limit)
+    }
+
+    fn own_labels(&self) -> HashMap<String, String> {
+        HashMap::from([
+            (label::CLUSTER.to_owned(), self.cluster_id.clone()),
+            (label::NODE.to_owned(), self.node_uid.clone()),
+        ])
+    }
+}
+
+/// Sets `memory.oom.group` on cgroup v2. A failure is only logged, because the container is already running.
+async fn enable_oom_group(id: &str) {
+    if !cgroup::is_unified() {
+        return;
+    }
+    let container = id.to_owned();
+    let result = blocking::call(move || cgroup::enable_oom_group(&container)).await;
+    if let Err(error) = result.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
+        tracing::warn!(id, %error, "failed to set memory.oom.group; an OOM kill will end only one process of the container");
+    }
+}
+
+/// Rejects a name that could select another path of Docker's API. bollard puts names into URLs without escaping them.
+fn check_url_path(name: &str) -> Result<()> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-:@[]=,+".contains(&byte);
+    if name.split('/').all(|segment| !matches!(segment, "" | "." | "..") && segment.bytes().all(is_plain)) {
+        return Ok(());
+    }
+    Err(Error::Rejected(format!("{name:?} is not a valid name for Docker")))
+}
+
+fn unavailable_error(host: &str, cause: &dyn std::fmt::Display) -> Error {
+    Error::Unavailable(format!(
+        "no Docker Engine answers at {host} ({cause}): install Docker (apt-get install docker.io) or start it (systemctl start docker), or name its socket with --docker-host"
+    ))
+}
+
+fn convert_error(host: &str, error: bollard::errors::Error) -> Error {
+    use bollard::errors::Error as E;
+    match error {
+        E::DockerResponseServerError { status_code, message } => match status_code {
+            404 => Error::NotFound(message),
+            409 => Error::Conflict(message),
+            _ => Error::Rejected(message),
+        },
+        E::DockerStreamError { error } => Error::Rejected(error),
+        E::RequestTimeoutError => {
+            Error::Unavailable(format!("Docker Engine did not respond within {REQUEST_TIMEOUT_SECONDS} s"))
+        }
+        E::JsonDataError { .. } | E::JsonSerdeError { .. } => Error::Rejected(error.to_string()),
+        other => unavailable_error(host, &other),
+    }
+}
+
+/// Converts Docker's multiplexed output stream into stdout and stderr chunks.
+fn output_chunks(
+    host: String,
+    output: impl Stream<Item = std::result::Result<LogOutput, bollard::errors::Error>> + Send + 'static,
+) -> BoxStream<'static, Result<ProcessOutputChunk>> {
+    let written = output.map(move |part| match part {
+        Ok(LogOutput::StdErr { message }) => Ok(ProcessOutputChunk::Stderr(message)),
+        Ok(LogOutput::StdOut { message } | LogOutput::Console { message } | LogOutput::StdIn { message }) => {
+            Ok(ProcessOutputChunk::Stdout(message))
+        }
+        Err(error) => Err(convert_error(&host, error)),
+    });
+    written.boxed()
+}
+
+fn timestamp(text: Option<&str>) -> Option<Timestamp> {
+    let at: Timestamp = text?.parse().ok()?;
+    // Docker writes the year 1 for "never".
+    (at.as_second() > 0).then_some(at)
+}
+
+fn to_container(inspect: ContainerInspectResponse) -> RuntimeContainer {
+    let state = inspect.state.unwrap_or_default();
+    let config = inspect.config.unwrap_or_default();
+    let error = crate::util::containment::truncated(&state.error.unwrap_or_default()).to_owned();
+    let labels = config.labels.unwrap_or_default().into_iter();
+    let labels: BTreeMap<_, _> = labels.filter(|(name, _)| name.starts_with(LABEL_PREFIX)).collect();
+    // Earlier versions created containers from the image's name, and set no such label.
+    let image = labels.get(label::IMAGE).filter(|name| !name.is_empty()).cloned().or(config.image).unwrap_or_default();
+    let status = match state.status {
+        Some(
+            ContainerStateStatusEnum::RUNNING | ContainerStateStatusEnum::PAUSED | ContainerStateStatusEnum::RESTARTING,
+        ) => RuntimeContainerState::Running,
+        // A failed start leaves the status "created" with an error. Such a container never runs.
+        Some(ContainerStateStatusEnum::CREATED) if error.is_empty() => RuntimeContainerState::Created,
+        _ => RuntimeContainerState::Exited,
+    };
+    RuntimeContainer {
+        id: inspect.id.unwrap_or_default(),
+        name: inspect.name.unwrap_or_default().trim_start_matches('/').to_owned(),
+        labels,
+        state: status,
+        exit_code: i32::try_from(state.exit_code.unwrap_or_default()).unwrap_or(255),
+        oom_killed: state.oom_killed.unwrap_or_default(),
+        error,
+        created: timestamp(inspect.created.as_deref()).unwrap_or(Timestamp::UNIX_EPOCH),
+        started: timestamp(state.started_at.as_deref()),
+        finished: timestamp(state.finished_at.as_deref()),
+        image,
+        image_id: inspect.image.unwrap_or_default(),
+        stop_signal: config.stop_signal.filter(|signal| images::is_signal(signal)).unwrap_or_default(),
+    }
+}
+
+impl DockerRuntime {
+    async fn reconcile_bridge(&self, client: &Client, bridge: &PodBridgeConfig) -> Result<()> {
+        let options = [
+            ("bridge.name", Some(bridge.interface.clone())),
+            ("driver.mtu", bridge.mtu.map(|mtu| mtu.to_string())),
+            // Docker 28 and later drop packets that are routed to a container from outside its bridge.
+            (
+                "bridge.gateway_mode_ipv4",
+                (client.client_version().minor_version >= 48).then(|| "nat-unprotected".into()),
+            ),
+        ];
+        let options: HashMap<String, String> = options
+            .into_iter()
+            .filter_map(|(name, value)| Some((format!("com.docker.network.{name}"), value?)))
+            .collect();
+        match client.inspect_network(&bridge.name, None).await.map_err(|e| self.error(e)) {
+            Ok(current) => {
+                let labels = current.labels.clone().unwrap_or_default();
+                if self.own_labels().iter().any(|(name, value)| labels.get(name) != Some(value)) {
+                    return Err(Error::Conflict(format!(
+                        "the Docker network {} exists and belongs to something else: remove it (docker network rm {})",
+                        bridge.name, bridge.name
+                    )));
+                }
+                let config = current.ipam.and_then(|ipam| ipam.config).and_then(|all| all.into_iter().next());
+                let has_subnet = config.and_then(|config| config.subnet).as_deref() == Some(&bridge.subnet.to_string());
+                let present_options = current.options.unwrap_or_default();
+                let has_options = options.iter().all(|(name, value)| present_options.get(name) == Some(value));
+                // Options cannot be changed, and are not worth a restart of pods. They are updated when none runs, as after a reboot.
+                let is_in_use = current.containers.is_some_and(|attached| !attached.is_empty());
+                let is_replaceable = || !is_in_use && network::check_overlap(&self.cluster_id, bridge.subnet).is_ok();
+                if has_subnet && (has_options || !is_replaceable()) {
+                    return Ok(());
+                }
+                match client.remove_network(&bridge.name).await.map_err(|e| self.error(e)) {
+                    Err(error) if has_subnet => {
+                        tracing::info!(%error, "keeping the pod network with its old options");
+                        return Ok(());
+                    }
+                    removed => removed?,
+                }
+            }
+            Err(Error::NotFound(_)) => {}
+            Err(error) => return Err(error),
+        }
+        network::check_overlap(&self.cluster_id, bridge.subnet).map_err(Error::Rejected)?;
+        let config = IpamConfig {
+            subnet: Some(bridge.subnet.to_string()),
+            gateway: Some(bridge.gateway.to_string()),
+            ..Default::default()
+        };
+        let request = NetworkCreateRequest {
+            name: bridge.name.clone(),
+            driver: Some("bridge".to_owned()),
+            ipam: Some(Ipam { config: Some(vec![config]), ..Default::default() }),
+            options: Some(options),
+            labels: Some(self.own_labels()),
+            ..Default::default()
+        };
+        match client.create_network(request).await.map_err(|e| self.error(e)) {
+            Ok(_) => Ok(()),
+            Err(Error::Rejected(message)) if message.contains("overlap") => Err(Error::Rejected(format!(
+                "the pod network {} overlaps with another network of this Docker Engine ({message}): remove that network, or create the cluster with another --cluster-cidr",
+                bridge.subnet
+            ))),
+            Err(error) => {
+                chains::restore(&error).await;
+                Err(error)
+            }
+        }
+    }
+}
+
+async fn dial(address: &str, port: u16) -> Result<Box<dyn PodConnection>> {
+    let connected = tokio::time::timeout(netns::CONNECT_TIMEOUT, TcpStream::connect((address, port))).await;
+    let connected = connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
+    Ok(Box::new(connected.map_err(|error| connect_error(port, &error))?))
+}
+
+fn connect_error(port: u16, error: &std::io::Error) -> Error {
+    Error::Rejected(format!("connecting to port {port}: {error}"))
+}
+
+#[async_trait]
+impl ContainerRuntime for DockerRuntime {
+    async fn info(&self) -> Result<ContainerRuntimeInfo> {
+        let client = self.client().await?;
+        let info = client.info().await.map_err(|e| self.error(e))?;
+        let unsupported = engine::unsupported(&info);
+        let (root_dir, info) = blocking::call(move || (engine::storage_dir(&info), info))
+            .await
+            .map_err(|error| Error::Rejected(format!("failed to find the engine's storage: {error}")))?;
+        Ok(ContainerRuntimeInfo {
+            version: info.server_version.unwrap_or_default(),
+            api_version: client.client_version().to_string(),
+            os_image: info.operating_system.unwrap_or_default(),
+            kernel: info.kernel_version.unwrap_or_default(),
+            data_dir: info.docker_root_dir.filter(|dir| *dir != root_dir),
+            root_dir,
+            unsupported,
+        })
+    }
+
+    async fn ping(&self) -> Result<()> {
+        self.client().await?.ping().await.map(drop).map_err(|e| self.error(e))
+    }
+
+    async fn list(&self, pod_uid: Option<&str>) -> Result<Vec<RuntimeContainer>> {
+        let client = self.client().await?;
+        let options = query::ListContainersOptions {
+            all: true,
+            filters: Some(self.own_filter(pod_uid.map(|uid| (label::POD_UID, uid)))),
+            ..Default::default()
+        };
+        let summaries = client.list_containers(Some(options)).await.map_err(|e| self.error(e))?;
+        let mut containers = Vec::with_capacity(summaries.len());
+        if pod_uid.is_none() {
+            let ids: Vec<String> = summaries.iter().filter_map(|summary| summary.id.clone()).collect();
+            self.inspect_cache.retain(&ids);
+        }
+        for summary in summaries {
+            let Some(id) = summary.id else { continue };
+            let state = summary.state.map(|state| state.to_string()).unwrap_or_default();
+            if let Some(inspected) = self.inspect_cache.get(&id, &state) {
+                containers.push(inspected);
+                continue;
+            }
+            let generation = self.inspect_cache.generation();
+            match client.inspect_container(&id, None).await {
+                Ok(inspect) => {
+                    let container = to_container(inspect);
+                    self.inspect_cache.insert(generation, &state, &container);
+                    containers.push(container);
+                }
+                Err(bollard::errors::Error::DockerResponseServerError { status_code: 404, .. }) => {}
+                Err(error) => return Err(self.error(error)),
+            }
+        }
+        Ok(containers)
+    }
+
+    async fn create(&self, spec: &ContainerConfig) -> Result<String> {
+        let client = self.client().await?;
+        let mut spec = spec.clone();
+        spec.labels.insert(label::CLUSTER.to_owned(), self.cluster_id.clone());
+        spec.labels.insert(label::NODE.to_owned(), self.node_uid.clone());
+        let image = self.inspect_image(spec.image_id.as_ref().unwrap_or(&spec.image)).await?;
+        images::pin(&mut spec, image)?;
+        let open_files = match &spec.network {
+            ContainerNetworkMode::Container(sandbox) => self.open_files_limit(client, sandbox).await?,
+            _ => None,
+        };
+        let body = bodies::create(&spec, bodies::DockerHostProperties { open_files, cgroup_v2: cgroup::is_unified() });
+        let options = query::CreateContainerOptions { name: Some(spec.name.clone()), ..Default::default() };
+        let created = client.create_container(Some(options), body).await.map_err(|e| self.error(e))?;
+        Ok(created.id)
+    }
+
+    async fn start(&self, id: &str) -> Result<()> {
+        let client = self.client_for(id).await?;
+        let started = client.start_container(id, None).await.map_err(|e| self.error(e));
+        // Docker emits no event for a failed start.
+        self.inspect_cache.invalidate(id);
+        if let Err(error) = &started {
+            chains::restore(error).await;
+        }
+        started?;
+        enable_oom_group(id).await;
+        Ok(())
+    }
+
+    async fn update(&self, id: &str, resources: CgroupResources) -> Result<()> {
+        let client = self.client_for(id).await?;
+        client.update_container(id, bodies::update(resources)).await.map_err(|e| self.error(e))?;
+        enable_oom_group(id).await;
+        Ok(())
+    }
+
+    async fn volume_path(&self, name: &str) -> Result<PathBuf> {
+        let volume = self.client_for(name).await?.inspect_volume(name).await.map_err(|e| self.error(e))?;
+        let path = Some(PathBuf::from(volume.mountpoint)).filter(|path| path.is_absolute());
+        path.ok_or_else(|| Error::Rejected(format!("the driver {} reports no path for volume {name}", volume.driver)))
+    }
+
+    async fn remove_volume(&self, name: &str) -> Result<()> {
+        let client = self.client_for(name).await?;
+        match client.remove_volume(name, None::<query::RemoveVolumeOptions>).await.map_err(|e| self.error(e)) {
+            Err(Error::NotFound(_)) => Ok(()),
+            other => other,
+        }
+    }
+
+    async fn signal(&self, id: &str, signal: &str) -> Result<()> {
+        let client = self.client_for(id).await?;
+        let options = query::KillContainerOptions { signal: signal.to_owned() };
+        match client.kill_container(id, Some(options)).await.map_err(|e| self.error(e)) {
+            // Gone, or not running.
+            Err(Error::NotFound(_) | Error::Conflict(_)) => Ok(()),
+            other => other,
+        }
+    }
+
+    async fn remove(&self, id: &str) -> Result<()> {
+        let client = self.client_for(id).await?;
+        storage::prepare_removal(client, id).await.map_err(|e| self.error(e))?;
+        let options = query::RemoveContainerOptions { v: true, force: true, ..Default::default() };
+        match client.remove_container(id, Some(options)).await.map_err(|e| self.error(e)) {
+            // The container is gone or another call is removing it. The next listing shows the result.
+            Err(Error::NotFound(_) | Error::Conflict(_)) => Ok(()),
+            other => other,
+        }
+    }
+
+    async fn archive_path(&self, id: &str, path: &str) -> Result<BoxStream<'static, Result<Bytes>>> {
+        let client = self.client_for(id).await?.clone();
+        let options = query::DownloadFromContainerOptions { path: path.to_owned() };
+        let host = self.host.clone();
+        let stream = client.download_from_container(id, Some(options));
+        let mut stream = stream.map(move |part| part.map_err(|error| convert_error(&host, error))).boxed().peekable();
+        // Peek at the first item, so that a missing path is reported immediately.
+        let refused = match std::pin::Pin::new(&mut stream).peek().await {
+            Some(Err(error)) => Some(error.clone()),
+            _ => None,
+        };
+        refused.map_or_else(|| Ok(stream.boxed()), Err)
+    }
+
+    async fn usage(&self, ids: &[String]) -> Result<BTreeMap<String, ContainerStats>> {
+        let desired = ids.to_vec();
+        let read = blocking::call(move || {
+            for id in desired.iter().filter(|_| cgroup::is_unified()) {
+                if let Err(error) = cgroup::restore_oom_group(id) {
+                    tracing::debug!(id, %error, "failed to restore memory.oom.group");
+                }
+            }
+            desired.into_iter().filter_map(|id| cgroup::usage(&id).map(|used| (id, used))).collect::<BTreeMap<_, _>>()
+        });
+        let mut found = read.await.unwrap_or_default();
+        // If this process cannot see the containers' cgroups, as inside a container, ask Docker.
+        for id in ids.iter().filter(|id| !found.contains_key(*id)).cloned().collect::<Vec<_>>() {
+            if let Some(used) = self.stats(&id).await? {
+                found.insert(id, used);
+            }
+        }
+        Ok(found)
+    }
+
+    async fn storage(&self, id: &str) -> Result<super::ContainerStorage> {
+        storage::locate(self.client_for(id).await?, id).await.map_err(|e| self.error(e))
+    }
+
+    async fn layer_size(&self, id: &str) -> Result<Option<u64>> {
+        storage::layer_size(self.client_for(id).await?, id).await.map_err(|e| self.error(e))
+    }
+
+    async fn image(&self, name: &str) -> Result<Option<RuntimeImage>> {
+        match self.inspect_image(name).await {
+            Err(Error::NotFound(_)) => Ok(None),
+            inspected => inspected.map(|image| Some(images::summary(image))),
+        }
+    }
+
+    async fn images(&self) -> Result<Vec<RuntimeImage>> {
+        let client = self.client().await?;
+        let options = query::ListImagesOptions { all: true, ..Default::default() };
+        let all = client.list_images(Some(options)).await.map_err(|e| self.error(e))?;
+        let named = |names: Vec<String>| names.into_iter().filter(|name| !name.starts_with("<none>"));
+        let images = all.into_iter().map(|image| RuntimeImage {
+            id: image.id,
+            tags: named(image.repo_tags).collect(),
+            digest: named(image.repo_digests).next(),
+            size: u64::try_from(image.size).unwrap_or(0),
+            ..RuntimeImage::default()
+        });
+        Ok(images.collect())
+    }
+
+    async fn pull(
+        &self,
+        name: &str,
+        credentials: Option<RegistryCredentials>,
+        progress: PullProgressCallback<'_>,
+    ) -> Result<()> {
+        self.download(name, credentials, progress).await?;
+        self.remove_if_oversized(name).await
+    }
+
+    async fn remove_image(&self, name: &str) -> Result<()> {
+        let client = self.client_for(name).await?;
+        match client.remove_image(name, None::<query::RemoveImageOptions>, None).await.map_err(|e| self.error(e)) {
+            // Gone, or a container uses it.
+            Ok(_) | Err(Error::NotFound(_) | Error::Conflict(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn load(&self, tar: Bytes) -> Result<()> {
+        let client = self.client().await?;
+        let options = query::ImportImageOptions { quiet: true, ..Default::default() };
+        let mut progress = Box::pin(client.import_image(options, bollard::body_full(tar), None));
+        while let Some(step) = progress.next().await {
+            step.map_err(|e| self.error(e))?;
+        }
+        Ok(())
+    }
+
+    async fn exec(&self, id: &str, command: &[String], timeout: Duration) -> Result<ExecResult> {
+        let client = self.client_for(id).await?;
+        let options = CreateExecOptions {
+            attach_stdout: Some(true),
+            attach_stderr: Some(true),
+            cmd: Some(command.to_vec()),
+            ..Default::default()
+        };
+        let created = client.create_exec(id, options).await.map_err(|e| self.error(e))?;
+        let run = async {
+            let mut text = Vec::new();
+            match client.start_exec(&created.id, None::<StartExecOptions>).await.map_err(|e| self.error(e))? {
+                StartExecResults::Attached { mut output, .. } => {
+                    while let Some(part) = output.next().await {
+                        let part = part.map_err(|e| self.error(e))?.into_bytes();
+                        let room = MAX_EXEC_OUTPUT_BYTES.saturating_sub(text.len());
+                        text.extend_from_slice(&part[..part.len().min(room)]);
+                    }
+                }
+                StartExecResults::Detached => {}
+            }
+            let inspect = client.inspect_exec(&created.id).await.map_err(|e| self.error(e))?;
+            Ok(ExecResult {
+                code: inspect.exit_code.unwrap_or(-1),
+                output: String::from_utf8_lossy(&text).into_owned(),
+            })
+        };
+        match tokio::time::timeout(timeout, run).await {
+            Ok(result) => result,
+            Err(_) => {
+                // Kill the command, or it would keep running next to the following one. A busy Docker may not even have
+                // started it yet.
+                if let Err(error) = self.kill_exec(id, &created.id).await {
+                    tracing::warn!(id, %error, "failed to kill an exec command that timed out");
+                }
+                let command = command.join(" ");
+                Err(Error::Rejected(format!("command timed out: {command:?} timed out after {}s", timeout.as_secs())))
+            }
+        }
+    }
+
+    async fn create_exec(&self, id: &str, command: &[String], stdio: ContainerStdio) -> Result<String> {
+        let client = self.client_for(id).await?;
+        let options = CreateExecOptions {
+            attach_stdin: Some(stdio.stdin),
+            attach_stdout: Some(stdio.stdout),
+            attach_stderr: Some(stdio.stderr),
+            tty: Some(stdio.tty),
+            cmd: Some(command.to_vec()),
+            ..Default::default()
+        };
+        client.create_exec(id, options).await.map(|created| created.id).map_err(|e| self.error(e))
+    }
+
+    async fn start_exec(&self, exec: &str, stdio: ContainerStdio) -> Result<AttachedStreams> {
+        let client = self.client_for(exec).await?;
+        let options =
+            StartExecOptions { tty: stdio.tty, output_capacity: Some(OUTPUT_BUFFER_BYTES), ..Default::default() };
+        match client.start_exec(exec, Some(options)).await.map_err(|e| self.error(e))? {
+            StartExecResults::Attached { output, input } => {
+                Ok(AttachedStreams { input, output: output_chunks(self.host.clone(), output) })
+            }
+            StartExecResults::Detached => Err(Error::Rejected("Docker detached from the command".to_owned())),
+        }
+    }
+
+    async fn wait_exec(&self, exec: &str) -> Result<i32> {
+        let client = self.client_for(exec).await?;
+        let mut pause = MIN_EXEC_POLL_INTERVAL;
+        // Poll, because Docker does not notify of the exit, and a process may close its streams long before it exits.
+        loop {
+            let inspected = client.inspect_exec(exec).await.map_err(|e| self.error(e))?;
+            if inspected.running != Some(true)
+                && let Some(code) = inspected.exit_code
+            {
+                return Ok(i32::try_from(code).unwrap_or(255));
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(MAX_EXEC_POLL_INTERVAL);
+        }
+    }
+
+    async fn kill_exec(&self, id: &str, exec: &str) -> Result<()> {
+        let client = self.client_for(id).await?;
+        let mut pause = MIN_EXEC_POLL_INTERVAL;
+        let looking = async {
+            loop {
+                let inspected = client.inspect_exec(exec).await.map_err(|e| self.error(e))?;
+                let running = inspected.running == Some(true);
+                let pid = inspected.pid.filter(|pid| running && *pid > 0).and_then(|pid| i32::try_from(pid).ok());
+                if pid.is_some() || (!running && inspected.exit_code.is_some()) {
+                    return Ok::<_, Error>(pid);
+                }
+                // Docker returns the streams before the process is running.
+                tokio::time::sleep(pause).await;
+                pause = (pause * 2).min(MAX_EXEC_POLL_INTERVAL);
+            }
+        };
+        let pid = match tokio::time::timeout(EXEC_START_TIMEOUT, looking).await {
+            Ok(Ok(pid)) => pid,
+            // The container is gone, and the command with it.
+            Ok(Err(Error::NotFound(_))) => None,
+            Ok(Err(error)) => return Err(error),
+            Err(_) => return Err(Error::Rejected("timed out waiting for the command to start".to_owned())),
+        };
+        if let Some(pid) = pid {
+            let container = id.to_owned();
+            let killed = tokio::task::spawn_blocking(move || kill_tree(pid, &container)).await;
+            tracing::debug!(id, ?killed, "killed an exec command");
+        }
+        Ok(())
+    }
+
+    async fn attach(&self, id: &str, stdio: ContainerStdio) -> Result<AttachedStreams> {
+        let client = self.client_for(id).await?;
+        let options = query::AttachContainerOptions {
+            stream: true,
+            stdin: stdio.stdin,
+            stdout: stdio.stdout,
+            stderr: stdio.stderr,
+            ..Default::default()
+        };
+        let attached = client.attach_container(id, Some(options)).await.map_err(|e| self.error(e))?;
+        // Docker also attaches to a container that has just exited, and then never closes the stream.
+        let inspected = client.inspect_container(id, None).await.map_err(|e| self.error(e))?;
+        if inspected.state.and_then(|state| state.running) != Some(true) {
+            return Err(Error::Conflict("the container has exited".to_owned()));
+        }
+        Ok(AttachedStreams { input: attached.input, output: output_chunks(self.host.clone(), attached.output) })
+    }
+
+    async fn resize(&self, terminal: TerminalTarget<'_>, width: u16, height: u16) -> Result<()> {
+        let client = self.client().await?;
+        let (w, h) = (i32::from(width), i32::from(height));
+        match terminal {
+            TerminalTarget::Container(id) => {
+                client.resize_container_tty(id, query::ResizeContainerTTYOptions { w, h }).await
+            }
+            TerminalTarget::Exec(id) => client.resize_exec(id, ResizeExecOptions { width, height }).await,
+        }
+        .map_err(|e| self.error(e))
+    }
+
+    async fn connect(
+        &self,
+        sandbox: &RuntimeContainer,
+        address: Option<&str>,
+        port: u16,
+    ) -> Result<Box<dyn PodConnection>> {
+        if let Some(address) = address {
+            return dial(address, port).await;
+        }
+        let client = self.client().await?;
+        let inspected = client.inspect_container(&sandbox.id, None).await.map_err(|e| self.error(e))?;
+        let pid = inspected.state.and_then(|state| state.pid).and_then(|pid| i32::try_from(pid).ok()).unwrap_or(0);
+        if is_in_container(pid, &sandbox.id) {
+            match netns::connect(pid, port).await {
+                Ok(stream) => return Ok(Box::new(stream)),
+                Err(netns::NetnsConnectError::Connect(error)) => return Err(connect_error(port, &error)),
+                Err(netns::NetnsConnectError::Enter(error)) => {
+                    tracing::debug!(%error, "failed to enter the pod's network namespace")
+                }
+            }
+        }
+        // Without access to the network namespace, ports on the pod's IP address are still reachable.
+        match sandbox.label(label::ADDRESS) {
+            "" => dial("127.0.0.1", port).await,
+            address => dial(address, port).await,
+        }
+    }
+
+    async fn logs(&self, id: &str, query: &ContainerLogQuery) -> Result<BoxStream<'static, Result<Bytes>>> {
+        let chunks = logs::read(self.client_for(id).await?, &self.host, id, query).await;
+        let host = self.host.clone();
+        Ok(chunks.map(move |chunk| chunk.map_err(|error| convert_error(&host, error))).boxed())
+    }
+
+    async fn events(&self) -> Result<BoxStream<'static, ContainerEvent>> {
+        let client = self.client().await?;
+        // The stream connects on its first read and stays silent until something happens. Ping Docker to check that it
+        // is up, and request a replay of the events in between.
+        let since = Timestamp::now().as_second() - EVENTS_OVERLAP_SECONDS;
+        client.ping().await.map_err(|e| self.error(e))?;
+        let mut filters = self.own_filter(None);
+        filters.insert("type".to_owned(), vec!["container".to_owned()]);
+        filters.insert("event".to_owned(), ["start", "die", "oom", "destroy"].map(str::to_owned).to_vec());
+        let options =
+            query::EventsOptions { since: Some(since.to_string()), filters: Some(filters), ..Default::default() };
+        let listening = self.inspect_cache.listen();
+        let cache = self.inspect_cache.clone();
+        let to_event = move |event: bollard::models::EventMessage| {
+            // Keep the subscription guard alive for as long as the stream.
+            let _ = &listening;
+            let mut actor = event.actor?;
+            cache.invalidate(actor.id.as_deref().unwrap_or_default());
+            let pod_uid = actor.attributes.as_mut()?.remove(label::POD_UID)?;
+            Some(ContainerEvent { pod_uid, action: event.action.unwrap_or_default() })
+        };
+        let stream = client
+            .events(Some(options))
+            .take_while(|event| futures::future::ready(event.is_ok()))
+            .filter_map(move |event| futures::future::ready(event.ok().and_then(&to_event)));
+        Ok(stream.boxed())
+    }
+
+    async fn last_exit(&self, id: &str) -> Result<Option<(i32, Timestamp)>> {
+        exits::last(self.client().await?, id).await.map_err(|e| self.error(e))
+    }
+
+    async fn ensure_bridge(&self, bridge: &PodBridgeConfig) -> Result<()> {
+        self.reconcile_bridge(self.client().await?, bridge).await
+    }
+
+    async fn free_address(&self, bridge: &str, address: Ipv4Addr) -> Result<bool> {
+        let client = self.client().await?;
+        let network = client.inspect_network(bridge, None).await.map_err(|e| self.error(e))?;
+        let holds = |endpoint: &bollard::models::EndpointResource| {
+            let held = endpoint.ipv4_address.as_deref().and_then(|text| text.split('/').next());
+            held == Some(&address.to_string())
+        };
+        let mut freed = false;
+        for (id, endpoint) in network.containers.unwrap_or_default() {
+            if !holds(&endpoint) {
+                continue;
+            }
+            // An endpoint whose container is unknown has a synthetic ID, so both its ID and its name are tried.
+            let alive = match client.inspect_container(&id, None).await.map_err(|e| self.error(e)) {
+                Ok(inspect) => inspect.state.and_then(|state| state.running).unwrap_or_default(),
+                Err(Error::NotFound(_)) => false,
+                Err(error) => return Err(error),
+            };
+            if alive {
+                return Ok(false);
+            }
+            for container in [Some(id), endpoint.name].into_iter().flatten() {
+                let request = NetworkDisconnectRequest { container, force: Some(true) };
+                match client.disconnect_network(bridge, request).await.map_err(|e| self.error(e)) {
+                    Ok(()) => {
+                        freed = true;
+                        break;
+                    }
+                    Err(Error::NotFound(_) | Error::Rejected(_)) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(freed)
+    }
+
+    async fn remove_networks(&self) -> Result<()> {
+        let client = self.client().await?;
+        let options = query::ListNetworksOptions { filters: Some(self.own_filter(None)) };
+        for network in client.list_networks(Some(options)).await.map_err(|e| self.error(e))? {
+            let id = network.id.unwrap_or_default();
+            match client.remove_network(&id).await.map_err(|e| self.error(e)) {
+                Ok(()) | Err(Error::NotFound(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+
+        Ok(())
+    }
+}

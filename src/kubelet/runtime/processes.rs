@@ -1,0 +1,104 @@
+//! Signals the processes of containers directly, without Docker. It kills abandoned exec commands, for which Docker has
+//! no API, and whole containers for the fencing guard.
+//!
+//! The kubelet must share Docker's PID namespace. A PID is signalled only while it is in the container's cgroup, so
+//! that a reused PID is left alone.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+/// Kills a process of the container and all its descendants. Returns the number of processes found.
+pub fn kill_tree(pid: i32, container_id: &str) -> usize {
+    let parents = parents();
+    let mut found = Vec::new();
+    let mut next = vec![pid];
+    while let Some(pid) = next.pop() {
+        if !is_in_container(pid, container_id) {
+            continue;
+        }
+        found.push(pid);
+        next.extend(parents.iter().filter(|(_, parent)| **parent == pid).map(|(child, _)| *child));
+    }
+    for pid in &found {
+        // The process may have exited meanwhile.
+        let _ = kill(Pid::from_raw(*pid), Signal::SIGKILL);
+    }
+    found.len()
+}
+
+/// Kills all processes in the cgroups of these containers, wherever those are located. Returns the number of processes
+/// killed.
+pub fn kill_containers(ids: &[&String]) -> usize {
+    let mut count = 0;
+    for pid in pids() {
+        let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+        let mut own =
+            groups.lines().filter(|group| ids.iter().any(|id| !id.is_empty() && group.contains(*id))).peekable();
+        if own.peek().is_none() {
+            continue;
+        }
+        count += usize::from(kill(Pid::from_raw(pid), Signal::SIGKILL).is_ok());
+        if let Some(group) = own.find_map(|group| group.strip_prefix("0::")) {
+            // If the kernel supports `cgroup.kill`, it also catches processes that fork meanwhile.
+            let _ = std::fs::write(format!("/sys/fs/cgroup{group}/cgroup.kill"), "1");
+        }
+    }
+    count
+}
+
+/// Sends each container's main process the given signal, as the container runtime would. Processes started by `exec` get it too.
+pub fn terminate_containers(signals: &[(String, Signal)]) {
+    for (pid, parent) in parents() {
+        let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+        if let Some((_, signal)) =
+            signals.iter().find(|(id, _)| !id.is_empty() && groups.contains(id) && !is_in_container(parent, id))
+        {
+            // It may have exited meanwhile.
+            let _ = kill(Pid::from_raw(pid), *signal);
+        }
+    }
+}
+
+/// Returns whether a process of the container is visible to this process and may be signalled.
+pub fn can_kill(id: &str) -> bool {
+    pids().any(|pid| is_in_container(pid, id) && kill(Pid::from_raw(pid), None).is_ok())
+}
+
+fn pids() -> impl Iterator<Item = i32> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
+/// Returns whether the process is in the container's cgroup.
+pub fn is_in_container(pid: i32, container_id: &str) -> bool {
+    pid > 1
+        && !container_id.is_empty()
+        && std::fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|groups| groups.contains(container_id))
+}
+
+/// Returns the parent PID of every process.
+fn parents() -> BTreeMap<i32, i32> {
+    pids().filter_map(|pid| Some((pid, parent(&Path::new("/proc").join(pid.to_string()).join("stat"))?))).collect()
+}
+
+fn parent(stat: &Path) -> Option<i32> {
+    let text = std::fs::read_to_string(stat).ok()?;
+    // The format is `pid (name) state parent …`. The name may contain any character, including a parenthesis.
+    text.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_processes_of_the_container_are_touched() {
+        let own = i32::try_from(std::process::id()).expect("a pid");
+        assert_eq!(kill_tree(own, "no-such-container"), 0);
+        assert_eq!(kill_tree(own, ""), 0);
+        assert!(parents().contains_key(&own));
+    }
+}

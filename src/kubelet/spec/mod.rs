@@ -1,0 +1,7 @@
+//! Translates pod specs into container configurations: environment, DNS, security contexts and resources. Does no IO.
+
+pub(crate) mod dns;
+pub(crate) mod env;
+pub(crate) mod podspec;
+pub(crate) mod roles;
+pub(crate) mod security;

@@ -1,0 +1,385 @@
+//! Measures the disk space and the inodes that a pod uses on its node.
+//!
+//! It counts every container's writable layer, log and `VOLUME`s, the pod's volumes on the node's disk, the files in
+//! `/etc` that are mounted into its containers, its termination logs, and deleted files that it keeps open or mounted.
+//! The result does not depend on a file's path inside a container. Storage limits and node pressure are enforced by
+//! other modules.
+//!
+//! **Invariant:** measurements are interleaved in short slices, so a pod with many files delays only its own result.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{self, Read};
+use std::iter::once;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1 as core;
+use rustix::fs::{AtFlags, CWD, StatxFlags};
+
+use crate::context::KubeletContext;
+use crate::runtime::{Error, Result, RuntimeContainer};
+use crate::spec::podspec;
+use crate::util::blocking;
+use crate::util::tree::{DirWalkError, DirWalker};
+use crate::volumes::subpath;
+use crate::volumes::{self, PodDir};
+
+/// Maximum number of disk usage measurement slices that run concurrently on a node.
+pub const MAX_CONCURRENT_SLICES: usize = 2;
+const SLICE_ENTRIES: usize = 2048;
+/// A measurement gives up after this many entries: a pod can create entries ahead of a walk for ever.
+const MAX_ENTRIES: u64 = 50_000_000;
+/// Maximum number of hard-linked files remembered in order to count them once. Beyond it, each link counts for its
+/// share of the size.
+const MAX_LINKED_FILES: usize = 100_000;
+const MAX_MOUNT_TABLE_BYTES: u64 = 4 << 20;
+/// The unit of `st_blocks`.
+const BLOCK_BYTES: u64 = 512;
+
+/// The part of a pod that a file's disk usage is charged to.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DiskUsageOwner {
+    /// A container or a sandbox, by id.
+    Container(Arc<str>),
+    /// A volume, by name.
+    Volume(Arc<str>),
+    /// The files that the kubelet mounts into containers: `/etc/hosts`, `/etc/resolv.conf` and the termination logs.
+    PodFiles,
+}
+
+/// Disk space and inodes in use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskUsage {
+    /// Allocated bytes; the holes of a sparse file do not count.
+    pub bytes: u64,
+    /// Number of inodes in use.
+    pub inodes: u64,
+}
+
+/// The measured disk usage of one pod.
+#[derive(Debug, Default)]
+pub struct PodDiskUsage {
+    /// Disk usage of each container and volume, and of the kubelet's files for the pod.
+    pub accounts: BTreeMap<DiskUsageOwner, DiskUsage>,
+    /// Whether the pod's files prevented a complete measurement, so that the amounts are lower bounds.
+    pub is_incomplete: bool,
+}
+
+impl PodDiskUsage {
+    /// Returns the bytes charged to one container or volume, or 0 if it has no files.
+    pub fn bytes(&self, account: &DiskUsageOwner) -> u64 {
+        self.accounts.get(account).map_or(0, |usage| usage.bytes)
+    }
+}
+
+/// Selects which files of a pod a disk usage measurement covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskUsageScope {
+    /// All containers, volumes on the node's disk, and the kubelet's files for the pod.
+    Everything,
+    /// The `emptyDir` volumes that have a `sizeLimit`.
+    LimitedVolumes,
+}
+
+struct FileUsage {
+    account: DiskUsageOwner,
+    /// The device and the inode.
+    identity: (u64, u64),
+    links: u64,
+    is_directory: bool,
+    bytes: u64,
+}
+
+impl FileUsage {
+    fn new(account: DiskUsageOwner, metadata: &fs::Metadata) -> Self {
+        Self {
+            account,
+            identity: (metadata.dev(), metadata.ino()),
+            links: metadata.nlink(),
+            is_directory: metadata.is_dir(),
+            bytes: metadata.blocks().saturating_mul(BLOCK_BYTES),
+        }
+    }
+}
+
+/// A small amount of blocking work, which may find a file.
+type DiskScanStep = std::result::Result<Option<FileUsage>, DirWalkError>;
+type DiskScanSteps = Box<dyn Iterator<Item = DiskScanStep> + Send>;
+
+/// A disk usage measurement of one pod that is prepared or in progress.
+pub struct DiskUsageMeasurement {
+    /// Stack of remaining scans. The last element runs first.
+    pending: Vec<DiskScanSteps>,
+    usage: PodDiskUsage,
+    linked: BTreeSet<(u64, u64)>,
+    entries: u64,
+}
+
+impl DiskUsageMeasurement {
+    /// Asks the runtime where the files of the pod's `containers` are.
+    ///
+    /// # Errors
+    /// Fails if a call to the container runtime fails.
+    pub async fn prepare(
+        shared: &KubeletContext,
+        pod: &core::Pod,
+        containers: &[RuntimeContainer],
+        scope: DiskUsageScope,
+    ) -> Result<Self> {
+        let pod_dir = volumes::dir_for_pod(&shared.data_dir, pod);
+        let volumes = volumes_on_disk(pod, &pod_dir, scope).await?;
+        // Each volume is a root of its own, because a volume with mount propagation is a mount point.
+        let mut pending: Vec<DiskScanSteps> = volumes
+            .iter()
+            .map(|name| tree(DiskUsageOwner::Volume(name.as_str().into()), pod_dir.volume(name)))
+            .collect();
+        if scope == DiskUsageScope::Everything {
+            pending.extend([pod_dir.files(), pod_dir.messages()].map(|path| tree(DiskUsageOwner::PodFiles, path)));
+        }
+        let mut usage = PodDiskUsage::default();
+        for container in containers {
+            let account = DiskUsageOwner::Container(container.id.as_str().into());
+            let storage = match shared.runtime.storage(&container.id).await {
+                Err(Error::NotFound(_)) => continue,
+                storage => storage?,
+            };
+            let mounts = MountAttribution {
+                container: account.clone(),
+                volumes: Path::new(podspec::uid(pod)).join("volumes"),
+                image_volumes: storage.volumes.clone(),
+            };
+            pending.push(deleted_open_files(storage.pids, mounts));
+            if scope == DiskUsageScope::LimitedVolumes {
+                continue;
+            }
+            if storage.layer.is_none() && !container.is_sandbox() {
+                match shared.runtime.layer_size(&container.id).await {
+                    Ok(Some(bytes)) => usage.accounts.entry(account.clone()).or_default().bytes = bytes,
+                    Ok(None) => usage.is_incomplete = true,
+                    Err(Error::NotFound(_)) => continue,
+                    Err(error) => return Err(error),
+                }
+            }
+            let paths = storage.layer.into_iter().chain(storage.volumes).chain(storage.files);
+            pending.extend(paths.map(|path| tree(account.clone(), path)));
+        }
+        Ok(Self { pending, usage, linked: BTreeSet::new(), entries: 0 })
+    }
+
+    /// Measures until everything is counted or `is_enough` accepts the amounts so far. Dropping the future ends the
+    /// work.
+    ///
+    /// # Errors
+    /// When the node cannot read a file, which is not the pod's fault.
+    pub async fn run(
+        mut self,
+        shared: &KubeletContext,
+        is_enough: impl Fn(&PodDiskUsage) -> bool,
+    ) -> Result<PodDiskUsage> {
+        while !self.pending.is_empty() && !is_enough(&self.usage) {
+            let _turn = shared.measurements.acquire().await;
+            let slice = blocking::call(move || self.run_slice().map(|()| self)).await;
+            let slice = slice.map_err(io::Error::other).flatten();
+            self = slice.map_err(|error| Error::Rejected(format!("failed to measure disk usage: {error}")))?;
+        }
+        Ok(self.usage)
+    }
+
+    fn run_slice(&mut self) -> io::Result<()> {
+        for _ in 0..SLICE_ENTRIES {
+            let Some(steps) = self.pending.last_mut() else { break };
+            self.entries += 1;
+            match steps.next() {
+                Some(Ok(Some(file))) => self.count(file),
+                Some(Ok(None)) => {}
+                Some(Err(DirWalkError::Obstructed)) => self.usage.is_incomplete = true,
+                Some(Err(DirWalkError::Io(error))) => return Err(error),
+                None => drop(self.pending.pop()),
+            }
+        }
+        if self.entries > MAX_ENTRIES {
+            self.usage.is_incomplete = true;
+            self.pending.clear();
+        }
+        Ok(())
+    }
+
+    fn count(&mut self, file: FileUsage) {
+        let mut bytes = file.bytes;
+        if !file.is_directory && file.links != 1 {
+            if self.linked.contains(&file.identity) {
+                return;
+            }
+            if self.linked.len() < MAX_LINKED_FILES {
+                self.linked.insert(file.identity);
+            } else {
+                bytes = bytes.div_ceil(file.links.max(1));
+            }
+        }
+        let usage = self.usage.accounts.entry(file.account).or_default();
+        usage.bytes = usage.bytes.saturating_add(bytes);
+        usage.inodes += 1;
+    }
+}
+
+/// Returns the names of the volumes to measure. For a pod whose object is gone, they are taken from its directory.
+async fn volumes_on_disk(pod: &core::Pod, pod_dir: &PodDir, scope: DiskUsageScope) -> Result<BTreeSet<String>> {
+    let Some(spec) = &pod.spec else {
+        let paths = list(pod_dir.volumes()).filter(|path| volumes::tmpfs_bytes(path).is_none());
+        let names = paths.filter_map(|path| Some(path.file_name()?.to_str()?.to_owned()));
+        return blocking::call(move || names.collect()).await.map_err(|error| Error::Rejected(error.to_string()));
+    };
+    let is_limited = |volume: &core::Volume| volume.empty_dir.as_ref().is_some_and(|dir| dir.size_limit.is_some());
+    let is_measured = |volume: &&core::Volume| {
+        volumes::is_on_disk(volume) && (scope == DiskUsageScope::Everything || is_limited(volume))
+    };
+    Ok(spec.volumes.iter().flatten().filter(is_measured).map(|volume| volume.name.clone()).collect())
+}
+
+fn tree(account: DiskUsageOwner, root: PathBuf) -> DiskScanSteps {
+    Box::new(DirWalker::new(root).map(move |entry| Ok(Some(FileUsage::new(account.clone(), &entry?.metadata)))))
+}
+
+/// Lists a directory lazily. It is empty if it does not exist, as for a process that has exited.
+fn list(directory: PathBuf) -> impl Iterator<Item = PathBuf> {
+    let entries = once(directory).flat_map(fs::read_dir);
+    entries.flat_map(|entries| entries.map_while(|entry| Some(entry.ok()?.path())))
+}
+
+/// Attributes each mount of a container to the container or to a pod volume, based on the mount's source.
+struct MountAttribution {
+    container: DiskUsageOwner,
+    /// The end of the path of the pod's volumes: `<uid>/volumes`.
+    volumes: PathBuf,
+    image_volumes: Vec<PathBuf>,
+}
+
+impl MountAttribution {
+    /// Returns the accounts by mount id, for a table in the format of `/proc/<pid>/mountinfo`.
+    ///
+    /// A source is relative to its file system. Therefore a tmpfs, a claim and a host path match nothing.
+    fn by_id(&self, table: &str) -> BTreeMap<u64, DiskUsageOwner> {
+        let account = |line: &str| {
+            let mut fields = line.split(' ');
+            let (id, source, target) = (fields.next()?.parse().ok()?, fields.nth(2)?, fields.next()?);
+            let source = Path::new(source);
+            let is_in_volumes = |path: &&Path| path.parent().is_some_and(|parent| parent.ends_with(&self.volumes));
+            if let Some(volume) = source.ancestors().find(is_in_volumes) {
+                return Some((id, DiskUsageOwner::Volume(volume.file_name()?.to_str()?.into())));
+            }
+            // Docker keeps a volume in `<name>/_data`.
+            let name = source.parent().and_then(Path::file_name);
+            let is_source = |path: &PathBuf| path.parent().and_then(Path::file_name) == name;
+            (target == "/" || self.image_volumes.iter().any(is_source)).then(|| (id, self.container.clone()))
+        };
+        table.lines().filter_map(account).collect()
+    }
+}
+
+/// Finds deleted files that the processes of one container have open, mapped or mounted. This needs Linux 5.8.
+fn deleted_open_files(pids: Vec<i32>, mounts: MountAttribution) -> DiskScanSteps {
+    let steps = once(pids).flat_map(move |pids| -> DiskScanSteps {
+        let read_table = |pid: &i32| {
+            let mut table = Vec::new();
+            let file = fs::File::open(format!("/proc/{pid}/mountinfo")).ok()?;
+            file.take(MAX_MOUNT_TABLE_BYTES).read_to_end(&mut table).ok().map(|_| (*pid, table))
+        };
+        // Without a table, all processes have exited.
+        let (pid, table) = pids.iter().find_map(read_table).unwrap_or_default();
+        if table.len() as u64 == MAX_MOUNT_TABLE_BYTES {
+            return Box::new(once(Err(DirWalkError::Obstructed)));
+        }
+        let table = String::from_utf8_lossy(&table);
+        let accounts = mounts.by_id(&table);
+        let mounted: Vec<_> = table.lines().filter_map(|line| deleted_mount(line, pid, &accounts)).collect();
+        let directories =
+            pids.into_iter().flat_map(|pid| ["fd", "map_files"].map(|name| format!("/proc/{pid}/{name}")));
+        let links = directories.flat_map(|directory| list(directory.into()));
+        Box::new(mounted.into_iter().chain(links.map(move |link| Ok(deleted_file(&link, &accounts)))))
+    });
+    Box::new(steps)
+}
+
+/// Measures the source of a line of the mount table if it is a writable `subPath` that was deleted from its volume.
+fn deleted_mount(line: &str, pid: i32, accounts: &BTreeMap<u64, DiskUsageOwner>) -> Option<DiskScanStep> {
+    let [id, _, _, source, target, options, ..] = Vec::from_iter(line.split(' '))[..] else { return None };
+    if !source.ends_with("//deleted") || !options.starts_with("rw") || !accounts.contains_key(&id.parse().ok()?) {
+        return None;
+    }
+    // An older kernel reports no mount ids. That is not the pod's doing, and must not get it evicted.
+    let root = rustix::fs::statx(CWD, "/", AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID).ok()?;
+    if root.stx_mask & StatxFlags::MNT_ID.bits() == 0 {
+        return None;
+    }
+    // The pod may have moved the mount point to where no path reaches it.
+    let path = PathBuf::from(format!("/proc/{pid}/root{}", subpath::unescape_mount_path(target)));
+    Some(deleted_file(&path, accounts).map(Some).ok_or(DirWalkError::Obstructed))
+}
+
+fn deleted_file(link: &Path, accounts: &BTreeMap<u64, DiskUsageOwner>) -> Option<FileUsage> {
+    // The file may be on an unresponsive network file system. An error means that it was closed.
+    let desired = StatxFlags::NLINK | StatxFlags::INO | StatxFlags::BLOCKS | StatxFlags::MNT_ID;
+    let stat =
+        rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, desired).ok().filter(|stat| stat.stx_nlink == 0)?;
+    Some(FileUsage {
+        account: accounts.get(&stat.stx_mnt_id)?.clone(),
+        identity: (rustix::fs::makedev(stat.stx_dev_major, stat.stx_dev_minor), stat.stx_ino),
+        links: 0,
+        is_directory: false,
+        bytes: stat.stx_blocks.saturating_mul(BLOCK_BYTES),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    fn measurement(pending: Vec<DiskScanSteps>) -> DiskUsageMeasurement {
+        DiskUsageMeasurement { pending, usage: PodDiskUsage::default(), linked: BTreeSet::new(), entries: 0 }
+    }
+
+    #[test]
+    fn a_file_counts_once_with_its_allocated_size() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let root = dir.path().join("volume");
+        fs::create_dir(&root).expect("created");
+        fs::write(dir.path().join("outside"), vec![1; 1 << 20]).expect("written");
+        symlink("../outside", root.join("link")).expect("a link");
+        fs::write(root.join("file"), vec![1; 100 << 10]).expect("written");
+        fs::hard_link(root.join("file"), root.join("same")).expect("linked");
+        fs::File::create(root.join("sparse")).and_then(|file| file.set_len(1 << 30)).expect("a sparse file");
+        let mut measurement = measurement(vec![tree(DiskUsageOwner::PodFiles, root)]);
+        measurement.run_slice().expect("measured");
+        let usage = measurement.usage.accounts[&DiskUsageOwner::PodFiles];
+        assert!((100 << 10..150 << 10).contains(&usage.bytes), "{usage:?}");
+        assert_eq!(usage.inodes, 4);
+    }
+
+    #[test]
+    fn an_endless_tree_is_measured_in_slices_and_then_given_up() {
+        let mut measurement = measurement(vec![Box::new(std::iter::repeat_with(|| Ok(None)))]);
+        measurement.run_slice().expect("measured");
+        assert_eq!((measurement.entries, measurement.usage.is_incomplete), (SLICE_ENTRIES as u64, false));
+        measurement.entries = MAX_ENTRIES;
+        measurement.run_slice().expect("measured");
+        assert!(measurement.usage.is_incomplete && measurement.pending.is_empty());
+    }
+
+    #[test]
+    fn mounts_count_by_their_source_and_not_by_their_target() {
+        let container = DiskUsageOwner::Container("id".into());
+        let image_volumes = vec!["/var/lib/docker/volumes/abc/_data".into()];
+        let mounts = MountAttribution { container: container.clone(), volumes: "uid/volumes".into(), image_volumes };
+        let table = "1 0 0:1 / / rw\n\
+            2 1 8:1 /data/kubelet/pods/uid/volumes/cache/sub /proc/x rw\n\
+            3 1 8:1 /volumes/abc/_data /dev/x rw\n\
+            4 1 8:1 /data/volumes/claim /uid/volumes/cache rw\n\
+            5 1 0:2 / /dev/shm rw\n";
+        let expected = [(1, container.clone()), (2, DiskUsageOwner::Volume("cache".into())), (3, container)];
+        assert_eq!(mounts.by_id(table), BTreeMap::from(expected));
+    }
+}

@@ -1,0 +1,79 @@
+//! Limits the streams that are open on this node, in total and per user, across all masters. As in the API server, the
+//! ServiceAccounts of one namespace count as one user.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Maximum number of log, exec, attach and port-forward streams that are open on this node.
+const MAX_STREAMS: usize = 256;
+const MAX_STREAMS_PER_USER: usize = MAX_STREAMS / 2;
+
+/// Counts the open streams of each user on this node and enforces their limits.
+#[derive(Default)]
+pub struct NodeStreamLimiter(Mutex<BTreeMap<String, usize>>);
+
+/// The permit for one open stream on this node, released when dropped.
+pub struct NodeStreamPermit<'a> {
+    limiter: &'a NodeStreamLimiter,
+    user: String,
+}
+
+impl NodeStreamLimiter {
+    /// Acquires a permit for a new stream of `user`.
+    ///
+    /// # Errors
+    /// Fails if the node's or the user's limit is reached.
+    pub fn try_acquire(&self, user: &str) -> Result<NodeStreamPermit<'_>, String> {
+        let account = user.strip_prefix("system:serviceaccount:").and_then(|_| user.rsplit_once(':'));
+        let user = account.map_or(user, |(namespace, _)| namespace);
+        let mut open = self.open();
+        if open.values().sum::<usize>() >= MAX_STREAMS {
+            return Err(format!("node has {MAX_STREAMS} streams open; try again later"));
+        }
+        let own = open.entry(user.to_owned()).or_default();
+        if *own >= MAX_STREAMS_PER_USER {
+            return Err(format!("user {user:?} has {MAX_STREAMS_PER_USER} streams open on this node; end some first"));
+        }
+        *own += 1;
+        Ok(NodeStreamPermit { limiter: self, user: user.to_owned() })
+    }
+
+    /// Returns the number of streams that are open on this node.
+    pub fn open_count(&self) -> usize {
+        self.open().values().sum()
+    }
+
+    fn open(&self) -> MutexGuard<'_, BTreeMap<String, usize>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for NodeStreamPermit<'_> {
+    fn drop(&mut self) {
+        let mut open = self.limiter.open();
+        if let Some(own) = open.get_mut(&self.user) {
+            *own -= 1;
+            if *own == 0 {
+                open.remove(&self.user);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_user_leaves_half_to_the_others() {
+        let limiter = NodeStreamLimiter::default();
+        let mut accounts = ["a", "b"].map(|name| format!("system:serviceaccount:shop:{name}")).into_iter().cycle();
+        let one: Vec<_> = std::iter::from_fn(|| limiter.try_acquire(&accounts.next()?).ok()).collect();
+        assert_eq!(one.len(), MAX_STREAMS_PER_USER);
+        let other: Vec<_> = std::iter::from_fn(|| limiter.try_acquire("other").ok()).collect();
+        assert_eq!((other.len(), limiter.open_count()), (MAX_STREAMS - MAX_STREAMS_PER_USER, MAX_STREAMS));
+        assert!(limiter.try_acquire("third").is_err_and(|reason| reason.starts_with("node has 256 streams open")));
+        drop((one, other));
+        assert!(limiter.open().is_empty(), "nothing is kept of those who left");
+    }
+}

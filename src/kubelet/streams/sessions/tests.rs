@@ -1,0 +1,231 @@
+//! Tests stream sessions on the hollow runtime, where `cat` and every port echo their input and `false` fails.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use super::super::{MAX_QUEUED_FRAMES, dispatch};
+use super::*;
+use crate::context::KubeletContextParams;
+use crate::image::builtin;
+use crate::node::host::LinuxHost;
+use crate::pod::checkpoint::KubeletCheckpoint;
+use crate::runtime::hollow::{HollowRuntime, PRIVATE_PORT};
+use crate::runtime::{ContainerConfig, ContainerNetworkMode};
+use crate::stats::endpoint::StatsSources;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A node with one pod, `u1`, that has a sandbox and the container `web`.
+async fn node() -> (Arc<HollowRuntime>, Arc<KubeletContext>) {
+    let hollow = Arc::new(HollowRuntime::new("c", "n"));
+    builtin::load(&*hollow, &builtin::sandbox()).await.expect("loaded");
+    for (name, container) in [("sandbox", label::SANDBOX), ("web", "web")] {
+        let labels = [(label::POD_UID, "u1"), (label::CONTAINER, container)];
+        let labels = labels.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        let spec = ContainerConfig {
+            name: name.to_owned(),
+            image: builtin::sandbox(),
+            labels,
+            network: ContainerNetworkMode::Host,
+            ..ContainerConfig::default()
+        };
+        let id = hollow.create(&spec).await.expect("created");
+        hollow.start(&id).await.expect("started");
+    }
+    let shared = Arc::new(KubeletContext::new(KubeletContextParams {
+        guard: Arc::new(crate::fencing::guard::HollowGuard::start(Arc::new(HollowRuntime::new("c", "n")))),
+        runtime: hollow.clone(),
+        data_dir: std::path::PathBuf::new(),
+        name_prefix: String::new(),
+        node_name: "node-1".to_owned(),
+        host_ip: "192.0.2.1".to_owned(),
+        allocatable: crate::spec::env::NodeResourceAmounts::default(),
+        bridge: watch::channel(Err(String::new())).1,
+        sources: StatsSources {
+            host: Arc::new(LinuxHost),
+            data_dir: std::path::PathBuf::new(),
+            max_pods: 110,
+            usage: watch::channel(None).1,
+            metrics: Some(|| "recorded 1\n".to_owned()),
+        },
+        checkpoint: KubeletCheckpoint::default(),
+    }));
+    (hollow, shared)
+}
+
+/// The master's end of one stream under test.
+struct FakeStreamMaster {
+    down: mpsc::Sender<pb::StreamFrame>,
+    up: mpsc::Receiver<pb::StreamFrame>,
+    task: tokio::task::JoinHandle<Result<pb::StreamFrame, StreamSessionError>>,
+}
+
+impl FakeStreamMaster {
+    fn open(shared: &Arc<KubeletContext>, open: pb::StreamOpen) -> Self {
+        let (up, from) = mpsc::channel(MAX_QUEUED_FRAMES);
+        let (to, down) = mpsc::channel(MAX_QUEUED_FRAMES);
+        let shared = shared.clone();
+        let response = tokio::spawn(async move { dispatch(&shared, &open, StreamFrameChannels { up, down }).await });
+        Self { down: to, up: from, task: response }
+    }
+
+    async fn send(&self, data: &'static [u8], eof: bool) {
+        let frame = pb::StreamFrame { channel: STDIN, data: Bytes::from_static(data), eof, ..Default::default() };
+        self.down.send(frame).await.expect("taken");
+    }
+
+    async fn receive(&mut self) -> pb::StreamFrame {
+        tokio::time::timeout(TIMEOUT, self.up.recv()).await.expect("in time").expect("a frame")
+    }
+
+    async fn finish(self) -> Result<pb::StreamFrame, StreamSessionError> {
+        tokio::time::timeout(TIMEOUT, self.task).await.expect("in time").expect("no panic")
+    }
+}
+
+fn pod(container: &str) -> pb::StreamOpen {
+    pb::StreamOpen { pod: "web".into(), uid: "u1".into(), container: container.into(), ..Default::default() }
+}
+
+fn exec(container: &str, program: &str) -> pb::StreamOpen {
+    let stdio = Some(pb::Stdio { stdin: true, stdout: true, ..Default::default() });
+    pb::StreamOpen { exec: Some(pb::ExecOptions { command: vec![program.into()], stdio }), ..pod(container) }
+}
+
+fn connect(port: u32) -> pb::StreamOpen {
+    pb::StreamOpen { connect: Some(pb::ConnectOptions { port, ..Default::default() }), ..pod("") }
+}
+
+fn data_frame(data: &'static [u8]) -> pb::StreamFrame {
+    pb::StreamFrame { channel: DATA, data: Bytes::from_static(data), ..Default::default() }
+}
+
+fn started() -> pb::StreamFrame {
+    pb::StreamFrame { started: true, ..Default::default() }
+}
+
+#[tokio::test]
+async fn exec_and_attach_relay_input_output_and_exit_code() {
+    let (hollow, shared) = node().await;
+    let mut master = FakeStreamMaster::open(&shared, exec("web", "cat"));
+    assert_eq!(master.receive().await, started());
+    let size = Some(pb::TerminalSize { width: 80, height: 24 });
+    master.down.send(pb::StreamFrame { channel: RESIZE, size, ..Default::default() }).await.expect("taken");
+    master.send(b"hello", false).await;
+    assert_eq!(master.receive().await, data_frame(b"hello"));
+    master.send(b"", true).await;
+    assert_eq!(master.finish().await.expect("ended"), final_frame(Some(0)));
+    assert_eq!(
+        FakeStreamMaster::open(&shared, exec("web", "false")).finish().await.expect("ended"),
+        final_frame(Some(1))
+    );
+    assert_eq!(hollow.execs(), 0);
+
+    let attach = pb::StreamOpen { attach: Some(pb::AttachOptions::default()), ..pod("web") };
+    let mut master = FakeStreamMaster::open(&shared, attach);
+    assert_eq!(master.receive().await, started());
+    master.send(b"there", false).await;
+    assert_eq!(master.receive().await, data_frame(b"there"));
+    master.send(b"", true).await;
+    assert_eq!(master.finish().await.expect("ended"), final_frame(Some(0)));
+}
+
+#[tokio::test]
+async fn exec_is_killed_when_the_master_disconnects() {
+    let (hollow, shared) = node().await;
+    let mut master = FakeStreamMaster::open(&shared, exec("web", "cat"));
+    assert_eq!(master.receive().await, started());
+    assert_eq!(hollow.execs(), 1);
+    // The task that serves the stream is dropped when the master's call ends.
+    master.task.abort();
+    let ended = async {
+        while hollow.execs() > 0 {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, ended).await.expect("it ends");
+
+    let master = FakeStreamMaster::open(&shared, exec("web", "cat"));
+    let FakeStreamMaster { down, up, task: response } = master;
+    drop((down, up));
+    assert!(tokio::time::timeout(TIMEOUT, response).await.expect("in time").expect("no panic").is_err());
+    assert_eq!(hollow.execs(), 0);
+}
+
+#[tokio::test]
+async fn port_forward_relays_until_both_directions_close() {
+    let (_, shared) = node().await;
+    let mut master = FakeStreamMaster::open(&shared, connect(80));
+    assert_eq!(master.receive().await, started());
+    master.send(b"over", false).await;
+    assert_eq!(master.receive().await, data_frame(b"over"));
+    master.send(b"", true).await;
+    assert_eq!(master.receive().await, pb::StreamFrame { eof: true, ..data_frame(b"") });
+    assert_eq!(master.finish().await.expect("ended"), final_frame(None));
+}
+
+#[tokio::test]
+async fn a_proxy_reaches_nothing_that_listens_on_the_loopback_alone() {
+    let (_, shared) = node().await;
+    let port = u32::from(PRIVATE_PORT);
+    assert_eq!(FakeStreamMaster::open(&shared, connect(port)).receive().await, started(), "a forwarded port does");
+    let proxy = |port| pb::ConnectOptions { port, verb: "get".into(), resource: "pods".into(), ..Default::default() };
+    let open = |port| pb::StreamOpen { connect: Some(proxy(port)), ..pod("") };
+    assert_eq!(FakeStreamMaster::open(&shared, open(80)).receive().await, started());
+    let refused = FakeStreamMaster::open(&shared, open(port)).finish().await.expect_err("refused");
+    assert!(refused.message.contains("nobody listens there"), "{refused:?}");
+}
+
+#[tokio::test]
+async fn kubelet_api_is_served_over_a_stream() {
+    let (_, shared) = node().await;
+    for (path, want) in [
+        ("/healthz", "200 OK"),
+        ("/metrics", "recorded 1"),
+        ("/metrics/cadvisor", "machine_memory_bytes"),
+        ("/metrics/resource", "node_cpu_usage_seconds_total"),
+        ("/stats/summary", "\"nodeName\":\"node-1\""),
+        ("/pods", "PodList"),
+        ("/exec", "404 page not found"),
+    ] {
+        let open = pb::StreamOpen { itself: Some(pb::NodeOptions::default()), ..Default::default() };
+        let mut master = FakeStreamMaster::open(&shared, open);
+        assert_eq!(master.receive().await, started());
+        let request = format!("GET {path} HTTP/1.1\r\nhost: n\r\nconnection: close\r\n\r\n");
+        let frame = pb::StreamFrame { channel: STDIN, data: request.into(), ..Default::default() };
+        master.down.send(frame).await.expect("taken");
+        let mut response = String::new();
+        loop {
+            let frame = master.receive().await;
+            response.push_str(&String::from_utf8_lossy(&frame.data));
+            if frame.eof {
+                break;
+            }
+        }
+        assert!(response.contains(want), "{path}: {response}");
+        master.send(b"", true).await;
+        assert_eq!(master.finish().await.expect("ended"), final_frame(None));
+    }
+}
+
+#[tokio::test]
+async fn streams_to_missing_containers_or_over_the_limit_are_rejected() {
+    let (_, shared) = node().await;
+    let nowhere = pb::StreamOpen { uid: "u2".into(), ..connect(80) };
+    for (open, code, text) in [
+        (exec("other", "cat"), 404, "container not found (\"other\")"),
+        (exec("-sandbox-", "cat"), 404, "container not found"),
+        (pb::StreamOpen { uid: "u2".into(), ..exec("web", "cat") }, 404, "container not found"),
+        (nowhere, 404, "does not run"),
+        (connect(70_000), 400, "no port"),
+    ] {
+        let refused = FakeStreamMaster::open(&shared, open).finish().await.expect_err("refused");
+        assert_eq!(refused.code, code, "{refused:?}");
+        assert!(refused.message.contains(text), "{refused:?}");
+    }
+    let all: Vec<_> = std::iter::from_fn(|| shared.streams.try_acquire("").ok()).collect();
+    let refused = FakeStreamMaster::open(&shared, exec("web", "cat")).finish().await.expect_err("full");
+    assert_eq!(refused.code, 503, "{refused:?}");
+    drop(all);
+}

@@ -1,0 +1,172 @@
+//! Prepares attached cloud disks: finds the device, formats it once, and lets the container runtime mount it while a
+//! sandbox uses it.
+//!
+//! **Invariant:** a device is formatted only if `blkid` recognises nothing on it, and a file system is mounted only if
+//! its UUID is the volume's UID, because a device path may come to refer to another disk.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{Read as _, Seek as _, SeekFrom};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use crate::context::KubeletContext;
+use crate::runtime::RuntimeVolume;
+use crate::util::blocking;
+
+/// Exit code of `blkid` when it recognises nothing on the device.
+const BLKID_NOTHING_FOUND: i32 = 2;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Serializes formatting, because two pods on one node may share a new disk.
+static FORMATTING: Mutex<()> = Mutex::new(());
+
+/// A cloud disk that is attached to this node as a block device.
+pub struct AttachedDisk {
+    uid: String,
+    device: String,
+}
+
+impl AttachedDisk {
+    /// Returns the disk of a PersistentVolume, or `None` until it is attached to this node and its device exists.
+    pub fn find(volume: &ObjectMeta, node: &str) -> Option<Self> {
+        let mut words = volume.annotations.as_ref()?.get(objects::kinds::ATTACHED)?.split(' ');
+        words.next().filter(|holder| *holder == node)?;
+        let device = words.find(|path| path.starts_with("/dev/") && Path::new(path).exists())?;
+        Some(Self { uid: volume.uid.clone()?, device: device.into() })
+    }
+
+    /// Returns the runtime volume that mounts this disk. Its name includes a hash of the device, because a volume's
+    /// options are immutable.
+    pub fn volume(&self) -> RuntimeVolume {
+        let name = format!("hactl-{}-{}", self.uid, &rpc::pki::fingerprint(self.device.as_bytes())[..8]);
+        RuntimeVolume {
+            name,
+            driver: None,
+            options: [("type".into(), "ext4".into()), ("device".into(), self.device.clone())].into(),
+        }
+    }
+
+    /// Formats the disk if it is blank, and otherwise verifies its file system's UUID. Blocks.
+    ///
+    /// # Errors
+    /// Fails if the device cannot be read or formatted, or contains other data.
+    pub fn prepare(&self) -> Result<(), String> {
+        let (Self { uid, device }, _one) = (self, FORMATTING.lock().unwrap_or_else(PoisonError::into_inner));
+        // Read the device first, because blkid also finds nothing on an unreadable one.
+        File::open(device)
+            .and_then(|mut file| file.read_exact(&mut [0; 4096]))
+            .map_err(|error| format!("cannot read {device}: {error}"))?;
+        let probed = Command::new("blkid")
+            .args(["-p", "-o", "export", device])
+            .output()
+            .map_err(|error| format!("cannot run blkid: {error}"))?;
+        match probed.status.code() {
+            Some(BLKID_NOTHING_FOUND) => run("mkfs.ext4", &["-q", "-m0", "-U", uid, device]),
+            _ if String::from_utf8_lossy(&probed.stdout)
+                .lines()
+                .any(|line| line.strip_prefix("UUID=") == Some(uid)) =>
+            {
+                Ok(())
+            }
+            _ => Err(format!("{device} holds something else than the file system {uid}, and is left as it is")),
+        }
+    }
+}
+
+/// Device paths of the mounted cloud disks, by volume UID.
+type MountedDisks = BTreeMap<String, String>;
+
+/// Parses the mounted cloud disks from the contents of `/proc/mounts`.
+fn mounted(table: &str) -> MountedDisks {
+    let of_line = |line: &str| {
+        let [device, path, "ext4", ..] = Vec::from_iter(line.split(' '))[..] else { return None };
+        let (uid, _) = path.strip_suffix("/_data")?.rsplit_once("/volumes/hactl-")?.1.rsplit_once('-')?;
+        Some((uid.to_owned(), device.to_owned()))
+    };
+    table.lines().filter_map(of_line).collect()
+}
+
+/// Returns whether the device is in use. An unmounted file system keeps its device busy until all data is flushed.
+fn is_busy(device: &str) -> bool {
+    let opened = File::options().read(true).custom_flags(libc::O_EXCL).open(device);
+    opened.is_err_and(|error| error.raw_os_error() == Some(libc::EBUSY))
+}
+
+/// Updates the disks reported in the Node's `volumesInUse`. Keeps the previous value if the mount table cannot be read.
+pub async fn refresh_disks_in_use(shared: &KubeletContext) {
+    let before = shared.disks.borrow().clone();
+    let seen = blocking::call(move || {
+        let now = mounted(&String::from_utf8_lossy(&std::fs::read("/proc/mounts").ok()?));
+        let leaving =
+            before.into_iter().filter(|(_, device)| now.values().all(|other| other != device) && is_busy(device));
+        Some(leaving.chain(now.clone()).collect::<MountedDisks>())
+    });
+    if let Ok(Some(now)) = seen.await {
+        shared.disks.send_if_modified(|words| std::mem::replace(words, now) != *words);
+    }
+}
+
+/// Polls the mounted cloud disks while there are any, and grows each file system when its disk was expanded.
+pub async fn monitor_disks(shared: Arc<KubeletContext>) {
+    let (mut disks, mut sizes) = (shared.disks.subscribe(), BTreeMap::new());
+    while disks.wait_for(|all| !all.is_empty()).await.is_ok() {
+        let all = disks.borrow().clone();
+        sizes = blocking::call(move || all.into_iter().filter_map(|disk| grow(disk, &sizes)).collect())
+            .await
+            .unwrap_or_default();
+        tokio::time::sleep(POLL_INTERVAL).await;
+        refresh_disks_in_use(&shared).await;
+    }
+}
+
+/// Grows the file system if the size of its disk has changed. Returns the volume UID and the disk's size in bytes.
+/// Blocks.
+fn grow((uid, device): (String, String), known: &BTreeMap<String, u64>) -> Option<(String, u64)> {
+    let size = File::open(&device).and_then(|mut file| file.seek(SeekFrom::End(0))).ok()?;
+    if known.get(&uid) != Some(&size)
+        && let Err(reason) = run("resize2fs", &[&device])
+    {
+        tracing::warn!(reason, "failed to resize the file system of a cloud disk");
+    }
+    Some((uid, size))
+}
+
+fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
+    match Command::new(program).args(arguments).output() {
+        Ok(output) if output.status.success() => Ok(()),
+        Ok(output) => Err(format!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim())),
+        Err(error) => Err(format!("cannot run {program}: {error}; install e2fsprogs")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mounted_disks_are_identified_by_their_mount_path() {
+        let name = AttachedDisk { uid: "a-b".into(), device: "/dev/x".into() }.volume().name;
+        let table = format!("/dev/vda / ext4 rw 0 0\n/dev/sdc /var/lib/docker/volumes/{name}/_data ext4 rw 0 0\n");
+        assert_eq!(mounted(&table), [("a-b".into(), "/dev/sdc".into())].into());
+    }
+
+    #[test]
+    fn blank_disk_is_formatted_once_and_foreign_disk_never() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(4 << 20).unwrap();
+        let disk = |last| AttachedDisk {
+            uid: format!("00000000-0000-4000-8000-00000000000{last}"),
+            device: file.path().display().to_string(),
+        };
+        disk(1).prepare().unwrap();
+        let formatted = std::fs::read(&file).unwrap();
+        disk(1).prepare().unwrap();
+        assert!(disk(2).prepare().unwrap_err().contains("something else"));
+        assert!(std::fs::read(&file).unwrap() == formatted);
+    }
+}

@@ -1,0 +1,231 @@
+//! Evicts pods that exceed a limit of local storage, and frees the storage of pods that have finished.
+//!
+//! The limits are `ephemeral-storage`, an `emptyDir`'s `sizeLimit`, and the pod's memory limit for its memory-backed
+//! volumes. The messages are those of the kubelet's eviction manager. `disk_usage` defines what counts as a pod's
+//! usage.
+//!
+//! **Invariant:** every pod has a task of its own, so a slow measurement, eviction or removal delays no other pod.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1 as core;
+use objects::kinds::pod_amounts;
+use objects::quantity::{self, Quantity};
+use serde::Deserialize;
+use serde_json::Value;
+use serde_json::value::RawValue;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::context::KubeletContext;
+use crate::pod::{plan, pod_failure};
+use crate::runtime::{Error, Result, RuntimeContainer, RuntimeContainerState, label};
+use crate::spec::{podspec, roles};
+use crate::stats::disk_usage::{DiskUsageMeasurement, DiskUsageOwner, DiskUsageScope, PodDiskUsage};
+use crate::util::blocking;
+use crate::volumes::{self, PodDir};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// After a slow check, the interval is this many times its duration, up to `MAX_CHECK_INTERVAL`.
+const INTERVAL_FACTOR: u32 = 10;
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// A pod is evicted when its files have prevented this many measurements in a row.
+const MAX_INCOMPLETE_CHECKS: u32 = 3;
+const STORAGE: &str = "ephemeral-storage";
+
+/// Handle of the task that enforces the storage limits of one pod.
+struct StorageLimitMonitor {
+    pod: watch::Sender<Arc<RawValue>>,
+    task: AbortOnDropHandle<()>,
+}
+
+/// Starts a storage monitor for each pod that has a storage limit or has finished. Runs until shutdown.
+pub async fn run(shared: Arc<KubeletContext>, shutdown: CancellationToken) {
+    let mut monitors: BTreeMap<String, StorageLimitMonitor> = BTreeMap::new();
+    loop {
+        tokio::select! {
+            () = shutdown.cancelled() => return,
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+        }
+        // A pod that was deleted by force keeps its record, and its limits, until its containers are gone.
+        monitors.retain(|uid, monitor| {
+            !monitor.task.is_finished() && shared.read_checkpoint(|checkpoint| checkpoint.pods.contains_key(uid))
+        });
+        for object in shared.objects_of("pods") {
+            // Most pods have no such limit, and are not parsed.
+            let may_have_limit =
+                || [STORAGE, "\"sizeLimit\"", "\"Memory\""].iter().any(|key| object.json.get().contains(key));
+            if let Some(monitor) = monitors.get(&object.uid) {
+                monitor.pod.send_replace(object.json);
+            } else if may_have_limit() || is_finished(&shared, &object.uid) {
+                let (pod, receiver) = watch::channel(object.json);
+                let task = AbortOnDropHandle::new(tokio::spawn(monitor(shared.clone(), object.uid.clone(), receiver)));
+                monitors.insert(object.uid, StorageLimitMonitor { pod, task });
+            }
+        }
+    }
+}
+
+fn is_finished(shared: &KubeletContext, uid: &str) -> bool {
+    shared.read_checkpoint(|checkpoint| checkpoint.pods.get(uid).is_some_and(|record| record.finished))
+}
+
+async fn monitor(shared: Arc<KubeletContext>, uid: String, pod: watch::Receiver<Arc<RawValue>>) {
+    let (mut obstructed_checks, mut is_freed) = (0, false);
+    loop {
+        let started = Instant::now();
+        let result = if !is_finished(&shared, &uid) {
+            is_freed = false;
+            let json = pod.borrow().clone();
+            enforce(&shared, &json, &mut obstructed_checks).await
+        } else if is_freed {
+            Ok(())
+        } else {
+            drop_volumes(&shared, &uid).await.map(|freed| is_freed = freed)
+        };
+        if let Err(error) = result {
+            tracing::warn!(pod = uid, %error, "failed to check or free the pod's local storage");
+        }
+        tokio::time::sleep((started.elapsed() * INTERVAL_FACTOR).clamp(CHECK_INTERVAL, MAX_CHECK_INTERVAL)).await;
+    }
+}
+
+/// Measures one pod, and evicts it if it exceeds a limit.
+async fn enforce(shared: &KubeletContext, json: &RawValue, obstructed_checks: &mut u32) -> Result<()> {
+    let invalid = |error: serde_json::Error| Error::Rejected(format!("failed to parse the pod: {error}"));
+    let value: Value = serde_json::from_str(json.get()).map_err(invalid)?;
+    let pod = core::Pod::deserialize(&value).map_err(invalid)?;
+    let uid = podspec::uid(&pod);
+    if let Some(message) = memory_violation(shared, &pod).await? {
+        return pod_failure::evict(shared, uid, message).await;
+    }
+    let total = pod_amounts(&value, "limits").get(STORAGE).copied();
+    if total.is_none() && volume_limits(&pod).next().is_none() {
+        return Ok(());
+    }
+    let mut containers = shared.runtime.list(Some(uid)).await?;
+    containers.retain(|container| container.label(label::CONTAINER) != label::FILES);
+    let limits = PodStorageLimits::new(&pod, total, &containers);
+    let scope = if total.is_some() { DiskUsageScope::Everything } else { DiskUsageScope::LimitedVolumes };
+    let measurement = DiskUsageMeasurement::prepare(shared, &pod, &containers, scope).await?;
+    let usage = measurement.run(shared, |usage| limits.violation(usage).is_some()).await?;
+    *obstructed_checks = if usage.is_incomplete { *obstructed_checks + 1 } else { 0 };
+    let obstruction = (*obstructed_checks >= MAX_INCOMPLETE_CHECKS).then(|| {
+        "Pod ephemeral local storage usage cannot be measured: too many files or nested directories. ".to_owned()
+    });
+    if let Some(message) = limits.violation(&usage).or(obstruction) {
+        return pod_failure::evict(shared, uid, message).await;
+    }
+    // Kubernetes does not evict a pod for the files of its replaced containers, so these are removed instead.
+    if limits.exceeds_total(usage.accounts.values().map(|usage| usage.bytes)) {
+        for id in &limits.replaced {
+            shared.runtime.remove(id).await?;
+        }
+    }
+    Ok(())
+}
+
+/// The local storage limit of one container or volume.
+struct StorageLimit {
+    account: DiskUsageOwner,
+    bytes: u64,
+    message: String,
+}
+
+/// The local storage limits of one pod.
+struct PodStorageLimits {
+    total: Option<Quantity>,
+    accounts: Vec<StorageLimit>,
+    /// The ids of exited containers that have a successor.
+    replaced: BTreeSet<Arc<str>>,
+}
+
+impl PodStorageLimits {
+    fn new(pod: &core::Pod, total: Option<Quantity>, containers: &[RuntimeContainer]) -> Self {
+        let latest = plan::latest(containers);
+        let of_containers = roles::long_running_containers(pod).filter_map(|container| {
+            let (name, limit) = (&container.name, &container.resources.as_ref()?.limits.as_ref()?.get(STORAGE)?.0);
+            Some(StorageLimit {
+                account: DiskUsageOwner::Container(latest.get(name.as_str())?.id.as_str().into()),
+                bytes: positive_bytes(limit)?,
+                message: format!("Container {name} exceeded its local ephemeral storage limit \"{limit}\". "),
+            })
+        });
+        let is_replaced = |container: &&RuntimeContainer| {
+            let newest = latest.get(container.label(label::CONTAINER));
+            container.state == RuntimeContainerState::Exited && newest.is_some_and(|newest| newest.id != container.id)
+        };
+        let replaced = containers.iter().filter(is_replaced).map(|container| container.id.as_str().into()).collect();
+        Self { total, accounts: volume_limits(pod).chain(of_containers).collect(), replaced }
+    }
+
+    fn exceeds_total(&self, bytes: impl Iterator<Item = u64>) -> bool {
+        self.total.is_some_and(|limit| bytes.map(i128::from).sum::<i128>() > limit.value())
+    }
+
+    /// Returns the message of the pod's eviction, if it exceeds a limit.
+    fn violation(&self, usage: &PodDiskUsage) -> Option<String> {
+        let is_replaced =
+            |account: &DiskUsageOwner| matches!(account, DiskUsageOwner::Container(id) if self.replaced.contains(id));
+        let current = usage.accounts.iter().filter(|(account, _)| !is_replaced(account)).map(|(_, usage)| usage.bytes);
+        if let Some(limit) = self.total.filter(|_| self.exceeds_total(current)) {
+            return Some(format!("Pod ephemeral local storage usage exceeds the total limit of containers {limit}. "));
+        }
+        self.accounts.iter().find(|limit| usage.bytes(&limit.account) > limit.bytes).map(|limit| limit.message.clone())
+    }
+}
+
+fn positive_bytes(text: &str) -> Option<u64> {
+    u64::try_from(quantity::value(text)).ok().filter(|bytes| *bytes > 0)
+}
+
+/// Returns the `sizeLimit`s of the pod's disk-backed volumes. A memory-backed volume is limited by the size of its
+/// tmpfs instead.
+fn volume_limits(pod: &core::Pod) -> impl Iterator<Item = StorageLimit> {
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    volumes.filter(|volume| volumes::is_on_disk(volume)).filter_map(|volume| {
+        let (name, limit) = (&volume.name, &volume.empty_dir.as_ref()?.size_limit.as_ref()?.0);
+        Some(StorageLimit {
+            account: DiskUsageOwner::Volume(name.as_str().into()),
+            bytes: positive_bytes(limit)?,
+            message: format!("Usage of EmptyDir volume \"{name}\" exceeds the limit \"{limit}\". "),
+        })
+    })
+}
+
+/// Returns an eviction message if the pod's memory-backed volumes exceed its memory limit. The pages of a tmpfs survive
+/// a container restart, and Docker has no pod-level cgroup that would still count them.
+async fn memory_violation(shared: &KubeletContext, pod: &core::Pod) -> Result<Option<String>> {
+    let Some(limit) = volumes::memory_limit(pod) else { return Ok(None) };
+    let exceeds = memory_volume_bytes(shared, pod).await? > limit.unsigned_abs();
+    let limit = Quantity::from_bytes(limit.into());
+    Ok(exceeds.then(|| format!("Usage of memory-backed EmptyDir volumes exceeds the pod's memory limit {limit}. ")))
+}
+
+/// Returns the bytes in the pod's memory-backed `emptyDir` volumes.
+pub async fn memory_volume_bytes(shared: &KubeletContext, pod: &core::Pod) -> Result<u64> {
+    let pod_dir = volumes::dir_for_pod(&shared.data_dir, pod);
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let paths: Vec<_> =
+        volumes.filter(|volume| volumes::is_memory_backed(volume)).map(|volume| pod_dir.volume(&volume.name)).collect();
+    let bytes = blocking::call(move || paths.iter().filter_map(|path| volumes::tmpfs_bytes(path)).sum::<u64>()).await;
+    bytes.map_err(|error| Error::Rejected(error.to_string()))
+}
+
+/// Frees the volumes and files of a finished pod. Its containers stay for their logs. Returns false while one of them
+/// still runs.
+///
+/// # Errors
+/// Fails if a call to the container runtime fails or a file cannot be removed.
+pub async fn drop_volumes(shared: &KubeletContext, uid: &str) -> Result<bool> {
+    if shared.runtime.list(Some(uid)).await?.iter().any(|container| container.state == RuntimeContainerState::Running) {
+        return Ok(false);
+    }
+    let pod_dir = PodDir::new(&shared.data_dir, uid);
+    let dropped = blocking::call(move || volumes::drop_volumes(&pod_dir)).await;
+    dropped.unwrap_or_else(|error| Err(error.to_string())).map(|()| true).map_err(Error::Rejected)
+}

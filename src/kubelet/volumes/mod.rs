@@ -1,0 +1,870 @@
+//! Manages a pod's files on the node: volumes, `/etc/hosts`, `/etc/resolv.conf` and termination messages.
+//!
+//! ```text
+//! <data-dir>/kubelet/pods/<uid>/volumes/<name>/      emptyDir (tmpfs if Memory), configMap, downwardAPI; secret, projected (tmpfs)
+//!                                 ..data -> ..<n>    contents are swapped by one rename
+//!                               volumes/<name> -> images/<id>   an image's files, unpacked once per node
+//!                               volumes/<name> -> anywhere      a claim's directory
+//!                               files/<name>         mounted as /etc/<name>: hosts, resolv.conf
+//!                               messages/<container>_<attempt>
+//!                               subpaths/<container>/<attempt>_<n>   the bind mount of a subPath
+//! ```
+//! The functions in this file block and must be called off the async threads. **Invariant:** repeating an operation
+//! changes nothing unless the volume's contents have changed.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs;
+use std::io;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+
+use k8s_openapi::api::core::v1 as core;
+use nix::mount::{MsFlags, mount};
+
+use crate::runtime::ContainerMount;
+use crate::spec::env::{self, PodObjectSource};
+use crate::spec::podspec::uid;
+use crate::spec::{roles, security};
+use crate::util::tree;
+use crate::volumes::projected::{ProjectedFiles, validate_relative_path};
+
+mod budget;
+pub(crate) mod cloud_disk;
+pub(crate) mod limits;
+pub(crate) mod nested_mounts;
+pub(crate) mod projected;
+pub(crate) mod pvc;
+pub(crate) mod subpath;
+pub(crate) mod tokens;
+
+use budget::PodVolumeBudget;
+
+/// Maximum number of bytes that are kept from the end of a container's termination message.
+pub const MAX_TERMINATION_MESSAGE_BYTES: u64 = 4096;
+
+/// The directory on the node that holds one pod's volumes and files.
+#[derive(Clone, Debug)]
+pub struct PodDir(PathBuf);
+
+impl PodDir {
+    /// Returns the directory of the pod with this UID. It is not created.
+    pub fn new(data_dir: &Path, uid: &str) -> PodDir {
+        PodDir(pods_dir(data_dir).join(file_name(uid)))
+    }
+    /// Returns the directory that contains the pod's volumes.
+    pub fn volumes(&self) -> PathBuf {
+        self.0.join("volumes")
+    }
+    /// Returns the path of one of the pod's volumes.
+    pub fn volume(&self, name: &str) -> PathBuf {
+        self.volumes().join(file_name(name))
+    }
+    /// The directory of the files that are mounted in `/etc`.
+    pub fn files(&self) -> PathBuf {
+        self.0.join("files")
+    }
+    fn file(&self, name: &str) -> PathBuf {
+        self.files().join(name)
+    }
+    /// Returns the number of mounts in the pod's directory.
+    pub fn mount_count(&self) -> Result<usize, String> {
+        let path = self.0.canonicalize().map_err(io_context("finding", &self.0))?;
+        Ok(subpath::mounts_below(&path)?.len())
+    }
+    /// The directory of the termination logs.
+    pub fn messages(&self) -> PathBuf {
+        self.0.join("messages")
+    }
+    /// The directory of the bind mounts that are prepared for a container.
+    pub fn sub_paths(&self, container: &str) -> PathBuf {
+        self.0.join("subpaths").join(file_name(container))
+    }
+    fn message(&self, container: &str, attempt: u32) -> PathBuf {
+        self.messages().join(format!("{}_{attempt}", file_name(container)))
+    }
+}
+
+/// Returns `name` if it is one ordinary path component, as every valid name and uid is, and otherwise its digest. No
+/// text from an object or a container's label can therefore name another pod's directory, or the directory of all pods.
+fn file_name(name: &str) -> String {
+    if name.is_empty() || name == "." || name.starts_with("..") || name.contains(['/', '\0']) {
+        return format!("invalid-{}", hex::encode(ring::digest::digest(&ring::digest::SHA256, name.as_bytes())));
+    }
+    name.to_owned()
+}
+
+/// Returns the directory that contains the directories of all pods.
+pub fn pods_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join("kubelet").join("pods")
+}
+
+/// Returns the directory that contains the unpacked image volumes, one subdirectory per image ID.
+pub fn images_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join("kubelet").join("images")
+}
+
+fn io_context(what: &str, path: &Path) -> impl FnOnce(io::Error) -> String {
+    let text = format!("{what} {}", path.display());
+    move |error| format!("{text}: {error}")
+}
+
+/// Creates or updates all volumes of the pod.
+///
+/// # Errors
+/// Returns the message for a `FailedMount` Event.
+pub fn prepare(pod: &core::Pod, pod_dir: &PodDir, source: &dyn PodObjectSource) -> Result<(), String> {
+    budget::check_counts(pod)?;
+    let mut budget = PodVolumeBudget::measure(pod, pod_dir)?;
+    for volume in pod.spec.as_ref().and_then(|spec| spec.volumes.as_ref()).into_iter().flatten() {
+        budget
+            .build(volume, |budget| contents(pod, volume, source, budget))
+            .and_then(|files| set_up_volume(pod, volume, files, pod_dir, source))
+            .map_err(|error| format!("MountVolume.SetUp failed for volume {:?} : {error}", volume.name))?;
+    }
+    Ok(())
+}
+
+/// Updates the pod's ConfigMap, Secret, downward API and projected volumes. A volume whose required source is missing
+/// keeps its old contents.
+///
+/// # Errors
+/// Returns the first error from measuring or writing a volume.
+pub fn refresh(pod: &core::Pod, pod_dir: &PodDir, source: &dyn PodObjectSource) -> Result<(), String> {
+    let mut first = Ok(());
+    let mut budget = PodVolumeBudget::measure(pod, pod_dir)?;
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    // Only `prepare` creates volumes, after it has checked their number.
+    for volume in volumes.filter(|volume| budget::is_projected(volume) && pod_dir.volume(&volume.name).exists()) {
+        match budget.build(volume, |budget| contents(pod, volume, source, budget)) {
+            Ok(files) => first = first.and(set_up_volume(pod, volume, files, pod_dir, source)),
+            Err(error) => {
+                tracing::warn!(pod = uid(pod), volume = volume.name, error, "keeping a volume's old contents")
+            }
+        }
+    }
+    first
+}
+
+/// Sets up one volume. `files` are its [`contents`].
+fn set_up_volume(
+    pod: &core::Pod,
+    volume: &core::Volume,
+    files: Option<ProjectedFiles>,
+    pod_dir: &PodDir,
+    source: &dyn PodObjectSource,
+) -> Result<(), String> {
+    let dir = pod_dir.volume(&volume.name);
+    let group = security::fs_group(pod);
+    if let Some(host) = &volume.host_path {
+        return prepare_host_path(host);
+    }
+    if let Some(claim) = &volume.persistent_volume_claim {
+        crate::volumes::pvc::ClaimVolume::resolve(claim, source)?.prepare()?;
+    }
+    if is_linked(volume) {
+        // The link is created in this directory before the first container that mounts the volume starts.
+        return fs::create_dir_all(pod_dir.volumes()).map_err(io_context("creating", &pod_dir.volumes()));
+    }
+    match files {
+        Some(files) => {
+            fs::create_dir_all(&dir).map_err(io_context("creating", &dir))?;
+            if !is_on_disk(volume) {
+                tmpfs(&dir, None)?;
+            }
+            write_atomically(&dir, &files, group)?;
+        }
+        // A volume without a source is an emptyDir.
+        None => empty_dir(&dir, is_memory_backed(volume).then(|| tmpfs_size(pod, volume, source)), group)?,
+    }
+    if is_propagated(pod, &volume.name) { subpath::make_shared(&dir) } else { Ok(()) }
+}
+
+/// Returns whether the files of the volume lie outside the pod's directory, which only has a link to them.
+pub fn is_linked(volume: &core::Volume) -> bool {
+    volume.image.is_some() || volume.persistent_volume_claim.is_some()
+}
+
+/// Returns whether the volume is an `emptyDir` with the medium `Memory`.
+pub fn is_memory_backed(volume: &core::Volume) -> bool {
+    volume.empty_dir.as_ref().is_some_and(|source| source.medium.as_deref() == Some("Memory"))
+}
+
+/// Returns whether the volume's files are in the pod's directory on the node's disk.
+pub fn is_on_disk(volume: &core::Volume) -> bool {
+    let is_tmpfs = is_memory_backed(volume) || volume.secret.is_some() || volume.projected.is_some();
+    !is_tmpfs && !is_linked(volume) && volume.host_path.is_none()
+}
+
+/// Returns the bytes of memory that the pod may use at most, if every container has a limit.
+///
+/// As in Kubernetes and its quotas, only containers that run at the same time add up.
+pub fn memory_limit(pod: &core::Pod) -> Option<i64> {
+    let (mut running, mut peak) = (0_i64, 0_i64);
+    let inits = roles::init_containers(pod).iter().map(|init| (init, roles::is_sidecar(init)));
+    for (container, keeps_running) in inits.chain(roles::main_containers(pod).iter().map(|main| (main, true))) {
+        let total = running.saturating_add(crate::spec::podspec::resources(container).memory?);
+        peak = peak.max(total);
+        if keeps_running {
+            running = total;
+        }
+    }
+    (peak > 0).then_some(peak)
+}
+
+/// Returns the smallest of the volume's limit, the pod's and the node's memory in bytes, as in Kubernetes; 0 if none is
+/// known.
+fn tmpfs_size(pod: &core::Pod, volume: &core::Volume, source: &dyn PodObjectSource) -> i64 {
+    let size_limit = volume.empty_dir.as_ref().and_then(|source| source.size_limit.as_ref());
+    let limits = [
+        size_limit.map(|limit| objects::quantity::value(&limit.0)),
+        memory_limit(pod),
+        Some(source.allocatable().memory_bytes),
+    ];
+    limits.into_iter().flatten().filter(|bytes| *bytes > 0).min().unwrap_or(0)
+}
+
+/// Returns the used bytes of the tmpfs that is mounted at a volume's directory, or `None` if there is none.
+pub fn tmpfs_bytes(dir: &Path) -> Option<u64> {
+    if dir.is_symlink() || !is_mount_point(dir) {
+        return None;
+    }
+    let system = nix::sys::statvfs::statvfs(dir).ok()?;
+    Some(system.blocks().saturating_sub(system.blocks_free()) * system.fragment_size())
+}
+
+/// Returns whether any container mounts the volume with `HostToContainer` or `Bidirectional` propagation.
+fn is_propagated(pod: &core::Pod, volume: &str) -> bool {
+    let mut mounts = security::containers(pod).flat_map(|container| container.volume_mounts.iter().flatten());
+    mounts.any(|mount| mount.name == volume && propagation(mount).is_some())
+}
+
+fn propagation(mount: &core::VolumeMount) -> Option<&'static str> {
+    match mount.mount_propagation.as_deref() {
+        Some("Bidirectional") => Some("rshared"),
+        Some("HostToContainer") => Some("rslave"),
+        _ => None,
+    }
+}
+
+/// Returns the files of a ConfigMap, Secret, downward API or projected volume, or `None` for other volume types.
+fn contents(
+    pod: &core::Pod,
+    volume: &core::Volume,
+    source: &dyn PodObjectSource,
+    budget: &mut projected::ProjectionBudget,
+) -> Result<Option<ProjectedFiles>, String> {
+    if let Some(map) = &volume.config_map {
+        let optional = map.optional == Some(true);
+        return projected::config_map(&map.name, map.items.as_deref(), map.default_mode, optional, source, budget)
+            .map(Some);
+    }
+    if let Some(secret) = &volume.secret {
+        let (name, optional) = (secret.secret_name.as_deref().unwrap_or_default(), secret.optional == Some(true));
+        return projected::secret(name, secret.items.as_deref(), secret.default_mode, optional, source, budget)
+            .map(Some);
+    }
+    if let Some(of_pod) = &volume.downward_api {
+        return projected::downward_api(pod, of_pod.items.as_deref(), of_pod.default_mode, source, budget).map(Some);
+    }
+    volume.projected.as_ref().map(|all| projected::projected(pod, all, source, budget)).transpose()
+}
+
+/// Creates an `emptyDir` and sets its permissions once, so that later changes by the pod are preserved. With
+/// `tmpfs_size`, it is a tmpfs.
+fn empty_dir(dir: &Path, tmpfs_size: Option<i64>, group: Option<u32>) -> Result<(), String> {
+    if tmpfs_size.is_some() {
+        fs::create_dir_all(dir).map_err(io_context("creating", dir))?;
+        if is_mount_point(dir) {
+            return Ok(());
+        }
+        tmpfs(dir, tmpfs_size)?;
+        return set_ownership(dir, 0o777, READ_WRITE_MASK, group);
+    }
+    if dir.exists() {
+        return Ok(());
+    }
+    // A valid volume name never starts with `..`, so this temporary name cannot collide.
+    let new = dir.with_file_name(format!("..{}", dir.file_name().unwrap_or_default().to_string_lossy()));
+    fs::create_dir_all(&new).map_err(io_context("creating", &new))?;
+    set_ownership(&new, 0o777, READ_WRITE_MASK, group)?;
+    fs::rename(&new, dir).map_err(io_context("creating", dir))
+}
+
+/// Permission bits that `fsGroup` adds to the files of a writable volume.
+pub const READ_WRITE_MASK: u32 = 0o660;
+const READ_ONLY_MASK: u32 = 0o440;
+
+/// Sets a path's mode regardless of the umask. With an `fsGroup`, also sets the group, adds `at_least`, and sets the
+/// setgid bit on directories so that new files inherit the group.
+///
+/// # Errors
+/// Fails if the owner or mode cannot be changed.
+pub fn set_ownership(path: &Path, mode: u32, at_least: u32, group: Option<u32>) -> Result<(), String> {
+    let mut mode = mode;
+    if let Some(group) = group {
+        std::os::unix::fs::chown(path, None, Some(group)).map_err(io_context("applying the fsGroup to", path))?;
+        mode |= at_least | if path.is_dir() { 0o2110 } else { 0 };
+    }
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(io_context("setting the mode of", path))
+}
+
+/// Checks a `hostPath` against its `type`, and creates it if the type allows that.
+///
+/// # Errors
+/// Fails if the path is invalid, has the wrong type or cannot be created.
+pub fn prepare_host_path(host: &core::HostPathVolumeSource) -> Result<(), String> {
+    let path = Path::new(&host.path);
+    if !path.is_absolute() || path.components().any(|part| part == std::path::Component::ParentDir) {
+        return Err(format!("the host path {:?} must be absolute and must not contain '..'", host.path));
+    }
+    let wrong = |what: &str| Err(format!("hostPath type check failed: {} is not {what}", host.path));
+    let kind = fs::metadata(path).map(|meta| meta.file_type()).ok();
+    let is = |check: fn(&fs::FileType) -> bool| kind.as_ref().is_some_and(check);
+    match (host.type_.as_deref().unwrap_or_default(), kind.is_some()) {
+        // Without a type, a missing path is created as a directory, as Kubernetes does with Docker.
+        ("" | "DirectoryOrCreate", false) => fs::create_dir_all(path).map_err(io_context("creating", path)),
+        ("FileOrCreate", false) => fs::write(path, b"").map_err(io_context("creating", path)),
+        ("Directory" | "DirectoryOrCreate", _) if !is(fs::FileType::is_dir) => wrong("a directory"),
+        ("File" | "FileOrCreate", _) if !is(fs::FileType::is_file) => wrong("a file"),
+        ("Socket", _) if !is(FileTypeExt::is_socket) => wrong("a socket file"),
+        ("CharDevice", _) if !is(FileTypeExt::is_char_device) => wrong("a character device"),
+        ("BlockDevice", _) if !is(FileTypeExt::is_block_device) => wrong("a block device"),
+        _ => Ok(()),
+    }
+}
+
+fn is_mount_point(dir: &Path) -> bool {
+    let device = |path: &Path| fs::metadata(path).map(|meta| meta.dev()).ok();
+    dir.parent().is_some_and(|parent| device(dir) != device(parent))
+}
+
+fn tmpfs(dir: &Path, bytes: Option<i64>) -> Result<(), String> {
+    if is_mount_point(dir) {
+        return Ok(());
+    }
+    let options = match bytes {
+        Some(bytes) if bytes > 0 => format!("mode=0777,size={bytes}"),
+        _ => "mode=0755".to_owned(),
+    };
+    mount(Some("tmpfs"), dir, Some("tmpfs"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some(options.as_str()))
+        .map_err(|error| format!("mounting a tmpfs on {}: {error} (the kubelet must run as root)", dir.display()))
+}
+
+/// Writes the files into a new directory and points `..data` at it with one rename; readers see all of the old or all of the new.
+fn write_atomically(dir: &Path, files: &ProjectedFiles, group: Option<u32>) -> Result<(), String> {
+    let data = dir.join("..data");
+    let old = fs::read_link(&data).ok();
+    let digest = digest(files);
+    let fresh = format!("..{digest}");
+    if old.as_deref() == Some(Path::new(&fresh)) {
+        return Ok(());
+    }
+    let target = dir.join(&fresh);
+    // Remove any leftovers of a crash.
+    tree::remove(&target).map_err(io_context("removing", &target))?;
+    fs::create_dir(&target).map_err(io_context("creating", &target))?;
+    for (name, file) in files {
+        let path = target.join(name);
+        if let Some(parent) = path.parent() {
+            fs::create_dir_all(parent).map_err(io_context("creating", parent))?;
+        }
+        fs::write(&path, &file.bytes).map_err(io_context("writing", &path))?;
+        std::os::unix::fs::lchown(&path, file.owner, None).map_err(io_context("changing the owner of", &path))?;
+        set_ownership(&path, file.mode, READ_ONLY_MASK, group)?;
+        for parent in path.ancestors().skip(1).take_while(|parent| *parent != target) {
+            set_ownership(parent, 0o755, READ_ONLY_MASK, group)?;
+        }
+    }
+    set_ownership(&target, 0o755, READ_ONLY_MASK, group)?;
+    set_ownership(dir, 0o755, READ_ONLY_MASK, group)?;
+    let swap = dir.join("..data_tmp");
+    let _ = fs::remove_file(&swap);
+    symlink(&fresh, &swap).map_err(io_context("linking", &swap))?;
+    fs::rename(&swap, &data).map_err(io_context("swapping", &data))?;
+    // Visible names are links through ..data, by first path component.
+    let tops: std::collections::BTreeSet<&str> =
+        files.keys().filter_map(|name| name.split('/').find(|p| !p.is_empty() && *p != ".")).collect();
+    for top in &tops {
+        let link = dir.join(top);
+        // The mount point of a nested mount may have this name. Replacing it would detach that mount.
+        if fs::symlink_metadata(&link).is_err() {
+            symlink(Path::new("..data").join(top), &link).map_err(io_context("linking", &link))?;
+        }
+    }
+    for name in names(dir).map_err(io_context("reading", dir))? {
+        let path = dir.join(&name);
+        let name = name.to_string_lossy();
+        if !name.starts_with("..") && !tops.contains(name.as_ref()) && path.is_symlink() {
+            fs::remove_file(&path).map_err(io_context("removing", &path))?;
+        }
+    }
+    if let Some(old) = old {
+        // Still open files keep their contents.
+        tree::remove(&dir.join(old)).map_err(io_context("removing the old contents of", dir))?;
+    }
+    Ok(())
+}
+
+fn digest(files: &ProjectedFiles) -> String {
+    let mut context = ring::digest::Context::new(&ring::digest::SHA256);
+    for (name, file) in files {
+        let owner = file.owner.unwrap_or(0).to_be_bytes();
+        for part in [name.as_bytes(), &file.mode.to_be_bytes(), &owner, &file.bytes] {
+            context.update(&(part.len() as u64).to_be_bytes());
+            context.update(part);
+        }
+    }
+    hex::encode(&context.finish().as_ref()[..12])
+}
+
+/// Prepares and returns the mounts of one container: its volumes, the kubelet's files in `/etc` (`etc_files`: name and
+/// contents) unless a volume covers them, and its termination log.
+///
+/// # Errors
+/// Returns the message of a `CreateContainerConfigError`.
+pub fn mounts(
+    pod: &core::Pod,
+    container: &core::Container,
+    pod_dir: &PodDir,
+    attempt: u32,
+    etc_files: &[(&str, String)],
+    variables: &BTreeMap<String, String>,
+) -> Result<Vec<ContainerMount>, String> {
+    let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
+    budget::check_volume_mounts(container.volume_mounts.as_ref().map_or(0, Vec::len))?;
+    let mut out = Vec::new();
+    // Remove the bind mounts of earlier attempts. A container that still exists has its own copies of them.
+    remove(&pod_dir.sub_paths(&container.name))?;
+    for (number, volume_mount) in container.volume_mounts.iter().flatten().enumerate() {
+        let volume = volumes
+            .iter()
+            .find(|v| v.name == volume_mount.name)
+            .ok_or_else(|| format!("volume {:?} not found", volume_mount.name))?;
+        let bind_target = pod_dir.sub_paths(&container.name).join(format!("{attempt}_{number}"));
+        let source = mount_source(volume, volume_mount, pod_dir, bind_target, variables).map_err(|error| {
+            let (volume, container) = (&volume_mount.name, &container.name);
+            format!("failed to prepare subPath for volumeMount {volume:?} of container {container:?}: {error}")
+        })?;
+        out.push(ContainerMount {
+            source: source.to_string_lossy().into_owned(),
+            target: nested_mounts::normalize(&volume_mount.mount_path),
+            read_only: is_kubelet_managed(volume) || volume_mount.read_only.unwrap_or(false),
+            propagation: propagation(volume_mount).map(str::to_owned),
+        });
+    }
+    let taken = |out: &[ContainerMount], target: &str| out.iter().any(|mount| mount.target == target);
+    for (name, text) in etc_files {
+        let target = format!("/etc/{name}");
+        if !taken(&out, &target) {
+            let path = pod_dir.file(name);
+            write_file(&path, text.as_bytes(), 0o644)?;
+            out.push(bind(&path, &target));
+        }
+    }
+    let message_path = container.termination_message_path.as_deref().unwrap_or("/dev/termination-log");
+    let message_target = nested_mounts::normalize(message_path);
+    if !message_path.is_empty() && !taken(&out, &message_target) {
+        // The status shows the last two attempts only, and the files count as the pod's ephemeral storage.
+        if let Some(old) = attempt.checked_sub(2) {
+            remove(&pod_dir.message(&container.name, old))?;
+        }
+        let path = pod_dir.message(&container.name, attempt);
+        write_file(&path, b"", 0o666)?;
+        out.push(bind(&path, &message_target));
+    }
+    Ok(out)
+}
+
+/// Removes the node's mounts of files and directories that a pod can move. A container that has started has its own
+/// mounts.
+///
+/// The mount table shows the present path of each mount's source. A pod can make that path as long as it likes, and
+/// runc starts no container on a node whose table has a line of 64 KiB.
+pub fn unmount_sub_paths(pod: &core::Pod, pod_dir: &PodDir, _: &dyn PodObjectSource) -> Result<(), String> {
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let fixed: std::collections::BTreeSet<_> =
+        volumes.filter(|volume| is_kubelet_managed(volume)).map(|volume| &volume.name).collect();
+    // Most pods have no such directory.
+    for name in names(&pod_dir.0.join("subpaths")).unwrap_or_default() {
+        let directory = pod_dir.0.join("subpaths").join(&name);
+        let container = security::containers(pod).find(|container| name == container.name.as_str());
+        let mounts = container.and_then(|container| container.volume_mounts.as_deref()).unwrap_or_default();
+        for bind_target in names(&directory).map_err(io_context("reading", &directory))? {
+            let mount = bind_target
+                .to_str()
+                .and_then(|bind_target| mounts.get(bind_target.split_once('_')?.1.parse::<usize>().ok()?));
+            // The mount point goes too, so that `docker start` fails and does not give the container an empty
+            // directory.
+            if mount.is_none_or(|mount| !fixed.contains(&mount.name) && has_sub_path(mount)) {
+                remove(&directory.join(bind_target))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn has_sub_path(mount: &core::VolumeMount) -> bool {
+    [&mount.sub_path, &mount.sub_path_expr].into_iter().flatten().any(|path| !path.is_empty())
+}
+
+/// Returns the host path that the container runtime mounts for a volume mount. A `subPath` or a recursively read-only
+/// mount is first bound to `bind_target`.
+fn mount_source(
+    volume: &core::Volume,
+    volume_mount: &core::VolumeMount,
+    pod_dir: &PodDir,
+    bind_target: PathBuf,
+    variables: &BTreeMap<String, String>,
+) -> Result<PathBuf, String> {
+    let own = pod_dir.volume(&volume.name);
+    let base = match &volume.host_path {
+        Some(host) => PathBuf::from(&host.path),
+        None if is_linked(volume) => own.canonicalize().map_err(io_context("finding the files of", &own))?,
+        None => own,
+    };
+    let sub = match (&volume_mount.sub_path, &volume_mount.sub_path_expr) {
+        (Some(path), _) if !path.is_empty() => Some(path.clone()),
+        (_, Some(expression)) if !expression.is_empty() => Some(env::expand_sub_path_expr(expression, variables)?),
+        _ => None,
+    };
+    let read_only = matches!(volume_mount.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible"));
+    if let Some(path) = sub {
+        validate_relative_path(Path::new(&path))?;
+        if is_kubelet_managed(volume) && volume.image.is_none() && !base.join(&path).exists() {
+            // A `subPath` that the kubelet has not written is an empty directory for as long as the container runs.
+            return fs::create_dir_all(&bind_target)
+                .map(|()| bind_target.clone())
+                .map_err(io_context("creating", &bind_target));
+        }
+        subpath::bind_sub_path(&base, &path, &bind_target, !is_kubelet_managed(volume))?;
+        if read_only {
+            subpath::remount_read_only(&bind_target)?;
+        }
+        return Ok(bind_target);
+    }
+    // A file has no submounts, so only a directory needs the recursive bind.
+    if read_only && base.is_dir() {
+        subpath::bind_read_only(&base, &bind_target)?;
+        return Ok(bind_target);
+    }
+    Ok(base)
+}
+
+/// Returns whether the kubelet writes the volume's files, which makes it read-only for the pod.
+pub fn is_kubelet_managed(volume: &core::Volume) -> bool {
+    let core::Volume { config_map, secret, downward_api, projected, image, .. } = volume;
+    config_map.is_some() || secret.is_some() || downward_api.is_some() || projected.is_some() || image.is_some()
+}
+
+fn bind(path: &Path, target: &str) -> ContainerMount {
+    ContainerMount {
+        source: path.to_string_lossy().into_owned(),
+        target: target.to_owned(),
+        read_only: false,
+        propagation: None,
+    }
+}
+
+fn write_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), String> {
+    if let Some(parent) = path.parent() {
+        fs::create_dir_all(parent).map_err(io_context("creating", parent))?;
+    }
+    fs::write(path, bytes).map_err(io_context("writing", path))?;
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(io_context("setting the mode of", path))
+}
+
+/// Returns the termination message of a container, or an empty string if it has none.
+pub fn termination_message(pod_dir: &PodDir, container: &str, attempt: u32) -> String {
+    // An unreadable message is treated as empty.
+    String::from_utf8_lossy(&read_message(&pod_dir.message(container, attempt)).unwrap_or_default()).into_owned()
+}
+
+/// Returns the end of a termination log.
+fn read_message(path: &Path) -> io::Result<Vec<u8>> {
+    use std::io::{Read, Seek, SeekFrom};
+    // A container may hold a lease on the file, for which a blocking open would wait.
+    let mut file = fs::File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW).open(path)?;
+    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(MAX_TERMINATION_MESSAGE_BYTES)))?;
+    let mut bytes = Vec::new();
+    file.take(MAX_TERMINATION_MESSAGE_BYTES).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Unmounts and removes the pod's whole directory.
+///
+/// # Errors
+/// Fails if a mount or file cannot be removed.
+pub fn release(pod_dir: &PodDir) -> Result<(), String> {
+    remove(&pod_dir.0)
+}
+
+/// Frees all that the containers of a finished pod could write, except the ends of their termination logs.
+pub fn drop_volumes(pod_dir: &PodDir) -> Result<(), String> {
+    remove(&pod_dir.0.join("subpaths"))?;
+    remove(&pod_dir.files())?;
+    // A pod without containers has no such directory.
+    for name in names(&pod_dir.messages()).unwrap_or_default() {
+        let (path, shortened) = (pod_dir.messages().join(name), pod_dir.0.join("message.new"));
+        // Space may be allocated beyond the end of a file, so every log is replaced.
+        let message = read_message(&path).map_err(io_context("reading", &path))?;
+        if fs::write(&shortened, message).and_then(|()| fs::rename(&shortened, &path)).is_err() {
+            // On a full disk the space matters more than the message.
+            tree::remove(&path).map_err(io_context("removing", &path))?;
+        }
+    }
+    remove(&pod_dir.volumes())
+}
+
+fn remove(dir: &Path) -> Result<(), String> {
+    // Unmount first: mounted data belongs elsewhere and must not be removed with the pod.
+    subpath::unmount_below(dir)?;
+    tree::remove(dir).map_err(io_context("removing", dir))
+}
+
+/// Returns the UIDs of the pods that have a directory on this node.
+pub fn pod_uids_on_disk(data_dir: &Path) -> Vec<String> {
+    let names = names(&pods_dir(data_dir)).unwrap_or_default();
+    names.into_iter().filter_map(|name| name.into_string().ok()).collect()
+}
+
+/// Returns the names of a directory's entries, sorted because the file system's order is arbitrary.
+fn names(dir: &Path) -> io::Result<Vec<OsString>> {
+    let mut names: Vec<OsString> = fs::read_dir(dir)?.flatten().map(|entry| entry.file_name()).collect();
+    names.sort_unstable();
+    Ok(names)
+}
+
+/// Returns the directory that holds a pod's volumes and files.
+pub fn dir_for_pod(data_dir: &Path, pod: &core::Pod) -> PodDir {
+    PodDir::new(data_dir, uid(pod))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::volumes::projected::ProjectedFile;
+
+    fn files(entries: &[(&str, &str)]) -> ProjectedFiles {
+        entries
+            .iter()
+            .map(|(name, text)| ((*name).to_owned(), ProjectedFile::new(text.as_bytes().to_vec(), 0o644)))
+            .collect()
+    }
+
+    #[test]
+    fn contents_are_swapped_whole() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let at = |name: &str| fs::read_to_string(dir.path().join(name)).ok();
+        write_atomically(dir.path(), &files(&[("a", "1"), ("sub/b", "2")]), None).expect("first");
+        assert_eq!((at("a"), at("sub/b")), (Some("1".to_owned()), Some("2".to_owned())));
+        let before = fs::read_link(dir.path().join("..data")).expect("a link");
+        write_atomically(dir.path(), &files(&[("a", "1"), ("sub/b", "2")]), None).expect("again");
+        assert_eq!(fs::read_link(dir.path().join("..data")).expect("a link"), before);
+        write_atomically(dir.path(), &files(&[("a", "3"), ("c", "4")]), None).expect("changed");
+        assert_eq!((at("a"), at("sub/b"), at("c")), (Some("3".to_owned()), None, Some("4".to_owned())));
+        assert!(!dir.path().join(before).exists());
+    }
+
+    struct FixedConfigMapSource;
+
+    impl PodObjectSource for FixedConfigMapSource {
+        fn config_map(&self, _: &str) -> Option<core::ConfigMap> {
+            let data = BTreeMap::from([("a.txt".to_owned(), "text".to_owned())]);
+            Some(core::ConfigMap { data: Some(data), ..Default::default() })
+        }
+        fn secret(&self, _: &str) -> Option<core::Secret> {
+            None
+        }
+        fn services(&self) -> Vec<core::Service> {
+            Vec::new()
+        }
+    }
+
+    fn pod(context: Value, volumes: Value, mounts: Value) -> core::Pod {
+        serde_json::from_value(json!({"metadata": {"name": "p", "uid": "u"}, "spec": {
+            "securityContext": context, "volumes": volumes, "containers": [{"name": "c", "volumeMounts": mounts}]}}))
+        .expect("a pod")
+    }
+
+    /// A temporary pod directory that is unmounted when the test ends.
+    struct PodDirFixture(tempfile::TempDir);
+
+    impl PodDirFixture {
+        fn new() -> Self {
+            Self(tempfile::tempdir().expect("a directory"))
+        }
+        fn pod_dir(&self) -> PodDir {
+            PodDir::new(self.0.path(), "u")
+        }
+    }
+
+    impl Drop for PodDirFixture {
+        fn drop(&mut self) {
+            release(&self.pod_dir()).expect("released");
+        }
+    }
+
+    #[test]
+    fn volumes_belong_to_the_fs_group() {
+        let volumes = json!([
+            {"name": "disk", "emptyDir": {}},
+            {"name": "memory", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}},
+            {"name": "map", "configMap": {"name": "m", "defaultMode": 0o400, "items": [{"key": "a.txt", "path": "sub/a.txt"}]}},
+        ]);
+        for (group, expected) in [
+            (None, [("disk", 0o777, 0), ("memory", 0o777, 0), ("map/sub", 0o755, 0), ("map/sub/a.txt", 0o400, 0)]),
+            (
+                Some(2000),
+                [
+                    ("disk", 0o2777, 2000),
+                    ("memory", 0o2777, 2000),
+                    ("map/sub", 0o2755, 2000),
+                    ("map/sub/a.txt", 0o440, 2000),
+                ],
+            ),
+        ] {
+            let fixture = PodDirFixture::new();
+            let pod = pod(json!({"fsGroup": group}), volumes.clone(), json!([]));
+            prepare(&pod, &fixture.pod_dir(), &FixedConfigMapSource).expect("prepared");
+            for (path, mode, owner) in expected {
+                let meta = fs::metadata(fixture.pod_dir().volumes().join(path)).expect("there");
+                assert_eq!((meta.mode() & 0o7777, meta.gid()), (mode, owner), "{path} {:o}", meta.mode());
+            }
+            // A second call preserves the permissions that the pod has set.
+            fs::set_permissions(fixture.pod_dir().volume("disk"), fs::Permissions::from_mode(0o700)).expect("changed");
+            prepare(&pod, &fixture.pod_dir(), &FixedConfigMapSource).expect("prepared again");
+            assert_eq!(fs::metadata(fixture.pod_dir().volume("disk")).expect("there").mode() & 0o777, 0o700);
+        }
+    }
+
+    #[test]
+    fn sub_paths_select_the_mount_source() {
+        let fixture = PodDirFixture::new();
+        let outside = fixture.0.path().join("outside");
+        fs::create_dir(&outside).expect("a directory");
+        let volumes = json!([{"name": "v"}, {"name": "map", "configMap": {"name": "m"}}, {"name": "h", "hostPath": {"path": outside}}]);
+        let variables = BTreeMap::from([("A".to_owned(), "a".to_owned()), ("UP".to_owned(), "../..".to_owned())]);
+        for (mount, expected) in [
+            (json!({"name": "v"}), Ok("volumes/v")),
+            (json!({"name": "v", "subPath": "a/b"}), Ok("subpaths/c/0_0")),
+            (json!({"name": "v", "subPathExpr": "$(A)/$$(A)"}), Ok("subpaths/c/0_0")),
+            (json!({"name": "map", "subPath": "a.txt"}), Ok("subpaths/c/0_0")),
+            (json!({"name": "map", "subPath": "none"}), Ok("subpaths/c/0_0")),
+            (json!({"name": "v", "readOnly": true, "recursiveReadOnly": "Enabled"}), Ok("subpaths/c/0_0")),
+            (json!({"name": "v", "subPathExpr": "$(B)$(A)$(C)"}), Err("missing value for B, C")),
+            (json!({"name": "v", "subPathExpr": "$(UP)"}), Err("leads out of its volume")),
+            (json!({"name": "h", "subPath": "link"}), Err("leads out of its volume")),
+        ] {
+            let _ = symlink("/etc", outside.join("link"));
+            let mut mount = mount;
+            mount["mountPath"] = "/m".into();
+            let pod = pod(json!({}), volumes.clone(), json!([mount]));
+            prepare(&pod, &fixture.pod_dir(), &FixedConfigMapSource).expect("prepared");
+            let container = &pod.spec.as_ref().expect("a spec").containers[0];
+            let made = mounts(&pod, container, &fixture.pod_dir(), 0, &[("hosts", "x".to_owned())], &variables);
+            match expected {
+                Ok(path) => {
+                    let made = made.expect("mounts");
+                    assert!(made[0].source.ends_with(path), "{mount}: {made:?}");
+                    assert_eq!(made[1].target, "/etc/hosts");
+                }
+                Err(reason) => {
+                    assert!(made.as_ref().is_err_and(|reported| reported.contains(reason)), "{mount}: {made:?}")
+                }
+            }
+        }
+        assert!(fixture.pod_dir().volume("v").join("a/$(A)").is_dir());
+    }
+
+    #[test]
+    fn no_name_leads_out_of_its_directory() {
+        for name in ["", ".", "..", "../other", "/etc", "a/b"] {
+            let pod_dir = PodDir::new(Path::new("/data"), name);
+            for path in [pod_dir.volume(name), pod_dir.sub_paths(name), pod_dir.message(name, 0)] {
+                assert!(
+                    path.starts_with("/data/kubelet/pods")
+                        && validate_relative_path(path.strip_prefix("/").expect("absolute")).is_ok()
+                );
+                assert_eq!(path.components().count(), 7, "{}", path.display());
+            }
+        }
+    }
+
+    #[test]
+    fn a_memory_backed_volume_is_no_larger_than_the_pods_memory() {
+        let fixture = PodDirFixture::new();
+        let mut pod =
+            pod(json!({}), json!([{"name": "v", "emptyDir": {"medium": "Memory", "sizeLimit": "1Gi"}}]), json!([]));
+        let resources = serde_json::from_value(json!({"limits": {"memory": "1Mi"}})).expect("resources");
+        pod.spec.as_mut().expect("a spec").containers[0].resources = resources;
+        prepare(&pod, &fixture.pod_dir(), &FixedConfigMapSource).expect("prepared");
+        let written = fs::write(fixture.pod_dir().volume("v").join("file"), vec![1; 2 << 20]);
+        assert_eq!(written.map_err(|error| error.kind()), Err(io::ErrorKind::StorageFull));
+        assert_eq!(tmpfs_bytes(&fixture.pod_dir().volume("v")), Some(1 << 20));
+    }
+
+    #[test]
+    fn init_containers_do_not_add_up_to_a_larger_memory_limit() {
+        let plain = json!({"name": "c", "resources": {"limits": {"memory": "3Mi"}}});
+        let sidecar = json!({"name": "s", "restartPolicy": "Always", "resources": {"limits": {"memory": "1Mi"}}});
+        let spec = json!({"initContainers": [plain, sidecar, plain, plain], "containers": [plain]});
+        let pod: core::Pod = serde_json::from_value(json!({"metadata": {}, "spec": spec})).expect("a pod");
+        assert_eq!(memory_limit(&pod), Some(4 << 20));
+    }
+
+    #[test]
+    fn too_many_mounts_fail_the_pod_before_any_is_made() {
+        let fixture = PodDirFixture::new();
+        let volumes = (0..600).map(|number| json!({"name": format!("v{number}"), "projected": {}})).collect();
+        let pod = pod(json!({}), volumes, json!([]));
+        assert!(
+            prepare(&pod, &fixture.pod_dir(), &FixedConfigMapSource).is_err_and(|error| error.contains("limit of 512"))
+        );
+        refresh(&pod, &fixture.pod_dir(), &FixedConfigMapSource).expect("nothing to refresh");
+        assert!(!fixture.pod_dir().volumes().exists());
+    }
+
+    #[test]
+    fn a_sub_path_that_the_pod_can_move_does_not_stay_mounted_on_the_node() {
+        let fixture = PodDirFixture::new();
+        let volumes = json!([{"name": "v"}, {"name": "map", "configMap": {"name": "m"}}]);
+        let of_volumes = json!([{"name": "v", "mountPath": "/a", "subPath": "a"}, {"name": "map", "mountPath": "/b", "subPath": "a.txt"}]);
+        let (pod, pod_dir) = (pod(json!({}), volumes, of_volumes), fixture.pod_dir());
+        prepare(&pod, &pod_dir, &FixedConfigMapSource).expect("prepared");
+        let container = &pod.spec.as_ref().expect("a spec").containers[0];
+        let made = mounts(&pod, container, &pod_dir, 0, &[], &BTreeMap::new()).expect("mounts");
+        fs::write(Path::new(&made[0].source).join("data"), "").expect("written");
+        unmount_sub_paths(&pod, &pod_dir, &FixedConfigMapSource).expect("unmounted");
+        assert_eq!((pod_dir.mount_count(), Path::new(&made[0].source).exists()), (Ok(1), false));
+        assert!(pod_dir.volume("v").join("a/data").exists());
+    }
+
+    #[test]
+    fn host_paths_are_checked_against_their_type() {
+        let dir = tempfile::tempdir().expect("a directory");
+        fs::write(dir.path().join("file"), "").expect("written");
+        for (path, kind, fine) in [
+            ("file", "", true),
+            ("file", "File", true),
+            ("file", "FileOrCreate", true),
+            ("file", "Directory", false),
+            ("file", "DirectoryOrCreate", false),
+            ("file", "Socket", false),
+            ("none", "Directory", false),
+            ("none", "File", false),
+            ("new/deep", "DirectoryOrCreate", true),
+            ("new/deep", "Directory", true),
+            ("new/file", "FileOrCreate", true),
+            ("new/file", "File", true),
+        ] {
+            let source = core::HostPathVolumeSource {
+                path: dir.path().join(path).display().to_string(),
+                type_: Some(kind.to_owned()),
+            };
+            assert_eq!(prepare_host_path(&source).is_ok(), fine, "{path} {kind}");
+        }
+    }
+}

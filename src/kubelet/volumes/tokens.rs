@@ -1,0 +1,305 @@
+//! Requests and renews the ServiceAccount tokens for projected volumes, like `pkg/kubelet/token`. The kubelet calls the
+//! TokenRequest API with the node's certificate, and renews a token after 80% of its lifetime.
+//!
+//! Tokens are stored in the encrypted checkpoint, so that a node can restart its pods while the masters are down.
+//! **Invariant:** a token is requested only for a pod that is bound to this node, and is valid only while that pod
+//! exists. The masters check both.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
+use k8s_openapi::api::core::v1 as core;
+use rpc::client::{self, MasterFailoverClient};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
+use tonic::transport::Channel;
+
+use crate::spec::podspec;
+
+/// Timeout for a token request on an open connection. It is short because the master may have died unnoticed while a
+/// pod waits to start.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for a token request that must open a new connection first.
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
+/// Delay before retrying a token request, for example during a leader election or when the master is behind.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Token lifetime in seconds if the volume specifies none.
+const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
+
+/// The audience and lifetime of a ServiceAccount token that a projected volume requests.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ProjectedTokenSpec {
+    /// Intended audience of the token. Empty means the API server.
+    pub audience: String,
+    /// Requested lifetime of the token, in seconds.
+    pub expiration_seconds: i64,
+}
+
+impl ProjectedTokenSpec {
+    /// Reads the audience and lifetime from a volume's `serviceAccountToken` source.
+    pub fn from_projection(source: &core::ServiceAccountTokenProjection) -> Self {
+        Self {
+            audience: source.audience.clone().unwrap_or_default(),
+            expiration_seconds: source.expiration_seconds.unwrap_or(DEFAULT_EXPIRATION_SECONDS),
+        }
+    }
+
+    /// Returns the key under which the token is stored in the pod's checkpoint.
+    pub fn key(&self) -> String {
+        format!("{} {}", self.expiration_seconds, self.audience)
+    }
+}
+
+/// A ServiceAccount token that the kubelet has obtained for a pod, with its validity period.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CachedServiceAccountToken {
+    /// The signed JWT.
+    pub token: String,
+    /// Time at which the token was received, in Unix seconds on this node's clock.
+    pub from: i64,
+    /// Time at which the token expires, in Unix seconds on this node's clock.
+    pub until: i64,
+    /// Cluster epoch in which the token was issued. A restored cluster may have different signing keys.
+    #[serde(default)]
+    pub epoch: u64,
+}
+
+impl CachedServiceAccountToken {
+    fn renew_at(&self) -> i64 {
+        self.from + (self.until - self.from) / 5 * 4
+    }
+}
+
+/// Returns the distinct tokens that the pod's projected volumes request.
+pub fn projected_tokens(pod: &core::Pod) -> Vec<ProjectedTokenSpec> {
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let sources = volumes.filter_map(|volume| volume.projected.as_ref()).flat_map(|all| all.sources.iter().flatten());
+    let mut token_spec: Vec<ProjectedTokenSpec> = sources
+        .filter_map(|source| source.service_account_token.as_ref())
+        .map(ProjectedTokenSpec::from_projection)
+        .collect();
+    token_spec.sort();
+    token_spec.dedup();
+    token_spec
+}
+
+/// Returns the pod's tokens that are missing, due for renewal or from an earlier epoch, and the time at which the next
+/// one is due.
+pub fn due(
+    pod: &core::Pod,
+    cached: &BTreeMap<String, CachedServiceAccountToken>,
+    epoch: u64,
+    now: Timestamp,
+) -> (Vec<ProjectedTokenSpec>, Option<Timestamp>) {
+    let current =
+        |token_spec: &ProjectedTokenSpec| cached.get(&token_spec.key()).filter(|cached| cached.epoch >= epoch);
+    let renew_at =
+        |token_spec: &ProjectedTokenSpec| current(token_spec).map_or(i64::MIN, CachedServiceAccountToken::renew_at);
+    let (due, later): (Vec<ProjectedTokenSpec>, Vec<ProjectedTokenSpec>) =
+        projected_tokens(pod).into_iter().partition(|token_spec| renew_at(token_spec) <= now.as_second());
+    let next = later.iter().map(renew_at).min().and_then(|second| Timestamp::from_second(second).ok());
+    (due, next)
+}
+
+/// Client for the masters' TokenRequest API.
+#[derive(Default)]
+pub struct ServiceAccountTokenClient {
+    /// Connects to the masters. It is `None` in simulations, which request no tokens.
+    masters: Option<MasterFailoverClient>,
+    channel: Mutex<Option<Channel>>,
+}
+
+impl ServiceAccountTokenClient {
+    /// Creates a client that connects on its first request.
+    pub fn new(masters: Option<MasterFailoverClient>) -> Self {
+        Self { masters, channel: Mutex::default() }
+    }
+
+    /// Requests these tokens for the pod, and returns them by key.
+    ///
+    /// # Errors
+    /// Fails if a master rejects a request, or if temporary errors continue for `retry_timeout`.
+    pub async fn fetch(
+        &self,
+        pod: &core::Pod,
+        token_spec: &[ProjectedTokenSpec],
+        retry_timeout: Duration,
+    ) -> Result<BTreeMap<String, CachedServiceAccountToken>, String> {
+        let mut cached = BTreeMap::new();
+        let since = tokio::time::Instant::now();
+        for token_spec in token_spec {
+            loop {
+                match self.request_once(pod, token_spec).await {
+                    Ok(token) => {
+                        cached.insert(token_spec.key(), token);
+                        break;
+                    }
+                    Err(TokenFetchError::Retryable(_)) if since.elapsed() < retry_timeout => {
+                        tokio::time::sleep(RETRY_DELAY).await
+                    }
+                    Err(TokenFetchError::Retryable(reason) | TokenFetchError::Rejected(reason)) => {
+                        return Err(format!("failed to fetch token: {reason}"));
+                    }
+                }
+            }
+        }
+        Ok(cached)
+    }
+
+    async fn request_once(
+        &self,
+        pod: &core::Pod,
+        token_spec: &ProjectedTokenSpec,
+    ) -> Result<CachedServiceAccountToken, TokenFetchError> {
+        let (path, request) = request(pod, token_spec);
+        let asked = async {
+            let channel = self.channel().await?;
+            client::post(channel, &path, serde_json::to_vec(&request).map_err(|error| error.to_string())?).await
+        };
+        let is_connected = self.channel.try_lock().is_ok_and(|channel| channel.is_some());
+        let timeout = if is_connected { REQUEST_TIMEOUT } else { FIRST_RESPONSE_TIMEOUT };
+        let answered =
+            tokio::time::timeout(timeout, asked).await.unwrap_or_else(|_| Err("the request timed out".to_owned()));
+        let result = answered
+            .map_err(TokenFetchError::Retryable)
+            .and_then(|(status, body)| parse_response(status, &body, Timestamp::now()));
+        if matches!(result, Err(TokenFetchError::Retryable(_))) {
+            // Try another master next time.
+            *self.channel.lock().await = None;
+            self.masters.iter().for_each(MasterFailoverClient::fail_over);
+        }
+        result
+    }
+
+    async fn channel(&self) -> Result<Channel, String> {
+        let mut channel = self.channel.lock().await;
+        if let Some(open) = &*channel {
+            return Ok(open.clone());
+        }
+        let masters = self.masters.as_ref().ok_or("this node has no client for token requests")?;
+        let (_, open) = masters.connect().await.map_err(|error| error.to_string())?;
+        Ok(channel.insert(open).clone())
+    }
+}
+
+#[derive(Debug, PartialEq)]
+enum TokenFetchError {
+    /// A temporary error that a retry may resolve.
+    Retryable(String),
+    Rejected(String),
+}
+
+fn request(pod: &core::Pod, token_spec: &ProjectedTokenSpec) -> (String, TokenRequest) {
+    let account = pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref());
+    let account = account.filter(|name| !name.is_empty()).unwrap_or("default");
+    let path = format!("/api/v1/namespaces/{}/serviceaccounts/{account}/token", podspec::namespace(pod));
+    let spec = TokenRequestSpec {
+        audiences: Some(&token_spec.audience)
+            .filter(|audience| !audience.is_empty())
+            .map(|audience| vec![audience.clone()]),
+        expiration_seconds: Some(token_spec.expiration_seconds),
+        bound_object_ref: Some(BoundObjectReference {
+            api_version: Some("v1".to_owned()),
+            kind: Some("Pod".to_owned()),
+            name: Some(podspec::name(pod).to_owned()),
+            uid: Some(podspec::uid(pod).to_owned()),
+        }),
+    };
+    (path, TokenRequest { spec: Some(spec), ..TokenRequest::default() })
+}
+
+fn parse_response(
+    status: http::StatusCode,
+    body: &[u8],
+    now: Timestamp,
+) -> Result<CachedServiceAccountToken, TokenFetchError> {
+    if !status.is_success() {
+        let status_body: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
+        let reason = status_body["message"].as_str().map_or_else(|| status.to_string(), str::to_owned);
+        // Retry 403 and 404: the master may not have seen the pod's binding, or the ServiceAccount of a new namespace,
+        // yet.
+        let later = status.is_server_error() || matches!(status.as_u16(), 403 | 404 | 429);
+        return Err(if later { TokenFetchError::Retryable(reason) } else { TokenFetchError::Rejected(reason) });
+    }
+    let response: TokenRequest =
+        serde_json::from_slice(body).map_err(|error| TokenFetchError::Rejected(error.to_string()))?;
+    // Use the lifetime rather than the expiry time, because the master's clock may differ from this node's.
+    let seconds = response.spec.and_then(|spec| spec.expiration_seconds).unwrap_or(DEFAULT_EXPIRATION_SECONDS);
+    match response.status.and_then(|status| status.token) {
+        Some(token) => {
+            Ok(CachedServiceAccountToken { token, from: now.as_second(), until: now.as_second() + seconds, epoch: 0 })
+        }
+        _ => Err(TokenFetchError::Rejected("the response contains no token".to_owned())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn pod() -> core::Pod {
+        let token = |seconds: i64, audience: &str| json!({"serviceAccountToken": {"path": "t", "expirationSeconds": seconds, "audience": audience}});
+        serde_json::from_value(json!({
+            "metadata": {"name": "p", "namespace": "shop", "uid": "u"},
+            "spec": {"serviceAccountName": "robot", "containers": [], "volumes": [
+                {"name": "a", "projected": {"sources": [token(3600, ""), {"secret": {"name": "s"}}]}},
+                {"name": "b", "projected": {"sources": [token(3600, ""), token(600, "vault")]}},
+                {"name": "c", "emptyDir": {}},
+            ]},
+        }))
+        .expect("a pod")
+    }
+
+    fn at(second: i64) -> Timestamp {
+        Timestamp::from_second(second).expect("a time")
+    }
+
+    #[test]
+    fn tokens_are_deduplicated_and_renewed_at_80_percent_of_their_lifetime() {
+        let (missing, next) = due(&pod(), &BTreeMap::new(), 1, at(1000));
+        assert_eq!((missing.len(), next), (2, None));
+        let (path, asked) = request(&pod(), &missing[1]);
+        assert_eq!(path, "/api/v1/namespaces/shop/serviceaccounts/robot/token");
+        let spec = asked.spec.expect("a spec");
+        assert_eq!((spec.audiences, spec.expiration_seconds), (Some(vec!["vault".to_owned()]), Some(600)));
+        let mut cached = BTreeMap::new();
+        for token_spec in &missing {
+            let token = CachedServiceAccountToken {
+                token: "x".into(),
+                from: 1000,
+                until: 1000 + token_spec.expiration_seconds,
+                epoch: 1,
+            };
+            cached.insert(token_spec.key(), token);
+        }
+        assert_eq!(due(&pod(), &cached, 1, at(1479)), (vec![], Some(at(1480))));
+        assert_eq!(due(&pod(), &cached, 1, at(1480)), (missing[1..].to_vec(), Some(at(3880))));
+        assert_eq!(due(&pod(), &cached, 1, at(9000)).0.len(), 2);
+        assert_eq!(due(&pod(), &cached, 2, at(1001)).0.len(), 2, "the cluster was restored");
+    }
+
+    #[test]
+    fn responses_are_classified_as_token_retryable_or_rejected() {
+        let good = json!({"spec": {"audiences": [], "expirationSeconds": 600}, "status": {"token": "t", "expirationTimestamp": "1970-01-01T01:00:00Z"}});
+        let result = |code: u16, body: &serde_json::Value| {
+            parse_response(http::StatusCode::from_u16(code).expect("a code"), body.to_string().as_bytes(), at(7))
+        };
+        assert_eq!(
+            result(201, &good),
+            Ok(CachedServiceAccountToken { token: "t".into(), from: 7, until: 607, epoch: 0 })
+        );
+        let reason = json!({"message": "why"});
+        for (code, expected) in [
+            (503, TokenFetchError::Retryable("why".into())),
+            (404, TokenFetchError::Retryable("why".into())),
+            (403, TokenFetchError::Retryable("why".into())),
+            (422, TokenFetchError::Rejected("why".into())),
+        ] {
+            assert_eq!(result(code, &reason), Err(expected));
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Writes calls of the `Cluster` gRPC service to the audit log, such as creating a join token, saving a snapshot or
+//! removing a member.
+//!
+//! **Invariant:** every method of the service is audited unless it is listed here as read-only.
+
+use std::sync::Arc;
+
+use apiserver::AuditBackend;
+use apiserver::filters::audit::{AuditAnnotations, AuditContext, AuditRequestInfo, PendingAuditEvent, build_event};
+use axum::body::Body;
+use axum::extract::Request;
+use axum::middleware::{self, Next};
+use bytes::Bytes;
+use control::auth::authorizer::UserIdentity;
+use http::{HeaderMap, StatusCode};
+use http_body::Frame;
+use http_body_util::BodyExt;
+use rpc::TlsIdentity;
+use tonic::{Code, Status};
+
+use crate::server::listeners;
+
+const SERVICE: &str = "/hactl.v1.Cluster/";
+/// The read-only methods, which are not audited because status displays poll them.
+const READ_ONLY_METHODS: &[&str] = &["Issuers", "Status", "CheckPeerPort"];
+/// The audit annotation for details that the request path does not contain.
+const DETAILS_ANNOTATION: &str = "hactl.io/about";
+const MAX_DETAILS_BYTES: usize = 256;
+
+/// Adds a description of the call's subject to its audit event. The description must not contain secrets.
+pub fn add_audit_details<T>(request: &tonic::Request<T>, mut details: String) {
+    if let Some(notes) = request.extensions().get::<AuditAnnotations>() {
+        details.truncate(details.floor_char_boundary(MAX_DETAILS_BYTES));
+        notes.add([(DETAILS_ANNOTATION, details)]);
+    }
+}
+
+/// Wraps a router so that calls of the `Cluster` service are written to the audit log.
+pub fn with_audit_log(
+    router: axum::Router,
+    audit: Arc<dyn AuditBackend>,
+    now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
+) -> axum::Router {
+    router.layer(middleware::from_fn(move |mut request: Request, next: Next| {
+        let (audit, now) = (audit.clone(), now.clone());
+        async move {
+            if request.uri().path().strip_prefix(SERVICE).is_none_or(|method| READ_ONLY_METHODS.contains(&method)) {
+                return next.run(request).await;
+            }
+            let arrived = AuditRequestInfo::new(&request, uuid::Uuid::new_v4().to_string(), now());
+            let user =
+                request.extensions().get::<TlsIdentity>().map_or_else(UserIdentity::anonymous, listeners::api_user);
+            let who = AuditContext { user, ..AuditContext::default() };
+            request.extensions_mut().insert(who.annotations.clone());
+            let response = next.run(request).await;
+            let event = build_event(&arrived, "post", &who, http_status(response.headers()).unwrap_or(StatusCode::OK));
+            let mut pending = PendingAuditEvent { audit, now, event };
+            // A streaming call reports its status only in the trailers.
+            let record_status = move |frame: Frame<Bytes>| {
+                if let Some(code) = frame.trailers_ref().and_then(http_status) {
+                    pending.event["responseStatus"]["code"] = code.as_u16().into();
+                }
+                frame
+            };
+            response.map(|body| Body::new(body.map_frame(record_status)))
+        }
+    }))
+}
+
+/// Returns the HTTP equivalent of the gRPC status in these headers or trailers, if they contain one.
+fn http_status(headers: &HeaderMap) -> Option<StatusCode> {
+    Some(match Status::from_header_map(headers)?.code() {
+        Code::Ok => StatusCode::OK,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+        _ => StatusCode::INTERNAL_SERVER_ERROR,
+    })
+}

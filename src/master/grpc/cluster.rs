@@ -1,0 +1,325 @@
+//! The `Cluster` gRPC service behind `hactl cluster`: joining and leaving, join tokens, status, snapshots and
+//! rotations. All methods except `Issuers`, `Join` and `CheckPeerPort` require an administrator, but a node may remove
+//! itself.
+
+use std::sync::Arc;
+
+use consensus::Error as ConsensusError;
+use rpc::TlsIdentity;
+use rpc::pb::{self, cluster_server::Cluster};
+use rpc::token::JoinToken;
+use state::{ApplyError, Command, CommandOp, Key, Precondition, State};
+use tonic::{Request, Response, Status};
+
+use super::audit_layer::add_audit_details;
+use super::{MasterContext, caller, join_checks, require_admin, snapshots, status};
+use crate::pki::ca_rotation;
+use crate::pki::rotation::{self, RotationProgressStream};
+use crate::storage::records;
+
+const DEFAULT_TOKEN_TTL_SECONDS: u64 = 24 * 3600;
+const MAX_TOKEN_TTL_SECONDS: u64 = 365 * 24 * 3600;
+
+/// The gRPC service behind `hactl cluster`, which manages members, join tokens, snapshots and rotations.
+pub struct ClusterGrpcService(pub Arc<MasterContext>);
+
+pub(super) fn invalid_argument(error: impl std::fmt::Display) -> Status {
+    Status::invalid_argument(error.to_string())
+}
+
+fn roles(master: bool, node: bool) -> &'static str {
+    match (master, node) {
+        (true, true) => "master and node",
+        (true, false) => "master",
+        (false, _) => "node",
+    }
+}
+
+fn consensus_status(error: ConsensusError) -> Status {
+    match error {
+        ConsensusError::NotLeader { .. } | ConsensusError::Stopped(_) => Status::unavailable(error.to_string()),
+        ConsensusError::Invalid(message) => Status::failed_precondition(message),
+        ConsensusError::Timeout(message) => Status::deadline_exceeded(message),
+        other => Status::internal(other.to_string()),
+    }
+}
+
+#[tonic::async_trait]
+impl Cluster for ClusterGrpcService {
+    async fn issuers(&self, request: Request<pb::IssuersRequest>) -> Result<Response<pb::IssuersResponse>, Status> {
+        let bundles = self.0.trust.bundles();
+        let token = records::token(&self.0.replica.local_state(), &request.get_ref().token_id);
+        Ok(Response::new(pb::IssuersResponse {
+            peer_issuer_pem: bundles.peer,
+            node_issuer_pem: bundles.node,
+            client_issuer_pem: bundles.client,
+            founder: self.0.config.founder.clone(),
+            token_known: token
+                .is_some_and(|token| token.expires > self.0.unix_now() && token.pin == request.get_ref().pin),
+        }))
+    }
+
+    async fn join(&self, request: Request<pb::JoinRequest>) -> Result<Response<pb::JoinResponse>, Status> {
+        let join_request = request.get_ref();
+        join_checks::check_fields(join_request)?;
+        let role = roles(join_request.master, join_request.node);
+        add_audit_details(
+            &request,
+            format!("{role} with token {}, named {:?}", join_request.token_id, join_request.name),
+        );
+        Ok(Response::new(self.handle_join(join_request).await?))
+    }
+
+    async fn check_peer_port(
+        &self,
+        request: Request<pb::JoinRequest>,
+    ) -> Result<Response<pb::CheckPeerPortResponse>, Status> {
+        join_checks::check_fields(request.get_ref())?;
+        Ok(Response::new(self.probe_joiner(request.get_ref()).await?))
+    }
+
+    async fn leave(&self, request: Request<pb::LeaveRequest>) -> Result<Response<pb::LeaveResponse>, Status> {
+        let own = match caller(&request) {
+            TlsIdentity::Node { name, uid, .. } => Some((name, uid)),
+            _ => None,
+        };
+        let leave_request = request.get_ref();
+        add_audit_details(&request, format!("member {}, node {:?}", leave_request.member_id, leave_request.node));
+        let is_self = leave_request.member_id == 0 && own.as_ref().is_some_and(|(name, _)| *name == leave_request.node);
+        if !is_self {
+            require_admin(&request)?;
+        }
+        let leave_request = request.into_inner();
+        // Check before anything is changed.
+        self.check_not_last_member(leave_request.member_id)?;
+        if !leave_request.node.is_empty() {
+            self.delete_node(&leave_request.node, own.filter(|_| is_self).map(|(_, uid)| uid)).await?;
+        }
+        if leave_request.member_id != 0 {
+            self.remove_member(leave_request.member_id).await?;
+        }
+        Ok(Response::new(pb::LeaveResponse {}))
+    }
+
+    async fn status(
+        &self,
+        request: Request<pb::ClusterStatusRequest>,
+    ) -> Result<Response<pb::ClusterStatusResponse>, Status> {
+        require_admin(&request)?;
+        Ok(Response::new(status::cluster_status(&self.0).await))
+    }
+
+    async fn create_token(
+        &self,
+        request: Request<pb::CreateTokenRequest>,
+    ) -> Result<Response<pb::CreateTokenResponse>, Status> {
+        require_admin(&request)?;
+        let params = request.get_ref();
+        add_audit_details(&request, format!("a token that admits a {}", roles(params.master, params.node)));
+        let request = request.into_inner();
+        if !request.master && !request.node {
+            return Err(invalid_argument("specify the token's roles: master, node or both"));
+        }
+        let ttl = if request.ttl_seconds == 0 { DEFAULT_TOKEN_TTL_SECONDS } else { request.ttl_seconds };
+        if ttl > MAX_TOKEN_TTL_SECONDS {
+            return Err(invalid_argument("a token's TTL must be at most one year"));
+        }
+        let nodes_max = request.nodes_max;
+        if nodes_max > join_checks::MAX_NODES {
+            return Err(invalid_argument(format!("--max-nodes must be at most {}", join_checks::MAX_NODES)));
+        }
+        let pin = self.0.trust.bundles().pin().map_err(|error| Status::internal(error.to_string()))?;
+        let token = JoinToken::generate(&pin).map_err(|error| Status::internal(error.to_string()))?;
+        let expires = self.0.unix_now() + i64::try_from(ttl).unwrap_or(i64::MAX);
+        let stored = records::JoinTokenRecord {
+            id: token.id.clone(),
+            hash: token.hashed(),
+            master: request.master,
+            node: request.node,
+            expires,
+            description: request.description,
+            pin,
+            nodes_max,
+            ..Default::default()
+        };
+        self.delete_expired_tokens().await?;
+        records::put_token(&self.0.replica, &stored, self.0.now()).await?;
+        Ok(Response::new(pb::CreateTokenResponse { token: token.to_string(), id: token.id, expires, nodes_max }))
+    }
+
+    async fn list_tokens(
+        &self,
+        request: Request<pb::ListTokensRequest>,
+    ) -> Result<Response<pb::ListTokensResponse>, Status> {
+        require_admin(&request)?;
+        let state = self.linearizable_read().await?;
+        let now = self.0.unix_now();
+        let pin = self.0.trust.bundles().pin().map_err(|error| Status::internal(error.to_string()))?;
+        let tokens = records::tokens(&state)
+            .into_iter()
+            .filter(|token| token.expires > now)
+            .map(|token| pb::TokenInfo {
+                id: token.id,
+                master: token.master,
+                node: token.node,
+                expires: token.expires,
+                description: token.description,
+                outdated: !token.pin.is_empty() && token.pin != pin,
+            })
+            .collect();
+        Ok(Response::new(pb::ListTokensResponse { tokens }))
+    }
+
+    async fn revoke_token(
+        &self,
+        request: Request<pb::RevokeTokenRequest>,
+    ) -> Result<Response<pb::RevokeTokenResponse>, Status> {
+        require_admin(&request)?;
+        add_audit_details(&request, format!("token {}", request.get_ref().id));
+        let id = request.into_inner().id;
+        let state = self.linearizable_read().await?;
+        if records::token(&state, &id).is_none() {
+            return Err(Status::not_found(format!("there is no token {id}; `hactl cluster token list` shows all")));
+        }
+        records::delete_tokens(&self.0.replica, &[id], self.0.now()).await?;
+        Ok(Response::new(pb::RevokeTokenResponse {}))
+    }
+
+    async fn transfer_leader(
+        &self,
+        request: Request<pb::TransferLeaderRequest>,
+    ) -> Result<Response<pb::TransferLeaderResponse>, Status> {
+        require_admin(&request)?;
+        add_audit_details(&request, format!("member {}", request.get_ref().to));
+        self.0.consensus.request_leader_transfer(request.get_ref().to).await.map_err(consensus_status)?;
+        Ok(Response::new(pb::TransferLeaderResponse {}))
+    }
+
+    type SaveSnapshotStream = snapshots::SnapshotPartStream;
+
+    async fn save_snapshot(
+        &self,
+        request: Request<pb::SaveSnapshotRequest>,
+    ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
+        require_admin(&request)?;
+        Ok(Response::new(snapshots::save(&self.0).await?))
+    }
+
+    async fn set_recovery_key(
+        &self,
+        request: Request<pb::SetRecoveryKeyRequest>,
+    ) -> Result<Response<pb::SetRecoveryKeyResponse>, Status> {
+        require_admin(&request)?;
+        Ok(Response::new(snapshots::set_key(&self.0, request.into_inner()).await?))
+    }
+
+    type RotateStream = RotationProgressStream;
+
+    async fn rotate(&self, request: Request<pb::RotateRequest>) -> Result<Response<Self::RotateStream>, Status> {
+        require_admin(&request)?;
+        add_audit_details(&request, request.get_ref().what().as_str_name().to_owned());
+        let steps = rotation::rotate(&self.0, request.get_ref().what()).await?;
+        Ok(Response::new(steps))
+    }
+
+    async fn renew_certificates(
+        &self,
+        request: Request<pb::RenewCertificatesRequest>,
+    ) -> Result<Response<pb::RenewCertificatesResponse>, Status> {
+        require_admin(&request)?;
+        let TlsIdentity::User { name, groups } = caller(&request) else {
+            return Err(Status::permission_denied("only a user has a kubeconfig"));
+        };
+        let [group] = groups.as_slice() else {
+            return Err(Status::failed_precondition(format!(
+                "user {name} is in several groups, so hactl did not issue that certificate: renew it with its issuer"
+            )));
+        };
+        let issuers = self.0.trust.signing_cas();
+        let ttl = self.0.config.lifetimes.user;
+        let csr = &request.get_ref().csr_pem;
+        let certificate_pem =
+            issuers.issue_user(csr, &name, Some(group), ttl, self.0.unix_now()).map_err(invalid_argument)?;
+        let client_issuer_pem = issuers.bundles().client;
+        let mut response = pb::RenewCertificatesResponse { certificate_pem, client_issuer_pem, ..Default::default() };
+        let members = if request.get_ref().only_user { Vec::new() } else { self.0.addresses.members() };
+        for member in members {
+            match ca_rotation::renew(&self.0, &member).await {
+                Ok(nodes) => {
+                    response.masters.push(member.name);
+                    response.nodes.extend(nodes);
+                }
+                Err(status) => response.failed.push(format!("{}: {}", member.name, status.message())),
+            }
+        }
+        response.nodes.sort();
+        Ok(Response::new(response))
+    }
+}
+
+impl ClusterGrpcService {
+    pub(super) async fn linearizable_read(&self) -> Result<Arc<State>, Status> {
+        self.0.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))
+    }
+
+    pub(super) async fn delete_node(&self, name: &str, uid: Option<String>) -> Result<(), Status> {
+        let key = Key::node(name);
+        let mut preconditions = vec![Precondition::exists(key.clone())];
+        if let Some(uid) = uid {
+            preconditions.push(Precondition::uid(key.clone(), uid));
+        }
+        let command = Command {
+            preconditions,
+            ops: vec![CommandOp::delete(key)],
+            time_ms: self.0.now().as_millisecond(),
+            ..Command::default()
+        };
+        match records::propose(&self.0.replica, command).await?.rejection {
+            None | Some(ApplyError::NotFound(_)) => Ok(()),
+            Some(ApplyError::Conflict(_)) => {
+                Err(Status::permission_denied(format!("node {name} is another machine now")))
+            }
+            Some(other) => Err(Status::internal(format!("{other:?}"))),
+        }
+    }
+
+    /// Checks that a member can be removed.
+    ///
+    /// # Errors
+    /// Fails if it is the cluster's last master.
+    fn check_not_last_member(&self, id: u64) -> Result<(), Status> {
+        match self.0.members().as_slice() {
+            [last] if last.id == id => {
+                Err(Status::failed_precondition("this is the last master: removing it would destroy the cluster"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Removes a member from Raft, and then revokes its certificate. A member that removes itself can no longer propose
+    /// the revocation, so the leader does that for it.
+    pub(crate) async fn remove_member(&self, id: u64) -> Result<(), Status> {
+        self.check_not_last_member(id)?;
+        if self.0.members().iter().any(|member| member.id == id) {
+            self.0.consensus.remove(id).await.map_err(consensus_status)?;
+            if id == self.0.config.member_id {
+                return Ok(());
+            }
+            self.0.peers.forget(id);
+        }
+        records::remove_member(&self.0.replica, id, self.0.now()).await
+    }
+
+    async fn delete_expired_tokens(&self) -> Result<(), Status> {
+        let now = self.0.unix_now();
+        let expired: Vec<String> = records::tokens(&self.0.replica.local_state())
+            .into_iter()
+            .filter(|token| token.expires <= now)
+            .map(|token| token.id)
+            .collect();
+        if expired.is_empty() {
+            return Ok(());
+        }
+        records::delete_tokens(&self.0.replica, &expired, self.0.now()).await
+    }
+}

@@ -1,0 +1,403 @@
+//! Handles join requests: verifies the token, registers the Node and the member, and issues certificates. Joining is
+//! idempotent.
+//!
+//! **Invariant:** a machine that retries with the same nonce, because the response was lost, gets the same Node UID and
+//! member ID. No other machine ever gets them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use rpc::pb;
+use rpc::pki::files::CaGeneration;
+use rpc::pki::{ApiCertSubject, NodeCertSubject, PeerCertSubject, fingerprint};
+use rpc::token;
+use state::{ApplyError, Key, State};
+use tonic::Status;
+
+use super::cluster::{ClusterGrpcService, invalid_argument};
+use super::{MasterContext, join_checks, status};
+use crate::config::shared_ips;
+use crate::membership::{bootstrap, port_probe};
+use crate::sessions;
+use crate::storage::records;
+
+impl ClusterGrpcService {
+    /// Validates a join request, registers the machine and issues its certificates.
+    pub(super) async fn handle_join(&self, request: &pb::JoinRequest) -> Result<pb::JoinResponse, Status> {
+        let state = self.linearizable_read().await?;
+        let token = self.check_token(&state, request)?;
+        if token.instance_identity {
+            let verifier = self.0.instance_verifier.as_ref();
+            join_checks::admit_instance(verifier, &self.0.replica, &token, request, self.0.now()).await?;
+        }
+        let config = &self.0.config;
+        if request.epoch > config.epoch {
+            return Err(Status::failed_precondition(bootstrap::stale_epoch_message(config.epoch, request.epoch)));
+        }
+        let bundles = self.0.trust.bundles();
+        let mut response = pb::JoinResponse {
+            cluster_id: config.cluster_id.clone(),
+            epoch: config.epoch,
+            peer_issuer_pem: bundles.peer,
+            node_issuer_pem: bundles.node,
+            client_issuer_pem: bundles.client,
+            api_addresses: self.0.members().into_iter().map(|member| member.api_address).collect(),
+            cluster_cidr: config.settings.cluster_cidr.to_string(),
+            settings: shared_settings(&config.settings),
+            ..Default::default()
+        };
+        // Run every check before anything is registered or removed.
+        if request.node {
+            self.check_node(&state, &token, request)?;
+        }
+        if request.master {
+            let dead = self.member_to_replace(&state, request).await?;
+            self.check_addresses(&state, request, dead)?;
+            if let Some(dead) = dead {
+                tracing::warn!(member = dead, name = request.replaces, "a dead master is replaced");
+                self.remove_member(dead).await?;
+            }
+        }
+        if request.node {
+            self.join_node(&token, request, &mut response).await?;
+        }
+        if request.master
+            && let Err(rejected) = self.join_master(request, &mut response).await
+        {
+            // Delete the Node, which would block the next attempt.
+            if request.node
+                && let Err(error) = self.delete_node(&request.name, Some(response.node_uid)).await
+            {
+                tracing::warn!(
+                    node = request.name,
+                    message = error.message(),
+                    "failed to clean up the Node of a failed join; delete it"
+                );
+            }
+            return Err(rejected);
+        }
+        tracing::info!(name = request.name, member = response.member_id, node = response.node_uid, "joined");
+        Ok(response)
+    }
+
+    /// Probes the addresses that a machine which is about to join has given, and the peer ports of the members.
+    pub(super) async fn probe_joiner(&self, request: &pb::JoinRequest) -> Result<pb::CheckPeerPortResponse, Status> {
+        let state = self.linearizable_read().await?;
+        self.check_token(&state, request)?;
+        if !request.tunnel_probe_address.is_empty() {
+            let address: std::net::SocketAddrV4 = request.tunnel_probe_address.parse().map_err(invalid_argument)?;
+            if !request.node || !crate::membership::tunnel_probe::is_tunnel_address(address) {
+                return Err(Status::permission_denied(format!(
+                    "{address} is not the tunnel address of a joining node"
+                )));
+            }
+            let tunnel_error =
+                crate::membership::tunnel_probe::send(address).await.err().map(|error| error.to_string());
+            let arrived = crate::membership::tunnel_probe::arrives(address.port()).await.unwrap_or_else(|error| {
+                tracing::warn!(%error, "failed to listen for the tunnel probes of a joining node; skipping that check");
+                true
+            });
+            return Ok(pb::CheckPeerPortResponse {
+                tunnel_error: tunnel_error.unwrap_or_default(),
+                tunnel_probe_missed: !arrived,
+                ..Default::default()
+            });
+        }
+        let config = &self.0.config;
+        // A member at the joiner's address is the one that it replaces.
+        let others = self.0.members().into_iter().filter(|member| member.peer_address != request.peer_address);
+        let probes = others.map(|member| async move {
+            let is_reachable =
+                member.id == self.0.config.member_id || port_probe::connect(&member.peer_address).await.is_ok();
+            is_reachable.then_some(member)
+        });
+        let (error, api_error, members) = tokio::join!(
+            probe_master_port(request, &request.peer_address),
+            probe_master_port(request, &request.api_address),
+            futures::future::join_all(probes)
+        );
+        let own_node = state
+            .get(&Key::node(config.name.as_str()))
+            .and_then(|record| serde_json::from_slice::<serde_json::Value>(&record.json()).ok());
+        Ok(pb::CheckPeerPortResponse {
+            error,
+            reachable_members: members.into_iter().flatten().collect(),
+            api_error,
+            tunnel_error: String::new(),
+            tunnel_probe_missed: false,
+            unix_ms: self.0.now().as_millisecond(),
+            cluster_id: config.cluster_id.clone(),
+            settings: shared_settings(&config.settings),
+            node_address: own_node.as_ref().map(control::network::internal_ip).unwrap_or_default().to_owned(),
+        })
+    }
+
+    /// Returns the stored token if it allows the request.
+    fn check_token(&self, state: &State, request: &pb::JoinRequest) -> Result<records::JoinTokenRecord, Status> {
+        let denied = |reason: &str| {
+            let remedy = "make a new one with `hactl cluster token create`";
+            Status::permission_denied(format!("{reason}; {remedy}"))
+        };
+        let stored = records::token(state, &request.token_id)
+            .ok_or_else(|| denied("the token is unknown: it was revoked, or expired some time ago"))?;
+        // The hashes are private and cover random secrets, so a constant-time comparison would gain nothing.
+        if stored.hash != token::hash(&request.token_id, &request.token_secret) {
+            return Err(denied("the token's secret is wrong, so it was not copied whole"));
+        }
+        if stored.expires <= self.0.unix_now() {
+            return Err(denied("the token has expired"));
+        }
+        let name = if request.master { &request.member_name } else { &request.name };
+        if !stored.names.is_empty() && !stored.names.contains(name) {
+            return Err(Status::permission_denied(format!("the cloud provider has not listed a new machine {name}")));
+        }
+        if !stored.names.is_empty() && !request.replaces.is_empty() {
+            return Err(Status::permission_denied("a token for cloud machines cannot replace a master"));
+        }
+        if !request.master && !request.node {
+            return Err(invalid_argument("specify the roles to join as: master, node or both"));
+        }
+        if (request.master && !stored.master) || (request.node && !stored.node) {
+            let may = match (stored.master, stored.node) {
+                (true, true) => "master and node",
+                (true, false) => "master",
+                _ => "node",
+            };
+            return Err(Status::permission_denied(format!(
+                "this token admits as {may} only; `hactl cluster token create --master --node` creates one for both roles"
+            )));
+        }
+        Ok(stored)
+    }
+
+    /// Returns the ID of the dead master that the joining machine replaces, if it is still a member. Fails if that
+    /// master responds.
+    async fn member_to_replace(&self, state: &State, request: &pb::JoinRequest) -> Result<Option<u64>, Status> {
+        let target = request.replaces.as_str();
+        if target.is_empty() {
+            return Ok(None);
+        }
+        // All members of an earlier epoch are removed already. A restored snapshot may not know the joiner's former id, or
+        // may have given it to another member.
+        let is_from_earlier_epoch = (1..self.0.config.epoch).contains(&request.epoch);
+        let matches_target =
+            |id: u64, name: &str| name == target || (!is_from_earlier_epoch && id.to_string() == target);
+        let members = self.0.members();
+        let found: Vec<_> = members.iter().filter(|member| matches_target(member.id, &member.name)).collect();
+        let member = match found.as_slice() {
+            [member] => *member,
+            [] if is_from_earlier_epoch => return Ok(None),
+            [] if records::members(state)
+                .iter()
+                .any(|(id, record)| record.removed && matches_target(*id, &record.name)) =>
+            {
+                return Ok(None);
+            }
+            [] => {
+                return Err(Status::not_found(format!(
+                    "there is no master {target}; `hactl cluster status` shows all, `hactl cluster join --master` adds one"
+                )));
+            }
+            _ => {
+                let ids: Vec<String> = found.iter().map(|member| member.id.to_string()).collect();
+                return Err(invalid_argument(format!(
+                    "several masters are called {target}; give an id: {}",
+                    ids.join(", ")
+                )));
+            }
+        };
+        // On a retry, the member with that name is the joining machine itself.
+        let own = nonce_fingerprint(request);
+        if !own.is_empty() && records::member(state, member.id).is_some_and(|record| record.joiner == own) {
+            return Ok(None);
+        }
+        if member.id == self.0.config.member_id || status::fetch_member_status(&self.0, member).await.is_some() {
+            return Err(Status::failed_precondition(format!(
+                "master {} ({}) answers, so it is not dead: stop it first, or take it out with `hactl cluster remove {}`",
+                member.name, member.api_address, member.id
+            )));
+        }
+        Ok(Some(member.id))
+    }
+
+    /// Checks that no other member uses the joining master's addresses, ignoring the member `dead` that it replaces.
+    fn check_addresses(&self, state: &State, request: &pb::JoinRequest, dead: Option<u64>) -> Result<(), Status> {
+        if request.peer_address.is_empty() || request.api_address.is_empty() {
+            return Err(invalid_argument("a master must advertise its API and peer addresses"));
+        }
+        let own = nonce_fingerprint(request);
+        let members = self.0.members();
+        let same = |m: &&pb::MemberInfo| m.peer_address == request.peer_address || m.api_address == request.api_address;
+        let another = |m: &&pb::MemberInfo| {
+            own.is_empty() || records::member(state, m.id).is_none_or(|record| record.joiner != own)
+        };
+        // A member that was just removed may still be in the list.
+        let current = |m: &&pb::MemberInfo| Some(m.id) != dead && !records::is_removed(state, m.id);
+        match members.iter().filter(same).filter(current).find(another) {
+            None => Ok(()),
+            Some(member) => Err(Status::already_exists(format!(
+                "master {} ({}) has that address already; give another with --advertise, `hactl cluster leave` there first, or \
+                 take its place with `hactl cluster replace {}` if it is dead",
+                member.name, member.api_address, member.id
+            ))),
+        }
+    }
+
+    /// Checks against the current state that the joining machine's Node can be registered.
+    fn check_node(
+        &self,
+        state: &State,
+        token: &records::JoinTokenRecord,
+        request: &pb::JoinRequest,
+    ) -> Result<(), Status> {
+        let uid = node_uid(&self.0.config.cluster_id, request);
+        sessions::new_node(&request.name, &uid, None, self.0.now()).map_err(|rejected| invalid_argument(rejected.1))?;
+        match state.get(&Key::node(&request.name)) {
+            Some(node) if node.header.uid != uid => Err(name_taken_error(&request.name)),
+            Some(_) => Ok(()),
+            None => join_checks::check_new_node(state, token, &request.name),
+        }
+    }
+
+    async fn join_node(
+        &self,
+        token: &records::JoinTokenRecord,
+        request: &pb::JoinRequest,
+        response: &mut pb::JoinResponse,
+    ) -> Result<(), Status> {
+        let uid = node_uid(&self.0.config.cluster_id, request);
+        let name = NodeCertSubject {
+            cluster_id: self.0.config.cluster_id.clone(),
+            name: request.name.clone(),
+            uid: uid.clone(),
+        };
+        let ttl = self.0.config.lifetimes.node;
+        response.node_certificate_pem = self
+            .0
+            .trust
+            .signing_cas()
+            .issue_node(&request.node_csr_pem, &name, ttl, self.0.unix_now())
+            .map_err(invalid_argument)?;
+        response.node_uid.clone_from(&uid);
+        join_checks::count_node(&self.0.replica, &token.id, &uid, self.0.now()).await?;
+        let is_clouds = !token.names.is_empty();
+        register_node(&self.0, &request.name, &uid, is_clouds.then_some(control::cloud::UNINITIALIZED)).await
+    }
+
+    async fn join_master(&self, request: &pb::JoinRequest, response: &mut pb::JoinResponse) -> Result<(), Status> {
+        let config = &self.0.config;
+        let record = records::MemberRecord {
+            name: if request.member_name.is_empty() {
+                request.api_address.clone()
+            } else {
+                request.member_name.clone()
+            },
+            peer_address: request.peer_address.clone(),
+            api_address: request.api_address.clone(),
+            removed: false,
+            joiner: nonce_fingerprint(request),
+        };
+        let now = self.0.unix_now();
+        let id = records::register_member(&self.0.replica, &record, self.0.now()).await?;
+        let peer = PeerCertSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: id };
+        let api = ApiCertSubject {
+            member: id,
+            hosts: bootstrap::api_hosts(&request.api_address, &[]),
+            shared_ips: shared_ips(&config.settings),
+        };
+        let issuers = self.0.trust.signing_cas();
+        let lifetimes = &config.lifetimes;
+        response.member_id = id;
+        if !config.tls_sans.is_empty() {
+            response.settings.insert("tls-san".to_owned(), config.tls_sans.join(","));
+        }
+        response.peer_certificate_pem =
+            issuers.issue_peer(&request.peer_csr_pem, &peer, lifetimes.peer, now).map_err(invalid_argument)?;
+        response.api_certificate_pem = self
+            .0
+            .trust
+            .serving_cas()
+            .issue_api(&request.api_csr_pem, &api, lifetimes.api, now)
+            .map_err(invalid_argument)?;
+        response.master_secrets = serde_json::to_vec(&issuers.keys_pem()).map_err(invalid_argument)?.into();
+        if let Some(keys) = self.0.trust.other_keys(CaGeneration::Previous).map_err(invalid_argument)? {
+            response.previous_secrets = serde_json::to_vec(&keys).map_err(invalid_argument)?.into();
+        }
+        response.data_keys = self.0.keys.to_json().map_err(invalid_argument)?.into();
+        response.members = self.0.members();
+        Ok(())
+    }
+}
+
+/// Returns why a port of a joining master cannot be reached. The result is empty if it can, or if there is no such port.
+async fn probe_master_port(request: &pb::JoinRequest, address: &str) -> String {
+    if !request.master || address.is_empty() {
+        return String::new();
+    }
+    port_probe::connect(address).await.err().unwrap_or_default()
+}
+
+/// Returns the fingerprint of a join request's nonce as it is stored, or an empty string if the request has no nonce.
+pub(super) fn nonce_fingerprint(request: &pb::JoinRequest) -> String {
+    if request.nonce.is_empty() {
+        return String::new();
+    }
+    fingerprint(format!("hactl joiner {}", request.nonce).as_bytes())
+}
+
+/// Derives a joining node's UID from its nonce and name, so that a retry gets the same UID without any stored state.
+fn node_uid(cluster_id: &str, request: &pb::JoinRequest) -> String {
+    if request.nonce.is_empty() {
+        return uuid::Uuid::new_v4().to_string();
+    }
+    let hash = fingerprint(format!("hactl node {cluster_id} {} {}", request.name, request.nonce).as_bytes());
+    let mut bytes = [0; 16];
+    // A fingerprint is 64 hex digits.
+    let _ = hex::decode_to_slice(&hash[..32], &mut bytes);
+    uuid::Builder::from_random_bytes(bytes).into_uuid().to_string()
+}
+
+/// Returns the settings that must be equal on all masters, keyed by their names in `docs/settings.md`.
+fn shared_settings(settings: &control::ControlSettings) -> std::collections::HashMap<String, String> {
+    let text = |time: Duration| format!("{}ms", time.as_millis());
+    let toleration = Duration::from_secs(u64::try_from(settings.default_toleration_seconds).unwrap_or(0));
+    BTreeMap::from([
+        ("node-silence", text(settings.node_monitor_grace_period)),
+        ("eviction-after", text(toleration)),
+        ("eviction-nodes", settings.eviction_nodes.to_string()),
+    ])
+    .into_iter()
+    .map(|(name, value)| (name.to_owned(), value))
+    .chain(crate::config::network_settings(settings))
+    .chain(settings.cloud.iter().flat_map(control::cloud::CloudSettings::to_pairs))
+    .collect()
+}
+
+fn name_taken_error(name: &str) -> Status {
+    Status::already_exists(format!(
+        "a node named {name} exists already and is another machine; give this one another --node-name, or remove \
+         that one first (`kubectl delete node {name}`)"
+    ))
+}
+
+/// Creates the Node of a joining machine, unless the same machine has done so before.
+///
+/// # Errors
+/// Fails if the name is not a valid Node name or belongs to another machine.
+pub async fn register_node(shared: &MasterContext, name: &str, uid: &str, taint: Option<&str>) -> Result<(), Status> {
+    let mut command =
+        sessions::new_node(name, uid, taint, shared.now()).map_err(|rejected| invalid_argument(rejected.1))?;
+    command.time_ms = shared.now().as_millisecond();
+    command.system = true;
+    match records::propose(&shared.replica, command).await?.rejection {
+        None => Ok(()),
+        Some(ApplyError::AlreadyExists(_)) => {
+            let state = shared.replica.local_state();
+            if state.get(&Key::node(name)).is_some_and(|node| node.header.uid == uid) {
+                return Ok(());
+            }
+            Err(name_taken_error(name))
+        }
+        Some(other) => Err(Status::internal(format!("{other:?}"))),
+    }
+}

@@ -1,0 +1,419 @@
+//! The `Peer` gRPC service that other masters call. Raft messages are passed to `consensus` unchanged.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use consensus::raft::transport::MembershipChange;
+use control::auth::authorizer::{AuthorizationAttributes, RequestAuthorizer, UserIdentity};
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use rpc::TlsIdentity;
+use rpc::pb::membership_request::Change as RequestedChange;
+use rpc::pb::{self, peer_server::Peer};
+use rpc::peer;
+use state::{Key, State};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::{MasterContext, caller, status};
+use crate::grpc::peer_transport;
+use crate::membership::hash_check;
+use crate::pki::ca_rotation;
+use crate::pki::rotation::{self, RotationProgressStream};
+use crate::storage::records;
+
+/// The gRPC service on the peer port: Raft messages, forwarded proposals, relayed streams and key distribution.
+pub struct PeerGrpcService(pub Arc<MasterContext>);
+
+impl PeerGrpcService {
+    /// Returns the caller's member ID after checking its cluster, epoch and membership.
+    fn require_member<T>(&self, request: &Request<T>) -> Result<u64, Status> {
+        let config = &self.0.config;
+        let caller = caller(request);
+        let member = peer::check(request.metadata(), &caller, &config.cluster_id, config.epoch).inspect_err(|_| {
+            // The certificate is signed by this cluster's CA, so the caller may be a master of a later epoch.
+            if let TlsIdentity::Peer { cluster_id, epoch, .. } = &caller
+                && *cluster_id == config.cluster_id
+            {
+                self.0.peers.record_epoch(*epoch);
+            }
+        })?;
+        self.0.check_not_removed(member)?;
+        self.0.peers.record_contact(member);
+        Ok(member)
+    }
+}
+
+impl MasterContext {
+    fn check_not_removed(&self, member: u64) -> Result<(), Status> {
+        if records::is_removed(&self.replica.local_state(), member) {
+            return Err(peer::removed(member));
+        }
+        Ok(())
+    }
+}
+
+fn body(bytes: bytes::Bytes) -> Response<pb::RaftMessage> {
+    Response::new(pb::RaftMessage { body: bytes })
+}
+
+#[tonic::async_trait]
+impl Peer for PeerGrpcService {
+    async fn vote(&self, request: Request<pb::RaftMessage>) -> Result<Response<pb::RaftMessage>, Status> {
+        self.require_member(&request)?;
+        Ok(body(self.0.consensus.peers().vote(request.into_inner().body).await?))
+    }
+
+    type HeartbeatsStream = BoxStream<'static, Result<pb::RaftMessage, Status>>;
+
+    async fn heartbeats(
+        &self,
+        request: Request<Streaming<pb::RaftMessage>>,
+    ) -> Result<Response<Self::HeartbeatsStream>, Status> {
+        let member = self.require_member(&request)?;
+        let shared = self.0.clone();
+        let responses = request.into_inner().then(move |message| {
+            let shared = shared.clone();
+            async move {
+                shared.check_not_removed(member)?;
+                shared.peers.record_contact(member);
+                let body = shared.consensus.peers().heartbeat(message?.body).await?;
+                Ok(pb::RaftMessage { body })
+            }
+        });
+        Ok(Response::new(responses.boxed()))
+    }
+
+    type AppendStream = BoxStream<'static, Result<pb::RaftMessage, Status>>;
+
+    async fn append(
+        &self,
+        request: Request<Streaming<pb::RaftMessage>>,
+    ) -> Result<Response<Self::AppendStream>, Status> {
+        self.require_member(&request)?;
+        let requests = request.into_inner().map(|message| message.map(|message| message.body));
+        let responses = self.0.consensus.peers().append(requests);
+        Ok(Response::new(responses.map(|response| response.map(|body| pb::RaftMessage { body })).boxed()))
+    }
+
+    async fn snapshot(
+        &self,
+        request: Request<Streaming<pb::SnapshotChunk>>,
+    ) -> Result<Response<pb::RaftMessage>, Status> {
+        self.require_member(&request)?;
+        let chunks = request.into_inner().map(|chunk| chunk.map(peer_transport::chunk_from_proto));
+        Ok(body(self.0.consensus.peers().snapshot(chunks.boxed()).await?))
+    }
+
+    type FetchSnapshotStream = BoxStream<'static, Result<pb::SnapshotChunk, Status>>;
+
+    async fn fetch_snapshot(
+        &self,
+        request: Request<pb::RaftMessage>,
+    ) -> Result<Response<Self::FetchSnapshotStream>, Status> {
+        self.require_member(&request)?;
+        let chunks = self.0.consensus.peers().fetch_snapshot(request.into_inner().body).await?;
+        Ok(Response::new(chunks.map(|chunk| chunk.map(peer_transport::chunk_to_proto)).boxed()))
+    }
+
+    async fn transfer_leader(&self, request: Request<pb::RaftMessage>) -> Result<Response<pb::RaftMessage>, Status> {
+        self.require_member(&request)?;
+        Ok(body(self.0.consensus.peers().transfer_leader(request.into_inner().body).await?))
+    }
+
+    async fn propose(&self, request: Request<pb::ProposeRequest>) -> Result<Response<pb::ProposeResponse>, Status> {
+        self.require_member(&request)?;
+        let proposed = self.0.consensus.peers().propose(request.into_inner().commands).await?;
+        Ok(Response::new(pb::ProposeResponse { outcomes: proposed.outcomes, index: proposed.index }))
+    }
+
+    async fn read_index(
+        &self,
+        request: Request<pb::ReadIndexRequest>,
+    ) -> Result<Response<pb::ReadIndexResponse>, Status> {
+        self.require_member(&request)?;
+        let index = self.0.consensus.peers().read_index().await?;
+        Ok(Response::new(pb::ReadIndexResponse { index }))
+    }
+
+    async fn nodes_alive(
+        &self,
+        request: Request<pb::NodesAliveRequest>,
+    ) -> Result<Response<pb::NodesAliveResponse>, Status> {
+        self.require_member(&request)?;
+        let request = request.into_inner();
+        for node in request.nodes {
+            self.0.heartbeats.record(&node.name, Duration::from_millis(node.silent_ms));
+        }
+        // The caller must learn that no leader received its report, so that it can send its nodes to another master.
+        let leadership = self.0.replica.leadership().borrow().clone();
+        if leadership.leading.is_none() {
+            return Err(Status::failed_precondition("this master is not the leader"));
+        }
+        let ping_targets = self.0.heartbeats.reachability().exchange(&request.ping_results);
+        Ok(Response::new(pb::NodesAliveResponse { term: leadership.term, ping_targets }))
+    }
+
+    async fn session_silence(
+        &self,
+        request: Request<pb::SessionSilenceRequest>,
+    ) -> Result<Response<pb::SessionSilenceResponse>, Status> {
+        self.require_member(&request)?;
+        let silence = self.0.sessions.heartbeat_age(&request.get_ref().node);
+        let silent_ms = silence.map(|silence| u64::try_from(silence.as_millis()).unwrap_or(u64::MAX));
+        Ok(Response::new(pb::SessionSilenceResponse { silent_ms }))
+    }
+
+    type RelayStream = ReceiverStream<Result<pb::StreamFrame, Status>>;
+
+    async fn relay(&self, request: Request<Streaming<pb::StreamFrame>>) -> Result<Response<Self::RelayStream>, Status> {
+        self.require_member(&request)?;
+        let mut frames = request.into_inner();
+        let open = frames
+            .message()
+            .await?
+            .and_then(|frame| frame.open)
+            .ok_or_else(|| Status::invalid_argument("the first frame must open a stream"))?;
+        authorize_stream(&open, &self.0.replica.local_state(), &self.0.authorizer)?;
+        match self.0.sessions.open_stream(open.clone()).await {
+            Some(stream) => Ok(Response::new(crate::sessions::forward_to_master(stream?, frames.boxed()))),
+            None => Err(Status::not_found(format!("no session of node {} here", open.node))),
+        }
+    }
+
+    type UsagesStream = BoxStream<'static, Result<pb::HeldUsage, Status>>;
+
+    async fn usages(&self, request: Request<pb::UsagesRequest>) -> Result<Response<Self::UsagesStream>, Status> {
+        self.require_member(&request)?;
+        let usages = self.0.sessions.usages(request.get_ref());
+        Ok(Response::new(futures::stream::iter(usages.into_iter().map(Ok)).boxed()))
+    }
+
+    async fn change_membership(
+        &self,
+        request: Request<pb::MembershipRequest>,
+    ) -> Result<Response<pb::MembershipResponse>, Status> {
+        let caller = self.require_member(&request)?;
+        let requested = request.into_inner().change.ok_or_else(|| Status::invalid_argument("no change"))?;
+        let change = match requested {
+            RequestedChange::AddLearner(info) if info.id == caller => {
+                MembershipChange::AddLearner(peer_transport::member_from_proto(info))
+            }
+            RequestedChange::Promote(id) if id == caller => MembershipChange::Promote(id),
+            RequestedChange::AddLearner(_) | RequestedChange::Promote(_) => {
+                return Err(Status::permission_denied("a master may add or promote only itself"));
+            }
+            RequestedChange::Remove(id) => MembershipChange::Remove(id),
+            RequestedChange::Transfer(id) => MembershipChange::Transfer(id),
+        };
+        self.0.consensus.peers().change_membership(change.clone()).await?;
+        if let MembershipChange::Remove(id) = change {
+            records::remove_member(&self.0.replica, id, self.0.now()).await?;
+            self.0.peers.forget(id);
+        }
+        let leader = self.0.replica.leadership().borrow().leader.unwrap_or_default();
+        Ok(Response::new(pb::MembershipResponse { leader }))
+    }
+
+    async fn member_status(
+        &self,
+        request: Request<pb::MemberStatusRequest>,
+    ) -> Result<Response<pb::MemberStatusResponse>, Status> {
+        let caller = self.require_member(&request)?;
+        let at = request.get_ref().hash_at_revision;
+        let mut response = status::local_status(&self.0).await;
+        response.state_hash_at = self.0.consensus.hash_at(at).map(hash_check::format_hash).unwrap_or_default();
+        let members = self.0.consensus.members();
+        response.members = members.iter().map(|known| peer_transport::member_to_proto(&known.member)).collect();
+        let known = members.into_iter().find(|known| known.member.id == caller);
+        response.acknowledged_index = known.and_then(|known| known.matched).unwrap_or_default();
+        Ok(Response::new(response))
+    }
+
+    async fn install_data_keys(
+        &self,
+        request: Request<pb::InstallDataKeysRequest>,
+    ) -> Result<Response<pb::InstallDataKeysResponse>, Status> {
+        self.require_member(&request)?;
+        let request = request.into_inner();
+        self.0.keys.install(request.data_keys, request.only).await?;
+        Ok(Response::new(pb::InstallDataKeysResponse {}))
+    }
+
+    async fn install_issuers(
+        &self,
+        request: Request<pb::InstallIssuersRequest>,
+    ) -> Result<Response<pb::InstallIssuersResponse>, Status> {
+        self.require_member(&request)?;
+        ca_rotation::install_locally(&self.0, request.into_inner()).await?;
+        Ok(Response::new(pb::InstallIssuersResponse {}))
+    }
+
+    async fn renew_own(&self, request: Request<pb::RenewOwnRequest>) -> Result<Response<pb::RenewOwnResponse>, Status> {
+        self.require_member(&request)?;
+        Ok(Response::new(pb::RenewOwnResponse { nodes: ca_rotation::renew_locally(&self.0).await? }))
+    }
+
+    type RotateStream = RotationProgressStream;
+
+    async fn rotate(&self, request: Request<pb::RotateRequest>) -> Result<Response<Self::RotateStream>, Status> {
+        self.require_member(&request)?;
+        Ok(Response::new(rotation::rotate_as_leader(&self.0, request.get_ref().what())?))
+    }
+}
+
+/// Authorizes a relayed stream again, regardless of what the relaying master decided: the user must have access to the
+/// subresource, and the pod with that UID must be bound to that node. A node proxy request has no pod to check.
+fn authorize_stream(open: &pb::StreamOpen, state: &State, authorizer: &RequestAuthorizer) -> Result<(), Status> {
+    let user = match open.user.as_str() {
+        "" => return Err(Status::permission_denied("a relayed stream names no user")),
+        name => UserIdentity { name: name.to_owned(), groups: open.groups.clone(), ..UserIdentity::default() },
+    };
+    // Every node may read the probe report of another, but nothing else in the same request.
+    let only_report =
+        pb::StreamOpen { node: open.node.clone(), user: open.user.clone(), probe_report: true, ..Default::default() };
+    if *open == only_report {
+        return Ok(());
+    }
+    let requested = AuthorizationAttributes { namespace: open.namespace.clone(), ..stream_attributes(open)? };
+    authorizer.authorize(&user, &requested, state).map_err(Status::permission_denied)?;
+    if let Some(node) = &open.itself {
+        // `[https:]name[:port]`
+        let ours = node.name.split(':').any(|part| part == open.node);
+        return if ours { Ok(()) } else { Err(Status::not_found(format!("{} is not node {}", node.name, open.node))) };
+    }
+    let pod = state.get(&Key::new("", "pods", &open.namespace, &open.pod));
+    if pod.is_some_and(|pod| pod.header.uid == open.uid && pod.header.node == open.node) {
+        return Ok(());
+    }
+    Err(Status::not_found(format!("pod {}/{} is not on node {}", open.namespace, open.pod, open.node)))
+}
+
+/// Reconstructs the authorization attributes of the API request that opened a stream.
+fn stream_attributes(open: &pb::StreamOpen) -> Result<AuthorizationAttributes, Status> {
+    let of_pod = |verb: &str, subresource: &str| AuthorizationAttributes {
+        verb: verb.to_owned(),
+        resource: "pods".to_owned(),
+        subresource: subresource.to_owned(),
+        name: open.pod.clone(),
+        ..AuthorizationAttributes::default()
+    };
+    Ok(match open {
+        pb::StreamOpen { exec: Some(_), .. } => of_pod("create", "exec"),
+        pb::StreamOpen { attach: Some(_), .. } => of_pod("create", "attach"),
+        pb::StreamOpen { connect: Some(connect), .. } => match connect.resource.as_str() {
+            "" => of_pod("create", "portforward"),
+            "pods" | "services" => AuthorizationAttributes {
+                verb: connect.verb.clone(),
+                resource: connect.resource.clone(),
+                subresource: "proxy".to_owned(),
+                name: connect.name.clone(),
+                ..AuthorizationAttributes::default()
+            },
+            other => return Err(Status::permission_denied(format!("there is no proxy of {other}"))),
+        },
+        pb::StreamOpen { itself: Some(node), .. } => AuthorizationAttributes {
+            verb: node.verb.clone(),
+            resource: "nodes".to_owned(),
+            subresource: "proxy".to_owned(),
+            name: node.name.clone(),
+            ..AuthorizationAttributes::default()
+        },
+        _ => of_pod("get", "log"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use control::auth::authorizer;
+    use state::{Command, CommandOp, PutOp, RaftEntryId, RecordHeader};
+
+    use super::*;
+
+    #[test]
+    fn a_relayed_stream_is_authorized_again() {
+        let mut state = State::default();
+        let header =
+            |uid: &str, node: &str| RecordHeader { uid: uid.into(), node: node.into(), ..RecordHeader::default() };
+        let put = |key, header| CommandOp::put(PutOp { key, header, ..PutOp::default() });
+        let ops = vec![
+            put(Key::namespace("default"), header("ns", "")),
+            put(Key::node("n1"), header("n", "")),
+            put(Key::new("", "pods", "default", "web"), header("u1", "n1")),
+        ];
+        let applied = state.apply(RaftEntryId { term: 1, index: 1 }, &Command { ops, ..Command::default() });
+        assert_eq!(applied.outcome.rejection, None);
+        let open = pb::StreamOpen {
+            node: "n1".into(),
+            user: "admin".into(),
+            groups: vec![authorizer::MASTERS_GROUP.into()],
+            namespace: "default".into(),
+            pod: "web".into(),
+            uid: "u1".into(),
+            ..Default::default()
+        };
+        let authorizer = RequestAuthorizer::default();
+        authorize_stream(&open, &state, &authorizer).expect("the admin may");
+        let denied = tonic::Code::PermissionDenied;
+        for (open, code) in [
+            (pb::StreamOpen { groups: vec![], ..open.clone() }, denied),
+            (pb::StreamOpen { user: String::new(), ..open.clone() }, denied),
+            (
+                pb::StreamOpen {
+                    user: "system:node:n1".into(),
+                    groups: vec![authorizer::NODES_GROUP.into()],
+                    ..open.clone()
+                },
+                denied,
+            ),
+            (
+                pb::StreamOpen {
+                    connect: Some(pb::ConnectOptions { resource: "secrets".into(), ..Default::default() }),
+                    ..open.clone()
+                },
+                denied,
+            ),
+            (pb::StreamOpen { uid: "u2".into(), ..open.clone() }, tonic::Code::NotFound),
+            (pb::StreamOpen { node: "n2".into(), ..open }, tonic::Code::NotFound),
+        ] {
+            assert_eq!(authorize_stream(&open, &state, &authorizer).expect_err("refused").code(), code, "{open:?}");
+        }
+    }
+
+    #[test]
+    fn stream_attributes_match_the_original_request() {
+        let open = pb::StreamOpen { pod: "web".into(), ..Default::default() };
+        let connect = |verb: &str, resource: &str, name: &str| {
+            let [verb, resource, name] = [verb, resource, name].map(str::to_owned);
+            pb::StreamOpen {
+                connect: Some(pb::ConnectOptions { port: 80, verb, resource, name, tls: false }),
+                ..open.clone()
+            }
+        };
+        for (open, want) in [
+            (open.clone(), ("get", "pods", "log", "web")),
+            (
+                pb::StreamOpen { exec: Some(pb::ExecOptions::default()), ..open.clone() },
+                ("create", "pods", "exec", "web"),
+            ),
+            (
+                pb::StreamOpen { attach: Some(pb::AttachOptions::default()), ..open.clone() },
+                ("create", "pods", "attach", "web"),
+            ),
+            (connect("", "", ""), ("create", "pods", "portforward", "web")),
+            (connect("patch", "pods", "web:80"), ("patch", "pods", "proxy", "web:80")),
+            (connect("get", "services", "s:http"), ("get", "services", "proxy", "s:http")),
+            (
+                pb::StreamOpen {
+                    itself: Some(pb::NodeOptions { verb: "get".into(), name: "n1:10250".into() }),
+                    ..Default::default()
+                },
+                ("get", "nodes", "proxy", "n1:10250"),
+            ),
+        ] {
+            let AuthorizationAttributes { verb, resource, subresource, name, .. } =
+                stream_attributes(&open).expect("asked");
+            assert_eq!((verb.as_str(), resource.as_str(), subresource.as_str(), name.as_str()), want);
+        }
+    }
+}

@@ -1,0 +1,513 @@
+//! Collects the status of this member and of the whole cluster for `hactl cluster status`.
+
+use std::time::Duration;
+
+use rpc::clock::{self, ClockOffset};
+use rpc::pb;
+use rpc::peer::PeerTrafficClass;
+use state::State;
+use tonic::Request;
+
+use super::MasterContext;
+use super::node_problems::{NodeProblemSummary, truncated};
+use crate::membership::port_probe;
+use crate::sessions;
+
+/// Timeout for a member's status response, in addition to the round trips of a new connection. After it the member is
+/// shown as unreachable.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// The role shown for a leader that no quorum has recently acknowledged, or that has not yet applied the first entry of
+/// its term.
+const ISOLATED_LEADER_ROLE: &str = "leader, cut off";
+/// Free disk space below which a problem is reported, in bytes.
+const LOW_DISK_BYTES: u64 = 1 << 30;
+
+fn status_timeout(shared: &MasterContext) -> Duration {
+    STATUS_TIMEOUT + 3 * shared.consensus.round_trip()
+}
+
+fn timing(timing: consensus::MeasuredRaftTiming) -> pb::TimingStatus {
+    let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+    let round_trip = |(member, time)| pb::RoundTrip { member, micros: micros(time) };
+    pb::TimingStatus {
+        round_trips: timing.round_trips.into_iter().map(round_trip).collect(),
+        election_timeout_us: micros(timing.election_timeout),
+        raised: timing.raised,
+    }
+}
+
+/// Returns the status of this member.
+pub async fn local_status(shared: &MasterContext) -> pb::MemberStatusResponse {
+    let now = shared.unix_now();
+    // Read the certificates on a blocking thread, because this may run on the Raft thread.
+    let trust = shared.trust.clone();
+    let own = tokio::task::spawn_blocking(move || {
+        (trust.earliest_expiry(now), trust.certificates(), trust.ca_expiry_warning(now))
+    });
+    let ((certificate_expires, missed), certificates, issuers_age) = own.await.unwrap_or_default();
+    let issuers = shared.trust.signing_cas();
+    let mut problems = Vec::new();
+    if !shared.replica.leadership().borrow().serving {
+        problems.push("does not serve: no leader was confirmed lately, or it is still catching up".to_owned());
+    }
+    if let Some(key) = shared.keys.active().filter(|key| !shared.keys.ids().contains(key)) {
+        problems.push(format!(
+            "lacks the encryption key {key} for Secrets, and cannot serve them until the leader has sent it"
+        ));
+    }
+    if missed {
+        problems.push("has a certificate that was not renewed in time: its log says why".to_owned());
+    }
+    problems.extend(issuers_age.map(str::to_owned));
+    problems.extend(shared.snapshot_failure.get());
+    problems.extend(shared.config.address.borrow().problem.clone());
+    problems.extend(shared.sessions.duplicate_problems());
+    let data_dir = shared.config.data_dir.clone();
+    let disk_free_bytes = tokio::task::spawn_blocking(move || free_disk_bytes(&data_dir)).await.ok().flatten();
+    let warn = LOW_DISK_BYTES.max(shared.config.store_limits.disk_reserve * 2);
+    if let Some(free) = disk_free_bytes.filter(|free| *free < warn && !shared.consensus.is_disk_full()) {
+        problems.push(format!(
+            "has only {} MiB of disk free; below {} it rejects writes (setting disk-reserve)",
+            free >> 20,
+            shared.config.store_limits.disk_reserve >> 20
+        ));
+    }
+    let (nodes, node_round_trips_us) = shared.sessions.round_trips_us().into_iter().unzip();
+    let mut response = pb::MemberStatusResponse {
+        id: shared.config.member_id,
+        name: shared.config.name.clone(),
+        role: "stopped".to_owned(),
+        disk_free_bytes: disk_free_bytes.unwrap_or_default(),
+        version: shared.config.version.clone(),
+        certificate_expires,
+        nodes,
+        node_round_trips_us,
+        timing: Some(timing(shared.consensus.timing())),
+        incarnation: shared.incarnation,
+        time_ms: shared.now().as_millisecond(),
+        state_version: shared.replica.local_state().version(),
+        supported_version: state::VERSION,
+        wire_version: rpc::version::WIRE,
+        data_keys: shared.keys.ids(),
+        sealing_key: shared.keys.active().unwrap_or_default(),
+        trust: issuers.bundles().pin().unwrap_or_default(),
+        signs_with: issuers.signing_certificates().pin().unwrap_or_default(),
+        certificates,
+        ..Default::default()
+    };
+    match shared.consensus.status().await {
+        Ok(status) => {
+            response.role = status.role.to_string();
+            // openraft keeps the leader role even when the leader is partitioned.
+            if status.role == consensus::RaftRole::Leader && shared.replica.leadership().borrow().leading.is_none() {
+                response.role = ISOLATED_LEADER_ROLE.to_owned();
+            }
+            response.term = status.term;
+            response.applied_index = status.applied_index;
+            response.revision = status.revision;
+            response.last_log_index = status.last_log_index;
+            problems.extend(shared.hash_check.problem());
+            problems.extend(status.disk_full.clone());
+            problems.extend(slow_disk_problem(&status, shared.config.store_limits.disk_slow));
+            let disk = disk_status(&status, &shared.replica.local_state());
+            response.disk_bytes = disk.log_bytes + disk.state_bytes + disk.snapshot_bytes;
+            response.disk = Some(disk);
+            response.state_hash = status.state_hash.to_string();
+            problems.extend(status.problem);
+        }
+        Err(error) => problems.push(error.to_string()),
+    }
+    response.problems = problems;
+    response
+}
+
+fn disk_status(status: &consensus::ConsensusStatus, state: &State) -> pb::DiskStatus {
+    let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+    let syncs = status.syncs.unwrap_or_default();
+    pb::DiskStatus {
+        log_bytes: status.log_bytes,
+        state_bytes: status.state_bytes,
+        snapshot_bytes: status.snapshot_bytes,
+        full: status.disk_full.is_some(),
+        syncs: syncs.count,
+        sync_p50_us: micros(syncs.p50),
+        sync_p99_us: micros(syncs.p99),
+        sync_max_us: micros(syncs.max),
+        store_bytes: state.bytes(),
+        store_quota_bytes: state.quota(),
+        history_bytes: state.history_bytes(),
+    }
+}
+
+/// Describes a slow disk if the median fsync time of the last minute exceeds `limit`. Every write waits for the fsync
+/// of a quorum.
+fn slow_disk_problem(status: &consensus::ConsensusStatus, limit: Duration) -> Option<String> {
+    let syncs = status.syncs.filter(|syncs| syncs.p50 > limit)?;
+    Some(format!(
+        "has a slow disk: of {} syncs in the last minute half took more than {:.0?}, the longest {:.0?}; above {limit:?} (setting \
+         disk-slow) every write that waits for it is slow, though nothing is lost. Give its data dir a disk of its own, or a faster one",
+        syncs.count, syncs.p50, syncs.max
+    ))
+}
+
+/// Returns the status of the cluster, querying all members concurrently.
+pub async fn cluster_status(shared: &MasterContext) -> pb::ClusterStatusResponse {
+    let known = shared.consensus.members();
+    let sent_ms = shared.now().as_millisecond();
+    let queries = shared.members().into_iter().map(|member| async {
+        let status = match member.id == shared.config.member_id {
+            true => Ok(local_status(shared).await),
+            false => try_fetch_member_status(shared, &member, 0).await,
+        };
+        let voter = known.iter().any(|known| known.member.id == member.id && known.voter);
+        let (status, rejections) = match status {
+            Ok(status) => (Some(status), None),
+            Err(rejections) => {
+                (None, rejections.map(|reason| format!("master {} rejects this master: {reason}", member.name)))
+            }
+        };
+        (pb::MemberStatus { voter, reachable: status.is_some(), status, member: Some(member), lag: 0 }, rejections)
+    });
+    let (mut members, rejections): (Vec<pb::MemberStatus>, Vec<Option<String>>) =
+        futures::future::join_all(queries).await.into_iter().unzip();
+    let mut rejections: Vec<String> = rejections.into_iter().flatten().collect();
+    let clocks = skewed_clocks(&shared.config.name, &members, sent_ms, shared.now().as_millisecond());
+    if !has_reachable_quorum(&members) {
+        // A leader that was just partitioned still believes that it leads until its lease expires.
+        tokio::time::sleep(shared.consensus.timing().election_timeout.min(2 * STATUS_TIMEOUT) / 2).await;
+        let me = shared.config.member_id;
+        if let Some(status) = members.iter_mut().filter_map(|member| member.status.as_mut()).find(|own| own.id == me) {
+            *status = local_status(shared).await;
+        }
+    }
+    let newest = members.iter().filter_map(|m| m.status.as_ref()).map(|s| s.last_log_index).max().unwrap_or_default();
+    for member in &mut members {
+        member.lag = member.status.as_ref().map_or(0, |status| newest.saturating_sub(status.applied_index));
+    }
+    // The last known leader may have died since, so rely on each member's own report.
+    let leads = |member: &&pb::MemberStatus| member.status.as_ref().is_some_and(|status| status.role == "leader");
+    let leader = members.iter().find(leads).and_then(|member| member.member.as_ref()).map(|info| info.id);
+    if leader.is_none() && rejections.is_empty() {
+        rejections = closed_ports(shared, &members).await;
+    }
+    let address_problems = address_problems(shared, members.len()).await;
+    let state = shared.replica.local_state();
+    let nodes = node_summaries(&state);
+    let mut problems = describe_problems(&members, &nodes, leader, &rejections, shared.unix_now());
+    problems.extend(clocks);
+    let outages = tokio::task::spawn_blocking(move || node_problems(&state)).await;
+    problems.extend(outages.unwrap_or_else(|error| vec![format!("failed to check the nodes: {error}")]));
+    problems.extend(address_problems);
+    pb::ClusterStatusResponse {
+        cluster_id: shared.config.cluster_id.clone(),
+        epoch: shared.config.epoch,
+        leader: leader.unwrap_or_default(),
+        members,
+        nodes,
+        problems,
+    }
+}
+
+/// Describes the masters whose clocks differ from this master's. They were queried between `sent_ms` and `received_ms`.
+fn skewed_clocks(own_name: &str, members: &[pb::MemberStatus], sent_ms: i64, received_ms: i64) -> Vec<String> {
+    let statuses = members.iter().filter_map(|member| member.status.as_ref()).filter(|status| status.time_ms != 0);
+    let describe = |status: &pb::MemberStatusResponse| {
+        let (offset, other) = (ClockOffset::of_local(sent_ms, status.time_ms, received_ms), &status.name);
+        offset
+            .is_excessive()
+            .then(|| format!("the clock of master {own_name} is {offset} that of master {other}: {}", clock::ADVICE))
+    };
+    statuses.filter_map(describe).collect()
+}
+
+/// Describes the nodes that are short of a resource, report a problem or are not Ready. Blocks.
+fn node_problems(state: &State) -> Vec<String> {
+    let (mut lines, mut summary) = (Vec::new(), NodeProblemSummary::default());
+    for (key, record) in state.list("", "nodes", None) {
+        let node = control::object::record::parse(record);
+        lines.extend(pressure_problem(&key.name, &node));
+        summary.add(&key.name, &node);
+    }
+    lines.extend(control::node::outage::describe_node_problems(state));
+    lines.extend(summary.lines());
+    lines.iter().map(|line| truncated(line)).collect()
+}
+
+/// Returns the problems with node addresses in a cluster with the given number of masters.
+async fn address_problems(shared: &MasterContext, masters: usize) -> Vec<String> {
+    let (state, api_address) = (shared.replica.local_state(), shared.config.member().api_address);
+    let changed_at = shared.config.address.borrow().changed_at.filter(|_| masters == 1);
+    let check = move || {
+        crate::membership::address_change::node_problems(&state, changed_at.map(|at| (api_address.as_str(), at)))
+    };
+    let checked = tokio::task::spawn_blocking(check).await;
+    checked.unwrap_or_else(|error| vec![format!("failed to check the addresses of the nodes: {error}")])
+}
+
+/// Describes closed peer ports that hide a quorum which may be healthy. If there are any, disaster recovery is not
+/// recommended.
+async fn closed_ports(shared: &MasterContext, members: &[pb::MemberStatus]) -> Vec<String> {
+    let voters = || members.iter().filter(|member| member.voter);
+    if voters().count() == 0 {
+        return vec![format!(
+            "master {} has not been admitted yet: if this lasts, open TCP port {} between it and the other masters, in both \
+             directions",
+            shared.config.name,
+            port_probe::port(&shared.config.advertise_peer)
+        )];
+    }
+    if has_reachable_quorum(members) {
+        return Vec::new();
+    }
+    let issuer = &shared.trust.bundles().client;
+    let unresponsive = || voters().filter(|member| !member.reachable).filter_map(|member| member.member.as_ref());
+    let probes = unresponsive().map(|info| async move {
+        let runs = tokio::time::timeout(status_timeout(shared), port_probe::serves_api(issuer, &info.api_address));
+        let runs = runs.await.is_ok_and(|runs| runs);
+        runs.then(|| format!("master {} runs: {}", info.name, port_probe::peer_port_closed(&info.peer_address)))
+    });
+    let closed: Vec<String> = futures::future::join_all(probes).await.into_iter().flatten().collect();
+    let running = voters().count() - unresponsive().count() + closed.len();
+    if running > voters().count() / 2 { closed } else { Vec::new() }
+}
+
+fn has_reachable_quorum(members: &[pb::MemberStatus]) -> bool {
+    let voters = members.iter().filter(|member| member.voter).count();
+    members.iter().filter(|member| member.voter && member.reachable).count() > voters / 2
+}
+
+/// Requests a member's status. Returns `None` if it does not respond or rejects the request.
+pub async fn fetch_member_status(shared: &MasterContext, member: &pb::MemberInfo) -> Option<pb::MemberStatusResponse> {
+    fetch_member_status_at(shared, member, 0).await
+}
+
+/// Requests a member's status together with its state hash at the given revision.
+pub async fn fetch_member_status_at(
+    shared: &MasterContext,
+    member: &pb::MemberInfo,
+    hash_at_revision: u64,
+) -> Option<pb::MemberStatusResponse> {
+    try_fetch_member_status(shared, member, hash_at_revision).await.ok()
+}
+
+/// Requests a member's status. The error holds the reason if the member rejects this master, and is `None` if it does
+/// not respond.
+async fn try_fetch_member_status(
+    shared: &MasterContext,
+    member: &pb::MemberInfo,
+    hash_at_revision: u64,
+) -> Result<pb::MemberStatusResponse, Option<String>> {
+    let mut request = Request::new(pb::MemberStatusRequest { hash_at_revision });
+    let limit = status_timeout(shared);
+    request.set_timeout(limit);
+    let mut client = shared.peers.client(member.id, &member.peer_address, PeerTrafficClass::General);
+    let response = tokio::time::timeout(limit, client.member_status(request)).await;
+    match response {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) if status.code() == tonic::Code::PermissionDenied => Err(Some(status.message().to_owned())),
+        Ok(Err(_)) | Err(_) => Err(None),
+    }
+}
+
+/// Summarizes all Nodes as they last reported.
+pub fn node_summaries(state: &State) -> Vec<pb::NodeSummary> {
+    state
+        .list("", "nodes", None)
+        .map(|(key, record)| {
+            let node = control::object::record::parse(record);
+            let certificate = node_certificate(&key.name, &node);
+            pb::NodeSummary {
+                name: key.name.clone(),
+                ready: record.header.fields.get("ready").unwrap_or("Unknown").to_owned(),
+                version: truncated(objects::meta::text(&node, &["status", "nodeInfo", "kubeletVersion"])),
+                pods: u32::try_from(state.on_node(&key.name).count()).unwrap_or(u32::MAX),
+                certificate_expires: certificate.as_ref().map_or(0, |certificate| certificate.not_after),
+                certificate,
+            }
+        })
+        .collect()
+}
+
+/// Describes a node that accepts no new pods because of disk, memory or PID pressure.
+fn pressure_problem(name: &str, node: &serde_json::Value) -> Option<String> {
+    let conditions = objects::meta::list(node, &["status", "conditions"]);
+    let short: Vec<&str> = [("DiskPressure", "disk"), ("MemoryPressure", "memory"), ("PIDPressure", "process ids")]
+        .into_iter()
+        .filter(|(kind, _)| conditions.iter().any(|one| one["type"] == *kind && one["status"] == "True"))
+        .map(|(_, what)| what)
+        .collect();
+    (!short.is_empty())
+        .then(|| format!("node {name} is short of {}: it takes no new pods until there is more", short.join(", ")))
+}
+
+/// Returns the certificate details that a kubelet reports in its Node's annotation, or `None` if it has not reported
+/// any.
+fn node_certificate(name: &str, node: &serde_json::Value) -> Option<pb::CertificateInfo> {
+    let text = objects::meta::text(node, &["metadata", "annotations", sessions::CERTIFICATE_ANNOTATION]);
+    let report: rpc::pki::CertificateReport = serde_json::from_str(text).ok()?;
+    Some(pb::CertificateInfo {
+        holder: name.to_owned(),
+        name: "node".to_owned(),
+        not_before: report.not_before,
+        not_after: report.not_after,
+        issuer: report.issuer,
+        serial: report.serial,
+        file: report.file,
+        trust: report.trust,
+    })
+}
+
+/// Describes the cluster's problems, one message each.
+fn describe_problems(
+    members: &[pb::MemberStatus],
+    nodes: &[pb::NodeSummary],
+    leader: Option<u64>,
+    rejections: &[String],
+    now: i64,
+) -> Vec<String> {
+    // A rejected master learns nothing from the others, and must not be advised to recover the cluster from its own
+    // data.
+    let mut problems = rejections.to_vec();
+    let voters = members.iter().filter(|member| member.voter).count();
+    if leader.is_none() && rejections.is_empty() {
+        problems.push(describe_no_leader(members, voters));
+    }
+    if voters > 1 && voters % 2 == 0 {
+        problems.push(format!(
+            "{voters} voting masters tolerate only as many failures as {} would: add one, or take out one that is lost for good (`hactl cluster \
+             remove NAME`)",
+            voters - 1
+        ));
+    }
+    for member in members {
+        let info = member.member.as_ref();
+        let name = info.map_or("", |info| info.name.as_str());
+        let peer = info.map_or("", |info| info.peer_address.as_str());
+        match &member.status {
+            None if leader.is_none() && !rejections.is_empty() => {}
+            None => problems
+                .push(format!("master {name} does not answer at {peer}: is its machine up, and that port open?")),
+            Some(status) => problems.extend(status.problems.iter().map(|problem| format!("master {name} {problem}"))),
+        }
+    }
+    let store = members.iter().filter_map(|member| member.status.as_ref()?.disk.as_ref()).max_by_key(|d| d.store_bytes);
+    if let Some(disk) = store.filter(|disk| disk.store_quota_bytes > 0 && disk.store_bytes > disk.store_quota_bytes) {
+        problems.push(format!(
+            "the store is full: its objects take {} MiB of {} (setting store-quota); nothing is created until some are deleted",
+            disk.store_bytes >> 20,
+            disk.store_quota_bytes >> 20
+        ));
+    }
+    for node in nodes {
+        let Some(certificate) = &node.certificate else { continue };
+        let end =
+            rpc::pki::CertificateValidity { not_before: certificate.not_before, not_after: certificate.not_after };
+        if end.is_expired(now) {
+            problems.push(format!(
+                "node {} has an expired certificate: it renews it automatically when it runs, within the masters' \
+                 certificate-grace period",
+                node.name
+            ));
+        } else if end.is_renewal_overdue(now) {
+            problems
+                .push(format!("node {} has a certificate that was not renewed in time: its log says why", node.name));
+        }
+    }
+    let hashes: std::collections::BTreeMap<u64, std::collections::BTreeSet<&str>> =
+        members.iter().filter_map(|m| m.status.as_ref()).fold(Default::default(), |mut map, status| {
+            map.entry(status.revision).or_default().insert(&status.state_hash);
+            map
+        });
+    for (revision, _) in hashes.iter().filter(|(_, hashes)| hashes.len() > 1) {
+        problems.push(format!(
+            "masters differ at revision {revision}: this must never happen; keep all data dirs and report it"
+        ));
+    }
+    problems
+}
+
+/// Explains why there is no leader and which commands to run.
+fn describe_no_leader(members: &[pb::MemberStatus], voters: usize) -> String {
+    let responding = members.iter().filter(|member| member.voter && member.reachable).count();
+    let missing = (voters / 2 + 1).saturating_sub(responding);
+    let verb = if responding == 1 { "answers" } else { "answer" };
+    if missing == 0 {
+        return format!(
+            "{responding} of {voters} masters {verb} and none leads: an election usually takes a second; try again, then check \
+             that they can reach each other"
+        );
+    }
+    format!(
+        "{responding} of {voters} masters {verb}: no majority, nothing can be changed, and containers run on. Start {missing} more \
+         (`systemctl start hactl` there, `hactl local start NAME`); if those are lost for good, `hactl cluster recover --from-this-member` on \
+         one that answers: see docs/disasters.md"
+    )
+}
+
+/// Returns the free space on the file system that contains `path`, in bytes.
+fn free_disk_bytes(path: &std::path::Path) -> Option<u64> {
+    let stat = nix::sys::statvfs::statvfs(path).ok()?;
+    Some(stat.blocks_available() * stat.fragment_size())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ready_node_under_pressure_is_reported() {
+        let node = |disk| {
+            serde_json::json!({ "status": { "conditions": [
+            { "type": "Ready", "status": "True" }, { "type": "DiskPressure", "status": disk },
+        ] } })
+        };
+        let report = pressure_problem("n1", &node("True")).expect("a problem");
+        assert_eq!(report, "node n1 is short of disk: it takes no new pods until there is more");
+        assert_eq!(pressure_problem("n1", &node("False")), None);
+    }
+
+    #[test]
+    fn masters_with_different_clocks_are_named() {
+        let member = |name: &str, time_ms| pb::MemberStatus {
+            status: Some(pb::MemberStatusResponse { name: name.into(), time_ms, ..Default::default() }),
+            ..Default::default()
+        };
+        let members = [member("a", 1_000_000), member("slow", 1_009_000), member("old", 0), member("b", 1_070_000)];
+        let lines = skewed_clocks("a", &members, 1_000_000, 1_010_000);
+        assert_eq!(lines.len(), 1, "{lines:?}");
+        assert!(lines[0].starts_with("the clock of master a is about 60 s behind that of master b"), "{lines:?}");
+    }
+
+    #[test]
+    fn without_a_quorum_the_status_names_the_members_and_the_remedy() {
+        let member = |id, name: &str, reachable| pb::MemberStatus {
+            member: Some(pb::MemberInfo {
+                id,
+                name: name.into(),
+                peer_address: format!("10.0.0.{id}:16444"),
+                ..Default::default()
+            }),
+            voter: true,
+            reachable,
+            status: reachable.then(Default::default),
+            lag: 0,
+        };
+        let one = [member(1, "a", true), member(2, "b", false), member(3, "c", false)];
+        let report = describe_problems(&one, &[], None, &[], 0);
+        assert!(report[0].starts_with("1 of 3 masters answers: no majority, nothing can be changed"), "{report:?}");
+        assert!(report[0].contains("Start 1 more") && report[0].contains("hactl cluster recover"), "{report:?}");
+        assert!(report[1].contains("master b does not answer at 10.0.0.2:16444"), "{report:?}");
+        let two = [member(1, "a", true), member(2, "b", true), member(3, "c", false)];
+        let report = describe_problems(&two, &[], None, &[], 0);
+        assert!(report[0].starts_with("2 of 3 masters answer and none leads: an election"), "{report:?}");
+        let removed = "master b rejects this master: member 1 was removed".to_owned();
+        assert_eq!(
+            describe_problems(&one, &[], None, std::slice::from_ref(&removed), 0),
+            [removed],
+            "and no word of recover"
+        );
+
+        assert!(!has_reachable_quorum(&one));
+        assert!(has_reachable_quorum(&two));
+    }
+}

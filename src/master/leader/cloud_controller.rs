@@ -1,0 +1,183 @@
+//! Runs the cloud controller once per leadership term and gives it access to members, node heartbeats and join tokens.
+//!
+//! Unlike the other leader loops, it keeps running when the leader lease lapses, because a cloud operation can take
+//! minutes. It makes no calls during the lapse.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use control::ReconcileContext;
+use control::cloud::boot::AdmittedMachines;
+use control::cloud::masters::ObservedMaster;
+use rpc::token::JoinToken;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::grpc::cluster::ClusterGrpcService;
+use crate::grpc::{MasterContext, join_checks, status};
+use crate::storage::records;
+
+/// Time without a heartbeat after which a node is reported as unresponsive. The heartbeat interval and forwarding by
+/// another master take one second each.
+const MISSED_HEARTBEAT_THRESHOLD: Duration = Duration::from_millis(2500);
+/// Lifetime of a join token for new cloud machines unless a leader extends or deletes it, in seconds.
+const TOKEN_TTL_SECONDS: i64 = 10 * 60;
+const RESTART_DELAY: Duration = Duration::from_secs(30);
+
+/// Runs the cloud controller whenever this master leads, and restarts it if it fails. Drop the future to stop it.
+pub async fn run(shared: Arc<MasterContext>, cloud: control::cloud::CloudSettings) {
+    let mut leadership = shared.replica.leadership();
+    while let Ok(term) = leadership.wait_for(|now| now.leading.is_some()).await.map(|now| now.term) {
+        let settings = Arc::new(shared.config.settings.clone());
+        let host = Arc::new(MasterCloudHost {
+            shared: shared.clone(),
+            settings,
+            started: (shared.now(), Instant::now()),
+            unresponsive_since: Mutex::default(),
+        });
+        let controller = match cloud::CloudController::new(&cloud, shared.replica.clone(), term, host) {
+            Ok(controller) => AbortOnDropHandle::new(tokio::spawn(controller.run())),
+            Err(problem) => return tracing::error!(%problem, "failed to create the cloud controller"),
+        };
+        tokio::select! {
+            _ = leadership.wait_for(|now| now.term != term) => continue,
+            ended = controller => tracing::error!(?ended, "the cloud controller failed; restarting it"),
+        }
+        metrics::counter!("hactl_panics_total", "component" => "cloud").increment(1);
+        tokio::time::sleep(RESTART_DELAY).await;
+    }
+}
+
+/// Gives the cloud controller access to this master's clock, members, node heartbeats and join tokens.
+struct MasterCloudHost {
+    shared: Arc<MasterContext>,
+    settings: Arc<control::ControlSettings>,
+    started: (jiff::Timestamp, Instant),
+    /// The members that do not respond to status requests, by ID, with the time of the first failure.
+    unresponsive_since: Mutex<BTreeMap<u64, Instant>>,
+}
+
+impl MasterCloudHost {
+    async fn set_tokens(&self, awaited: BTreeMap<String, AdmittedMachines>) -> Result<(), tonic::Status> {
+        let (replica, now) = (&self.shared.replica, self.shared.now());
+        let mut stale = BTreeMap::from_iter(
+            records::tokens(&replica.local_state())
+                .into_iter()
+                .filter(|one| !one.names.is_empty())
+                .map(|one| (one.id.clone(), one)),
+        );
+        for (owner, AdmittedMachines { master, instance_identity, names }) in awaited {
+            let (token, expires) =
+                (cloud::CloudControllerHost::join_token(self, &owner), now.as_second() + TOKEN_TTL_SECONDS);
+            if stale
+                .remove(&token.id)
+                .is_none_or(|has| has.names != names || expires - has.expires > TOKEN_TTL_SECONDS / 2)
+            {
+                let (hash, description) = (token.hashed(), format!("for new machines of {owner}"));
+                let stored = records::JoinTokenRecord {
+                    id: token.id,
+                    hash,
+                    master,
+                    node: !master,
+                    expires,
+                    description,
+                    pin: token.pin,
+                    names,
+                    instance_identity,
+                    ..Default::default()
+                };
+                records::propose(
+                    replica,
+                    records::command(
+                        Vec::new(),
+                        records::put(records::token_key(&stored.id), &stored, false, now),
+                        now,
+                    ),
+                )
+                .await?;
+            }
+        }
+        if stale.is_empty() {
+            Ok(())
+        } else {
+            records::delete_tokens(replica, &Vec::from_iter(stale.into_keys()), now).await
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl cloud::CloudControllerHost for MasterCloudHost {
+    fn context(&self) -> ReconcileContext {
+        ReconcileContext::new(self.started.0 + self.started.1.elapsed(), rand::random(), self.settings.clone())
+    }
+
+    fn unresponsive_nodes(&self) -> BTreeMap<String, Duration> {
+        // Before it became leader, this master received no heartbeats of nodes connected to other masters.
+        let all = self
+            .shared
+            .heartbeats
+            .ages_ms()
+            .into_iter()
+            .map(|(node, ms)| (node, Duration::from_millis(ms).min(self.started.1.elapsed())));
+        all.filter(|(_, silence)| *silence > MISSED_HEARTBEAT_THRESHOLD).collect()
+    }
+
+    async fn members(&self) -> Vec<ObservedMaster> {
+        let (mut unresponsive, mut all) = (self.unresponsive_since.lock().await, Vec::new());
+        let before = std::mem::take(&mut *unresponsive);
+        for info in self.shared.members() {
+            let (id, leads) = (info.id, info.id == self.shared.config.member_id);
+            if !leads && status::fetch_member_status(&self.shared, &info).await.is_none() {
+                unresponsive.insert(id, before.get(&id).copied().unwrap_or_else(Instant::now));
+            }
+            let voter = self.shared.consensus.members().iter().any(|one| one.member.id == id && one.voter);
+            all.push(ObservedMaster {
+                id,
+                name: info.name,
+                address: info.api_address,
+                voter,
+                is_leader: leads,
+                unresponsive_for: unresponsive.get(&id).map(Instant::elapsed),
+            });
+        }
+        all
+    }
+
+    async fn remove_member(&self, member: &ObservedMaster) {
+        tracing::warn!(name = member.name, silent = ?member.unresponsive_for, "removing a master that is dead, outdated or surplus");
+        let done = match member.is_leader {
+            true => self.shared.consensus.transfer_leader(0).await.map_err(|error| error.to_string()),
+            false => ClusterGrpcService(self.shared.clone())
+                .remove_member(member.id)
+                .await
+                .map_err(|status| status.message().to_owned()),
+        };
+        if let Err(reason) = done {
+            tracing::warn!(reason, "failed to remove the master; will retry");
+        }
+    }
+
+    fn join_token(&self, owner: &str) -> JoinToken {
+        // CAs that are in use always have a pin; a token without one would admit no machine.
+        JoinToken::derive(
+            &self.shared.trust.signing_cas().keys_pem()[0],
+            owner,
+            self.shared.trust.bundles().pin().unwrap_or_default(),
+        )
+    }
+
+    async fn set_pending_joins(&self, awaited: BTreeMap<String, AdmittedMachines>) {
+        if let Err(status) = self.set_tokens(awaited).await {
+            tracing::warn!(why = status.message(), "failed to store join tokens for new machines");
+        }
+    }
+
+    async fn prune_joined_instances(&self, listed: BTreeSet<String>) {
+        if let Err(status) = join_checks::prune_joined_instances(&self.shared.replica, &listed, self.shared.now()).await
+        {
+            tracing::warn!(why = status.message(), "failed to delete the records of ended instances");
+        }
+    }
+}

@@ -1,0 +1,366 @@
+//! Disaster recovery: starts a new epoch with a single master, from a snapshot file or from a surviving master's data.
+//! No process may use the data directory meanwhile.
+//!
+//! ```text
+//!   snapshot file ─▶ restore ─┐
+//!                             ├─▶ new epoch: old members removed, revision bumped, history compacted ─▶ log/, state/, pki/
+//!   log/, state/  ─▶ recover ─┘
+//! ```
+//!
+//! **Invariant:** a new epoch is higher than all earlier ones, even if the same snapshot is restored twice. Nodes and
+//! masters follow the highest epoch and reject all others.
+
+use std::path::{Path, PathBuf};
+
+use consensus::recovery;
+use rpc::pki::{
+    ApiCertSubject, CaBundles, CertificateAuthorities, CertificateLifetimes, DataEncryptionKeys, NodeCertSubject,
+    PeerCertSubject, PkiDir, files, kubeconfig, unix_now,
+};
+use serde::{Deserialize, Serialize};
+use state::{Command, CommandOp, Key, RaftEntryId, Revision, State};
+
+use crate::config::{MasterFile, shared_ips};
+use crate::membership::bootstrap::{api_hosts, write_kubeconfig};
+use crate::membership::port_probe;
+use crate::pki::local_certificates;
+use crate::snapshot::DecryptedSnapshot;
+use crate::storage::records::{self, MemberRecord};
+use crate::{Error, sessions};
+
+pub use consensus::RaftMember;
+pub use consensus::recovery::OfflineState;
+
+/// An upper bound on the number of revisions that a cluster can create per second.
+const MAX_REVISIONS_PER_SECOND: u64 = 100_000;
+/// Name of the marker file that exists in the data directory while a recovery is in progress.
+const RECOVERY_MARKER_FILE: &str = "recovery.json";
+
+/// Returns the next epoch: the current Unix time in seconds, so that two recoveries from the same epoch differ, or
+/// `epoch + 1` if the clock is behind.
+fn next_epoch(epoch: u64, now: i64) -> u64 {
+    (epoch + 1).max(u64::try_from(now).unwrap_or(0))
+}
+
+/// Options for restoring a master from a snapshot file.
+#[derive(Clone, Debug)]
+pub struct SnapshotRestoreOptions {
+    /// The data directory to restore into. It must not contain a database.
+    pub data_dir: PathBuf,
+    /// Path at which the administrator's kubeconfig is written.
+    pub kubeconfig: PathBuf,
+    /// Name of the restored master.
+    pub name: String,
+    /// Address (`host:port`) at which users and nodes reach the restored master.
+    pub advertise_api: String,
+    /// Address (`host:port`) at which other masters reach the restored master.
+    pub advertise_peer: String,
+    /// Additional DNS names and IP addresses for the API serving certificate.
+    pub api_names: Vec<String>,
+    /// Name of the Node on this machine, if the machine also runs pods.
+    pub node: Option<String>,
+    /// The uid that this machine's node has now, if it has one. It is kept, because the node's containers carry it.
+    pub node_uid: Option<String>,
+    /// The highest epoch that this machine knows of; 0 for an empty machine.
+    pub known_epoch: u64,
+    /// Cluster settings, which determine the shared IP addresses in the API serving certificate.
+    pub settings: control::ControlSettings,
+    /// Validity periods of the certificates issued during the restore.
+    pub lifetimes: CertificateLifetimes,
+}
+
+/// The result of a restore or recovery: the identity and initial state of the new epoch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewEpochSummary {
+    /// Unique ID of the cluster, which a restore or recovery does not change.
+    pub cluster_id: String,
+    /// Number of the new epoch.
+    pub epoch: u64,
+    /// Raft member ID of the only master of the new epoch.
+    pub member_id: u64,
+    /// UID of the Node on this machine, if the restore registered one.
+    pub node_uid: Option<String>,
+    /// Store revision at which the new epoch starts.
+    pub revision: Revision,
+    /// Number of objects in the store at the start of the new epoch.
+    pub objects: usize,
+}
+
+/// Restores a snapshot into a data directory without a database, as the only master of a new epoch. Blocks.
+///
+/// # Errors
+/// Fails if the snapshot is inconsistent or too new, or if the data directory cannot be written.
+pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> Result<NewEpochSummary, Error> {
+    let DecryptedSnapshot { header, manifest, mut state } = opened;
+    if state.version() > state::VERSION {
+        return Err(Error::Invalid(format!(
+            "the snapshot has state version {}, this hactl supports {}; use the hactl that saved it or a newer one",
+            state.version(),
+            state::VERSION
+        )));
+    }
+    let now = jiff::Timestamp::now();
+    let seconds = now.as_second();
+    let epoch = next_epoch(header.epoch.max(options.known_epoch), seconds);
+    let bundles = CaBundles {
+        peer: manifest.peer_issuer_pem,
+        node: manifest.node_issuer_pem,
+        client: manifest.client_issuer_pem,
+    };
+    let keys: [String; 3] = serde_json::from_slice(&manifest.master_secrets)
+        .map_err(|cause| Error::Invalid(format!("the CA keys in the snapshot are invalid: {cause}")))?;
+    let issuers = CertificateAuthorities::from_parts(&bundles, &keys)?;
+
+    let record = MemberRecord {
+        name: options.name.clone(),
+        peer_address: options.advertise_peer.clone(),
+        api_address: options.advertise_api.clone(),
+        removed: false,
+        joiner: String::new(),
+    };
+    let mut commands = vec![records::remove_members(&state, None, now)];
+    commands.extend(control::node::fencing_lease::assume_extended(&state, now));
+    let (member_id, registered) = records::registration(&state, &record, now);
+    commands.push(registered);
+    let node_uid = match &options.node {
+        None => None,
+        Some(name) => Some(register_local_node(&state, name, options.node_uid.as_deref(), now, &mut commands)?),
+    };
+
+    let dir = PkiDir::new(&options.data_dir);
+    dir.write_authorities(&issuers)?;
+    if !manifest.data_keys.is_empty() {
+        dir.write_data_keys(&DataEncryptionKeys::from_json(&manifest.data_keys)?)?;
+    }
+    let peer = PeerCertSubject { cluster_id: header.cluster_id.clone(), epoch, member: member_id };
+    dir.write_credential(files::PEER, &local_certificates::issue_peer(&issuers, &peer, &options.lifetimes, seconds)?)?;
+    let api = ApiCertSubject {
+        member: member_id,
+        hosts: api_hosts(&options.advertise_api, &options.api_names),
+        shared_ips: shared_ips(&options.settings),
+    };
+    dir.write_credential(files::API, &local_certificates::issue_api(&issuers, &api, &options.lifetimes, seconds)?)?;
+    if let (Some(name), Some(uid)) = (&options.node, &node_uid) {
+        let name = NodeCertSubject { cluster_id: header.cluster_id.clone(), name: name.clone(), uid: uid.clone() };
+        dir.write_credential(
+            files::NODE,
+            &local_certificates::issue_node(&issuers, &name, &options.lifetimes, seconds)?,
+        )?;
+    }
+
+    // A second restore of the same file must not reuse the revisions of the first.
+    let age = u64::try_from(seconds.saturating_sub(header.created)).unwrap_or(0);
+    let ahead = state::EPOCH_REVISION_BUMP + age.saturating_mul(MAX_REVISIONS_PER_SECOND);
+    let at = RaftEntryId { term: state.applied().term + 1, index: state.applied().index + 1 };
+    state.discard_history(0);
+    let member = RaftMember {
+        id: member_id,
+        name: record.name,
+        peer_address: record.peer_address,
+        api_address: record.api_address,
+    };
+    let state = recovery::start_new_epoch(
+        &options.data_dir,
+        &header.cluster_id,
+        member,
+        state,
+        recovery::EpochStart { at, revision_bump: ahead },
+        &commands,
+    )?;
+    let file = MasterFile { cluster_id: header.cluster_id.clone(), member_id, members: Vec::new(), started: true };
+    file.save(&options.data_dir)?;
+    let server = kubeconfig::KubeconfigServer {
+        context: "hactl".to_owned(),
+        url: format!("https://{}", options.advertise_api),
+        tls_name: None,
+    };
+    write_kubeconfig(&options.data_dir, &options.kubeconfig, &[server], &options.lifetimes)?;
+    Ok(NewEpochSummary {
+        cluster_id: header.cluster_id,
+        epoch,
+        member_id,
+        node_uid,
+        revision: state.revision(),
+        objects: state.len(),
+    })
+}
+
+/// Returns the UID for this machine's Node and appends the commands that register it. An existing UID is kept, so that
+/// the kubelet still owns its containers.
+fn register_local_node(
+    state: &State,
+    name: &str,
+    current_uid: Option<&str>,
+    now: jiff::Timestamp,
+    commands: &mut Vec<Command>,
+) -> Result<String, Error> {
+    if let Some(node) = state.get(&Key::node(name)) {
+        if current_uid.is_none_or(|uid| uid == node.header.uid) {
+            return Ok(node.header.uid.clone());
+        }
+        // The machine has left and joined again since the snapshot was saved.
+        let ops = vec![CommandOp::delete(Key::node(name))];
+        commands.push(Command { ops, time_ms: now.as_millisecond(), ..Command::default() });
+    }
+    let uid = current_uid.map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned);
+    commands.push(sessions::new_node(name, &uid, None, now).map_err(|rejected| Error::Invalid(rejected.1))?);
+    Ok(uid)
+}
+
+/// Reads the state and membership from the data directory of a stopped master. Blocks.
+///
+/// # Errors
+/// Fails if the directory belongs to another member or is corrupt.
+pub fn read_offline_state(data_dir: &Path, cluster_id: &str, member_id: u64) -> Result<OfflineState, Error> {
+    Ok(recovery::read_offline_state(data_dir, cluster_id, member_id)?)
+}
+
+#[derive(Serialize, Deserialize)]
+struct RecoveryMarker {
+    epoch: u64,
+    /// The API addresses of the masters before the recovery, which removes them from the database.
+    #[serde(default)]
+    masters: Vec<String>,
+}
+
+/// Returns the masters' API addresses from before an interrupted recovery, or an empty list if there is no readable
+/// marker. Blocks.
+pub fn masters_before_recovery(data_dir: &Path) -> Vec<String> {
+    let marker = std::fs::read(data_dir.join(RECOVERY_MARKER_FILE))
+        .ok()
+        .and_then(|bytes| serde_json::from_slice::<RecoveryMarker>(&bytes).ok());
+    marker.map(|marker| marker.masters).unwrap_or_default()
+}
+
+/// Returns whether a recovery of this data directory was interrupted. No master may start on it until the recovery is
+/// complete.
+pub fn is_recovery_interrupted(data_dir: &Path) -> bool {
+    data_dir.join(RECOVERY_MARKER_FILE).exists()
+}
+
+/// Makes a surviving master the only member of a new epoch, keeping every entry of its log. Blocks.
+///
+/// The call can be repeated until `complete_recovery`, which the caller invokes after it has also recorded the new
+/// epoch.
+///
+/// # Errors
+/// Fails on a disk error; calling it again resumes the recovery.
+pub fn recover(
+    data_dir: &Path,
+    epoch: u64,
+    member: RaftMember,
+    offline: OfflineState,
+    cluster_id: &str,
+    lifetimes: &CertificateLifetimes,
+) -> Result<NewEpochSummary, Error> {
+    let now = jiff::Timestamp::now();
+    let epoch = next_epoch(epoch, now.as_second());
+    let mut masters = masters_before_recovery(data_dir);
+    if masters.is_empty() {
+        masters.extend(offline.members.iter().map(|member| member.api_address.clone()));
+    }
+    let marker =
+        serde_json::to_vec(&RecoveryMarker { epoch, masters }).map_err(|cause| Error::Invalid(cause.to_string()))?;
+    files::write_private(&data_dir.join(RECOVERY_MARKER_FILE), &marker)?;
+
+    let dir = PkiDir::new(data_dir);
+    let peer = PeerCertSubject { cluster_id: cluster_id.to_owned(), epoch, member: member.id };
+    dir.write_credential(
+        files::PEER,
+        &local_certificates::issue_peer(&dir.authorities()?, &peer, lifetimes, now.as_second())?,
+    )?;
+    let beginning = recovery::EpochStart { at: offline.next_position(), revision_bump: state::EPOCH_REVISION_BUMP };
+    let mut commands = vec![records::remove_members(&offline.state, Some(member.id), now)];
+    commands.extend(control::node::fencing_lease::assume_extended(&offline.state, now));
+    let member_id = member.id;
+    let state = recovery::start_new_epoch(data_dir, cluster_id, member, offline.state, beginning, &commands)?;
+    let file = MasterFile { cluster_id: cluster_id.to_owned(), member_id, members: Vec::new(), started: true };
+    file.save(data_dir)?;
+    Ok(NewEpochSummary {
+        cluster_id: cluster_id.to_owned(),
+        epoch,
+        member_id,
+        node_uid: None,
+        revision: state.revision(),
+        objects: state.len(),
+    })
+}
+
+/// Completes a recovery by removing its marker file.
+///
+/// # Errors
+/// Fails if the marker cannot be removed or the directory cannot be synced.
+pub fn complete_recovery(data_dir: &Path) -> Result<(), Error> {
+    let path = data_dir.join(RECOVERY_MARKER_FILE);
+    std::fs::remove_file(&path)
+        .and_then(|()| std::fs::File::open(data_dir)?.sync_all())
+        .map_err(|source| Error::File { path, source })
+}
+
+/// The result of probing another member before a recovery.
+pub struct MemberProbeResult {
+    /// The member that was probed.
+    pub member: RaftMember,
+    /// Whether the probed member is a Raft voter.
+    pub voter: bool,
+    /// Whether the probed member is running. A member that rejects the probe counts as running.
+    pub alive: bool,
+    /// The reason why the probe failed or was rejected; empty on success.
+    pub message: String,
+}
+
+/// Probes whether the other members are running. Uses a newly issued peer certificate, because the one on disk may have
+/// expired.
+///
+/// # Errors
+/// Fails if the data directory does not hold a master's CA keys.
+pub async fn probe_other_members(
+    data_dir: &Path,
+    me: &PeerCertSubject,
+    offline: &OfflineState,
+    lifetimes: &CertificateLifetimes,
+) -> Result<Vec<MemberProbeResult>, Error> {
+    let issuers = PkiDir::new(data_dir).authorities()?;
+    let credential = local_certificates::issue_peer(&issuers, me, lifetimes, unix_now())?;
+    let certificate = rpc::tls::ReloadableCertificate::new(&credential, files::PEER)?;
+    let tls = rpc::tls::peer_client(&certificate, &issuers.bundles())?;
+    let peers = rpc::peer::PeerClients::new(std::sync::Arc::new(rpc::transport::TcpTransport), tls, me.clone());
+    let client_issuer = &issuers.bundles().client;
+    let others = offline.members.iter().filter(|member| member.id != me.member).map(|member| {
+        let peers = peers.clone();
+        async move {
+            let mut client = peers.client(member.id, &member.peer_address, rpc::peer::PeerTrafficClass::General);
+            let requested = client.member_status(rpc::pb::MemberStatusRequest::default());
+            let (alive, message) = match tokio::time::timeout(PROBE_TIMEOUT, requested).await {
+                Ok(Ok(_)) => (true, String::new()),
+                Ok(Err(status)) if rpc::channel::NeverConnectedError::is_cause_of(&status) => {
+                    (false, "cannot be reached".into())
+                }
+                Ok(Err(status)) if status.code() == tonic::Code::Unavailable => (false, status.message().to_owned()),
+                Ok(Err(status)) => (true, status.message().to_owned()),
+                Err(_) => (false, format!("does not answer within {} s", PROBE_TIMEOUT.as_secs())),
+            };
+            let (alive, message) = if !alive && port_probe::serves_api(client_issuer, &member.api_address).await {
+                (true, port_probe::peer_port_closed(&member.peer_address))
+            } else {
+                (alive, message)
+            };
+            MemberProbeResult { voter: offline.voters.contains(&member.id), member: member.clone(), alive, message }
+        }
+    });
+    Ok(futures::future::join_all(others).await)
+}
+
+const PROBE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_next_epoch_is_always_higher() {
+        assert_eq!(next_epoch(1, 1_700_000_000), 1_700_000_000);
+        assert_eq!(next_epoch(1_700_000_000, 1_700_000_000), 1_700_000_001, "within a second");
+        assert_eq!(next_epoch(1_700_000_000, -5), 1_700_000_001, "the clock is behind");
+    }
+}

@@ -1,0 +1,316 @@
+//! Fences a master whose data directory must not participate in Raft: its epoch was superseded, its member was removed,
+//! it is a copy of a running member, or it is an outdated copy. Any of these could break the cluster's consistency.
+//!
+//! ```text
+//!   before binding the ports     does a process respond at our own address?          duplicate
+//!   before serving               ask the others about our ID, epoch and log          removed; superseded; outdated
+//!   while running                a peer rejects our epoch or calls from a higher
+//!                                one; a node proves a higher one; probe the
+//!                                addresses of unresponsive members and our own       superseded; duplicate
+//! ```
+//!
+//! A superseded master records the new epoch on disk and stops. The machine's node keeps running
+//! (`Error::needs_replacement`).
+//!
+//! Members that restart together query each other before they serve, so none can be elected before it has run these
+//! checks.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use consensus::ConsensusNode;
+use rpc::TlsIdentity;
+use rpc::pb;
+use rpc::peer::{PeerClients, PeerRpcClient, PeerTrafficClass, epoch_of, is_removed};
+use rpc::pki::{files, inspect};
+use tonic::Status;
+
+use crate::grpc::MasterContext;
+use crate::pki::trust::MasterCertificateManager;
+use crate::{Config, Error};
+
+/// Base timeout for a member's status response. It is short, because masters that start together do not serve each
+/// other yet.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
+/// Interval at which a running master checks for a duplicate of itself at its own address.
+const DUPLICATE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which a running master requests the epoch of members from which it received nothing during that
+/// interval.
+const EPOCH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for a TCP connection, after which a machine counts as down. It is short because it delays a master's start.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+async fn request_status(mut client: PeerRpcClient, address: &str) -> Result<pb::MemberStatusResponse, Option<Status>> {
+    tokio::select! {
+        biased;
+        response = client.member_status(pb::MemberStatusRequest::default()) => response.map(tonic::Response::into_inner).map_err(Some),
+        () = response_timeout(address) => Err(None),
+    }
+}
+
+/// Waits for `STATUS_TIMEOUT`, and then for the round trips that TCP, TLS and a call take. The kernel accepts a
+/// connection even if its master does not serve yet, so the connect time distinguishes a distant master from one that
+/// is starting.
+async fn response_timeout(address: &str) {
+    tokio::time::sleep(STATUS_TIMEOUT).await;
+    let start = tokio::time::Instant::now();
+    let probe = tokio::time::timeout(PROBE_TIMEOUT, tokio::net::TcpStream::connect(address)).await;
+    if probe.is_ok_and(|connected| connected.is_ok()) {
+        tokio::time::sleep(3 * start.elapsed()).await;
+    }
+}
+
+/// Checks that no process responds as this member at its own advertised peer address.
+///
+/// # Errors
+/// Fails if a process with the same member ID runs there.
+pub async fn check_no_duplicate(peers: &PeerClients, config: &Config) -> Result<(), String> {
+    if config.advertise_peer.ends_with(":0") {
+        return Ok(());
+    }
+    let response = request_status(
+        peers.client(config.member_id, &config.advertise_peer, PeerTrafficClass::General),
+        &config.advertise_peer,
+    )
+    .await;
+    // Do not cache a connection to a process that may be shutting down.
+    peers.forget(config.member_id);
+    match response {
+        Ok(_) => Err(duplicate_message(config, &config.advertise_peer)),
+        Err(_) => Ok(()),
+    }
+}
+
+/// Asks the other members, before serving, whether this member was removed, superseded, duplicated or rolled back.
+///
+/// # Errors
+/// Returns the reason and the remedy if this data directory must not participate in Raft.
+pub async fn check_with_peers(consensus: &ConsensusNode, peers: &PeerClients, config: &Config) -> Result<(), String> {
+    let recorded = consensus.members().into_iter().map(|known| known.member).find(|own| own.id == config.member_id);
+    if let Some(former) = recorded.map(|own| own.peer_address).filter(|address| *address != config.advertise_peer)
+        && request_status(peers.client(config.member_id, &former, PeerTrafficClass::General), &former).await.is_ok()
+    {
+        return Err(duplicate_message(config, &former));
+    }
+    let others =
+        consensus.members().into_iter().map(|known| known.member).filter(|member| member.id != config.member_id);
+    let requested = others.map(|member| async move {
+        // Another member may have that address by now, but any member knows the epoch.
+        request_status(peers.client_by_address(&member.peer_address), &member.peer_address).await
+    });
+    let responses = futures::future::join_all(requested).await;
+    let own = consensus.status().await.map_err(|error| error.to_string())?;
+    for response in responses {
+        match response {
+            Err(Some(status)) if is_removed(&status, config.member_id) => return Err(removed_message(config)),
+            Err(Some(status)) => {
+                if let Some(epoch) = epoch_of(&status).filter(|epoch| *epoch > config.epoch) {
+                    record_superseding_epoch(config, epoch);
+                    return Err(superseded_message(&config.data_dir, &config.cluster_id, config.epoch, epoch));
+                }
+            }
+            // A leader of an earlier term may know of entries that a later leader truncated.
+            Ok(reported)
+                if reported.role == "leader"
+                    && reported.term >= own.term
+                    && reported.acknowledged_index > own.last_log_index =>
+            {
+                return Err(format!(
+                    "{} had synced its log up to entry {} once, as {} knows, but the log in {} ends at {}: this is an old copy, which \
+                     must not take part any more. A new member takes its place: `hactl cluster replace --data-dir {3}`",
+                    config.name,
+                    reported.acknowledged_index,
+                    reported.name,
+                    config.data_dir.display(),
+                    own.last_log_index
+                ));
+            }
+            Ok(_) | Err(None) => {}
+        }
+    }
+    Ok(())
+}
+
+/// Creates and verifies proofs of the cluster epoch. A proof is a certificate signed by the peer CA, which only a
+/// master of that epoch holds: a node can relay it, but nobody can forge it.
+#[derive(Clone)]
+pub struct EpochProofs {
+    /// The CAs and this master's certificates, used to create and verify proofs.
+    pub trust: Arc<MasterCertificateManager>,
+    /// ID of this cluster. Proofs from other clusters are ignored.
+    pub cluster_id: String,
+    /// The peer clients, which are notified of every verified epoch.
+    pub peers: PeerClients,
+}
+
+impl EpochProofs {
+    /// Returns the proof of this master's epoch: its peer certificate in PEM format.
+    pub fn proof(&self) -> Vec<u8> {
+        // An empty proof proves nothing. A missing certificate is reported elsewhere.
+        self.trust.dir().credential(files::PEER).map(|own| own.certificate_pem.into_bytes()).unwrap_or_default()
+    }
+
+    /// Verifies an epoch proof that a node relayed, and records the epoch if the proof is valid.
+    pub fn observe(&self, proof: &[u8]) {
+        let Ok(pem) = std::str::from_utf8(proof) else { return };
+        if pem.is_empty() {
+            return;
+        }
+        match inspect::identity_of_pem(pem, &self.trust.bundles()) {
+            Ok(Some(TlsIdentity::Peer { cluster_id, epoch, .. })) if cluster_id == self.cluster_id => {
+                self.peers.record_epoch(epoch);
+            }
+            _ => tracing::debug!("ignoring an invalid epoch proof"),
+        }
+    }
+}
+
+/// Name of the marker file written when a higher epoch supersedes this member, so that it does not start again.
+const SUPERSEDED_MARKER_FILE: &str = "overtaken.json";
+
+#[derive(serde::Serialize, serde::Deserialize)]
+struct SupersededEpochMarker {
+    epoch: u64,
+}
+
+/// Checks the marker file, so that a superseded member stays fenced even when no other member is reachable.
+///
+/// # Errors
+/// Fails if a higher epoch is recorded or the marker cannot be read.
+pub fn check_not_superseded(config: &Config) -> Result<(), Error> {
+    let known = known_epoch(&config.data_dir)?;
+    // A recovery from this member has started an even later epoch.
+    if known <= config.epoch {
+        return Ok(());
+    }
+    Err(Error::Fenced(superseded_message(&config.data_dir, &config.cluster_id, config.epoch, known)))
+}
+
+/// Returns the epoch that superseded the master of this data directory, or 0 if none is recorded.
+///
+/// # Errors
+/// Fails if the marker file cannot be read or parsed.
+pub fn known_epoch(data_dir: &Path) -> Result<u64, Error> {
+    let path = data_dir.join(SUPERSEDED_MARKER_FILE);
+    let bytes = match std::fs::read(&path) {
+        Ok(bytes) => bytes,
+        Err(source) if source.kind() == std::io::ErrorKind::NotFound => return Ok(0),
+        Err(source) => return Err(Error::File { path, source }),
+    };
+    let known: SupersededEpochMarker = serde_json::from_slice(&bytes)
+        .map_err(|cause| Error::Invalid(format!("{} is damaged: {cause}", path.display())))?;
+    Ok(known.epoch)
+}
+
+fn record_superseding_epoch(config: &Config, epoch: u64) {
+    let path = config.data_dir.join(SUPERSEDED_MARKER_FILE);
+    let written = serde_json::to_vec(&SupersededEpochMarker { epoch })
+        .map_err(|cause| cause.to_string())
+        .and_then(|bytes| files::write_private(&path, &bytes).map_err(|cause| cause.to_string()));
+    if let Err(cause) = written {
+        tracing::error!("failed to record in {} that epoch {epoch} has begun: {cause}", path.display());
+    }
+}
+
+/// Waits until a higher epoch is observed, records it on disk and returns the error message.
+pub async fn wait_until_superseded(peers: &PeerClients, config: &Config) -> String {
+    let epoch = peers.highest_epoch().wait_for(|epoch| *epoch > config.epoch).await.map(|epoch| *epoch);
+    match epoch {
+        Ok(epoch) => {
+            record_superseding_epoch(config, epoch);
+            superseded_message(&config.data_dir, &config.cluster_id, config.epoch, epoch)
+        }
+        // The sender lives as long as `peers`.
+        Err(_) => std::future::pending().await,
+    }
+}
+
+/// Runs the fencing checks until this master must stop, and returns the reason.
+pub async fn run(shared: Arc<MasterContext>) -> Error {
+    tokio::select! {
+        reason = wait_until_superseded(&shared.peers, &shared.config) => Error::Fenced(reason),
+        reason = watch_own_address(&shared) => Error::Invalid(reason),
+        never = check_epochs(&shared) => match never {},
+    }
+}
+
+/// Returns an error message once another process responds as this member at its address.
+async fn watch_own_address(shared: &MasterContext) -> String {
+    let config = &shared.config;
+    loop {
+        // The other members use the recorded address, even while this master requests a new one.
+        let own = shared.addresses.member(Some(config.member_id)).unwrap_or_else(|| config.member());
+        if has_duplicate_at(shared, &own.peer_address).await {
+            return duplicate_message(config, &own.peer_address);
+        }
+        tokio::time::sleep(DUPLICATE_CHECK_INTERVAL).await;
+    }
+}
+
+/// Returns whether another process responds as this member at the peer address `address`.
+pub async fn has_duplicate_at(shared: &MasterContext, address: &str) -> bool {
+    let response =
+        request_status(shared.peers.client(shared.config.member_id, address, PeerTrafficClass::General), address).await;
+    response.is_ok_and(|response| response.incarnation != shared.incarnation)
+}
+
+/// Detects a restored master at the address of an unresponsive member. It has a new member ID, so Raft's own calls fail
+/// in the TLS handshake and never learn its epoch; the remaining members could continue as a second cluster.
+async fn check_epochs(shared: &MasterContext) -> std::convert::Infallible {
+    let peers = &shared.peers;
+    loop {
+        tokio::time::sleep(EPOCH_CHECK_INTERVAL).await;
+        let is_silent = |id| {
+            id != shared.config.member_id && peers.since_last_contact(id).is_none_or(|ago| ago > EPOCH_CHECK_INTERVAL)
+        };
+        let silent =
+            shared.consensus.members().into_iter().map(|known| known.member).filter(|member| is_silent(member.id));
+        let checks = silent.map(|member| async move {
+            // Followers exchange no Raft traffic. Try the open connection first, which needs no handshake.
+            if request_status(
+                peers.client(member.id, &member.peer_address, PeerTrafficClass::General),
+                &member.peer_address,
+            )
+            .await
+            .is_err()
+                && let Err(Some(status)) =
+                    request_status(peers.client_by_address(&member.peer_address), &member.peer_address).await
+            {
+                peers.record_rejection(&status);
+            }
+        });
+        futures::future::join_all(checks).await;
+    }
+}
+
+fn duplicate_message(config: &Config, address: &str) -> String {
+    format!(
+        "another process runs as member {} ({}) and answers at {address}: {} is a copy of its data dir. One member must never run \
+         twice. Join this machine under an id of its own, with an empty data dir (`hactl cluster join`)",
+        config.member_id,
+        config.name,
+        config.data_dir.display()
+    )
+}
+
+fn removed_message(config: &Config) -> String {
+    format!(
+        "{} (member {}) was removed from cluster {} (`hactl cluster remove`, or another took its place); {} must not take part any \
+         more. `hactl cluster replace --data-dir {3}` makes this machine a master again; `hactl cluster leave --force --data-dir {3}` \
+         removes its keys and pods. Both keep volume data",
+        config.name,
+        config.member_id,
+        config.cluster_id,
+        config.data_dir.display()
+    )
+}
+
+fn superseded_message(data_dir: &Path, cluster_id: &str, epoch: u64, now: u64) -> String {
+    format!(
+        "cluster {cluster_id} went on in epoch {now} without this member, by `hactl cluster recover` or `snapshot restore`; {} is of \
+         epoch {epoch} and must not take part any more. `hactl cluster replace --data-dir {0}` makes this machine a master \
+         again, and keeps its node, pods and volumes",
+        data_dir.display()
+    )
+}

@@ -1,0 +1,179 @@
+//! Periodic corruption check, as in etcd: all members must have the same state hash at the same revision.
+//!
+//! ```text
+//!   every 10 s   compare each member's hash with ours at its revision            equal: done
+//!                different: fetch every voter's hash at that revision            we are in the minority: quarantine
+//!                                                                                we are in the majority: log
+//!                                                                                no majority: report only
+//! ```
+//!
+//! A member cannot tell by itself which of two states is correct, but clients were served the state of the majority. A
+//! member therefore only ever quarantines itself.
+//!
+//! `consensus` stores the hashes and enforces the quarantine.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::MissedTickBehavior;
+use tokio_util::sync::CancellationToken;
+
+use crate::grpc::{MasterContext, status};
+
+const HASH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The unresolved state hash mismatch that the periodic check found, if any.
+#[derive(Default)]
+pub struct HashCheckStatus(Mutex<Option<String>>);
+
+impl HashCheckStatus {
+    fn lock(&self) -> MutexGuard<'_, Option<String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the hash mismatch as a phrase that follows the member's name. It is cleared only by a restart.
+    pub fn problem(&self) -> Option<String> {
+        self.lock().clone()
+    }
+
+    fn report(&self, problem: String) {
+        tracing::error!("this master {problem}");
+        *self.lock() = Some(problem);
+    }
+}
+
+/// Formats a state hash as members exchange it: 32 hexadecimal digits.
+pub fn format_hash(hash: u128) -> String {
+    format!("{hash:032x}")
+}
+
+/// The result of comparing this member's state hash with the hashes of the other voters.
+#[derive(Debug, PartialEq, Eq)]
+enum HashComparison<'a> {
+    /// A majority of voters, named in `others`, agree on a `hash` that differs from this member's.
+    Minority { others: Vec<&'a str>, hash: &'a str },
+    /// A majority of voters agree with this member; the voters in `others` do not.
+    Majority { others: Vec<&'a str> },
+    /// No state hash is shared by a majority of voters.
+    NoMajority,
+}
+
+/// Compares this member's hash with the `(name, hash)` pairs that other voters reported for the same revision.
+fn compare_hashes<'a>(
+    own_hash: &str,
+    is_voter: bool,
+    voters: &'a [(String, String)],
+    voter_count: usize,
+) -> HashComparison<'a> {
+    let mut holders: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (name, hash) in voters {
+        holders.entry(hash).or_default().push(name);
+    }
+    let majority = voter_count / 2 + 1;
+    let with_us = holders.get(own_hash).map_or(0, Vec::len) + usize::from(is_voter);
+    if with_us >= majority {
+        let others = voters.iter().filter(|(_, hash)| hash != own_hash).map(|(name, _)| name.as_str()).collect();
+        return HashComparison::Majority { others };
+    }
+    match holders.into_iter().find(|(hash, names)| *hash != own_hash && names.len() >= majority) {
+        Some((hash, others)) => HashComparison::Minority { others, hash },
+        None => HashComparison::NoMajority,
+    }
+}
+
+/// Runs the hash check until `shutdown`. Cancels `serving` and quarantines this member if its state differs from the
+/// majority's.
+pub async fn run(shared: Arc<MasterContext>, serving: CancellationToken, shutdown: CancellationToken) {
+    metrics::gauge!("hactl_state_quarantined").set(0.0);
+    let mut ticker = tokio::time::interval(HASH_CHECK_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            () = shutdown.cancelled() => return,
+            _ = ticker.tick() => {}
+        }
+        let Some(reason) = quarantine_reason(&shared).await else { continue };
+        // Watches and node sessions end and resume on another master.
+        serving.cancel();
+        shared.sessions.disconnect_all();
+        shared.consensus.quarantine(&reason).await;
+    }
+}
+
+/// Runs one hash check and returns the reason why this member must be quarantined, if it must.
+async fn quarantine_reason(shared: &MasterContext) -> Option<String> {
+    if let Some(reason) = shared.consensus.quarantined() {
+        // Repeat the quarantine, because this member may have become leader again.
+        return Some(reason);
+    }
+    let others: Vec<_> =
+        shared.addresses.members().into_iter().filter(|member| member.id != shared.config.member_id).collect();
+    let mut at = None;
+    for member in &others {
+        let Some(response) = status::fetch_member_status(shared, member).await else { continue };
+        let Some(own) = shared.consensus.hash_at(response.revision) else { continue };
+        let equal = format_hash(own) == response.state_hash;
+        let result = if equal { "equal" } else { "different" };
+        metrics::counter!("hactl_state_comparisons_total", "result" => result).increment(1);
+        if !equal {
+            at = Some((response.revision, format_hash(own)));
+        }
+    }
+    let (revision, own) = at?;
+    let voters = shared.consensus.members().into_iter().filter(|member| member.voter);
+    let voters: Vec<u64> = voters.map(|member| member.member.id).collect();
+    let requested = others.iter().filter(|member| voters.contains(&member.id)).map(async |member| {
+        let response = status::fetch_member_status_at(shared, member, revision).await?;
+        (!response.state_hash_at.is_empty()).then(|| (member.name.clone(), response.state_hash_at))
+    });
+    let reported: Vec<_> = futures::future::join_all(requested).await.into_iter().flatten().collect();
+    match compare_hashes(&own, voters.contains(&shared.config.member_id), &reported, voters.len()) {
+        HashComparison::Minority { others, hash } => Some(format!(
+            "at revision {revision} its state differs from that of {} (hash {own}, there {hash}). This must never happen: keep \
+             its data dir and report it",
+            others.join(" and ")
+        )),
+        HashComparison::Majority { others } => {
+            tracing::error!(
+                revision,
+                "state hash mismatch: {} differ(s) from the majority, which includes this master",
+                others.join(", ")
+            );
+            None
+        }
+        HashComparison::NoMajority => {
+            shared.hash_check.report(format!(
+                "has a state hash mismatch with another master at revision {revision} (hash {own}), and no majority is \
+                 available to resolve it: this is a bug. Keep all data dirs and report it; `hactl cluster snapshot restore` goes back \
+                 to one state"
+            ));
+            None
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_majority_hash_decides_who_is_quarantined() {
+        let reported = |reported: &[(&str, &str)]| -> Vec<(String, String)> {
+            reported.iter().map(|(name, hash)| ((*name).to_owned(), (*hash).to_owned())).collect()
+        };
+        let two = reported(&[("b", "x"), ("c", "x")]);
+        assert_eq!(compare_hashes("y", true, &two, 3), HashComparison::Minority { others: vec!["b", "c"], hash: "x" });
+        assert_eq!(
+            compare_hashes("y", false, &two, 3),
+            HashComparison::Minority { others: vec!["b", "c"], hash: "x" },
+            "a learner"
+        );
+        assert_eq!(compare_hashes("x", true, &two, 3), HashComparison::Majority { others: vec![] });
+        let split = reported(&[("b", "x"), ("c", "y")]);
+        assert_eq!(compare_hashes("y", true, &split, 3), HashComparison::Majority { others: vec!["b"] });
+        assert_eq!(compare_hashes("z", true, &split, 3), HashComparison::NoMajority, "all differ");
+        assert_eq!(compare_hashes("y", true, &two[..1], 2), HashComparison::NoMajority, "one of two");
+        assert_eq!(compare_hashes("y", true, &two[..1], 3), HashComparison::NoMajority, "the third did not respond");
+    }
+}

@@ -1,0 +1,118 @@
+//! Raises the state machine version during a rolling upgrade, like etcd's cluster version. New apply rules take effect
+//! only when the leader has confirmed that every member supports them.
+//!
+//! **Invariant:** the version is never raised while any member does not respond.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use replica::Replica;
+use state::{Command, CommandOp, RaiseVersionOp, op};
+use tokio_util::sync::CancellationToken;
+
+use crate::grpc::{MasterContext, status};
+use crate::storage::records;
+
+/// Delay before the leader checks the state version again after an attempt to raise it.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The leader's task that raises the state machine version to the newest one that all members support.
+pub struct StateVersionUpgrader {
+    /// The replica whose state version is raised.
+    pub replica: Replica,
+    /// The newest state version that this member supports.
+    pub newest: u32,
+    /// Asks every other member for the newest state version that it supports. `None` stands for a member that does not
+    /// respond.
+    pub query_members: Box<dyn Fn() -> BoxFuture<'static, Vec<Option<u32>>> + Send + Sync>,
+    /// The wall clock.
+    pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
+}
+
+/// Raises the state version whenever this master leads and all members support a newer one, until `shutdown`.
+pub(crate) async fn run(shared: Arc<MasterContext>, shutdown: CancellationToken) {
+    let (replica, clock) = (shared.replica.clone(), shared.clone());
+    let ask = Box::new(move || query_supported_versions(shared.clone()).boxed());
+    StateVersionUpgrader { replica, newest: state::VERSION, query_members: ask, now: Arc::new(move || clock.now()) }
+        .run(shutdown)
+        .await;
+}
+
+impl StateVersionUpgrader {
+    /// Raises the state version whenever this member leads and all members support a newer one, until `shutdown`.
+    pub async fn run(self, shutdown: CancellationToken) {
+        let mut leadership = self.replica.leadership();
+        loop {
+            let leads = leadership.borrow_and_update().leading.is_some();
+            let wait = if leads { self.reconcile().await } else { IDLE_INTERVAL };
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                () = tokio::time::sleep(wait) => {}
+                // Check immediately on becoming leader, so that a new cluster uses the newest version from its first
+                // object.
+                changed = leadership.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    /// Raises the state version if possible, and returns the delay until the next check.
+    async fn reconcile(&self) -> Duration {
+        let current = self.replica.local_state().version();
+        if current >= self.newest {
+            return IDLE_INTERVAL;
+        }
+        let Some(target) =
+            common_version(&(self.query_members)().await, self.newest).filter(|target| *target > current)
+        else {
+            return IDLE_INTERVAL;
+        };
+        let command = Command {
+            ops: vec![CommandOp { kind: Some(op::OpKind::RaiseVersion(RaiseVersionOp { version: target })) }],
+            time_ms: (self.now)().as_millisecond(),
+            ..Command::default()
+        };
+        match records::propose(&self.replica, command).await {
+            Ok(_) => tracing::info!(from = current, to = target, "raised the state version"),
+            Err(status) => tracing::debug!(message = status.message(), "failed to raise the state version; will retry"),
+        }
+        RETRY_INTERVAL
+    }
+}
+
+async fn query_supported_versions(shared: Arc<MasterContext>) -> Vec<Option<u32>> {
+    let others = shared.addresses.members().into_iter().filter(|member| member.id != shared.config.member_id);
+    let shared = &shared;
+    let responses =
+        others.map(|member| async move { Some(status::fetch_member_status(shared, &member).await?.supported_version) });
+    futures::future::join_all(responses).await
+}
+
+/// Returns the newest version that every member supports, or `None` if any member did not respond.
+fn common_version(responses: &[Option<u32>], own: u32) -> Option<u32> {
+    if state::mutants::is_chosen("hasty-raise") {
+        return Some(own);
+    }
+    // A member that predates the field reports 0 and supports version 1.
+    let known = responses.iter().map(|response| response.map(|version| version.max(1)));
+    known.chain([Some(own)]).min().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_member_decides_and_an_unresponsive_one_blocks_the_upgrade() {
+        for (responses, want) in [
+            (vec![], Some(2)),
+            (vec![Some(3), Some(2)], Some(2)),
+            (vec![Some(0), Some(2)], Some(1)),
+            (vec![Some(2), None], None),
+        ] {
+            assert_eq!(common_version(&responses, 2), want, "{responses:?}");
+        }
+    }
+}

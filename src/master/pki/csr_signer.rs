@@ -1,0 +1,30 @@
+//! Signs user certificates with the client CA, for the CertificateSigningRequest controller and admission.
+
+use std::time::Duration;
+
+use control::auth::csr::{ClientCertificateParams, ClientCertificateSigner, CsrSubject};
+use jiff::Timestamp;
+use rpc::pki::request::{self, CertificateKeyUsages};
+
+use crate::pki::trust::MasterCertificateManager;
+
+/// Minimum lifetime of a signed user certificate, as for `spec.expirationSeconds` in Kubernetes.
+const MIN_CERTIFICATE_TTL: Duration = Duration::from_secs(600);
+
+impl ClientCertificateSigner for MasterCertificateManager {
+    fn subject(&self, request: &str) -> Result<CsrSubject, String> {
+        let subject = request::subject(request).map_err(|error| error.to_string())?;
+        Ok(CsrSubject { user: subject.name, groups: subject.organizations })
+    }
+
+    fn issue(&self, order: &ClientCertificateParams<'_>, now: Timestamp) -> Result<String, String> {
+        let max_ttl = self.max_user_certificate_ttl();
+        let ttl = order.lifetime.map_or(max_ttl, |ttl| ttl.max(MIN_CERTIFICATE_TTL).min(max_ttl));
+        let uses = CertificateKeyUsages {
+            digital_signature: order.digital_signature,
+            key_encipherment: order.key_encipherment,
+        };
+        let signed = self.signing_cas().issue_requested(order.request, uses, ttl, now.as_second());
+        signed.map_err(|error| error.to_string())
+    }
+}

@@ -1,0 +1,309 @@
+//! Encryption at rest: the keys that encrypt Secrets and token signing keys. Every master stores them outside its
+//! databases, and the replicated state names the active key.
+//!
+//! ```text
+//! rotate: new key ─▶ every master has it on disk ─▶ it becomes active ─▶ every Secret is re-encrypted
+//!                      ─▶ no version in the history needs the old one ─▶ every master deletes the old key
+//! ```
+//! Every step is idempotent, so a new leader resumes an interrupted rotation.
+//!
+//! **Invariant:** a key becomes active only when all members hold it, and is deleted only when no readable version
+//! needs it.
+
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use control::object::encryption::{self, SecretEncryptor};
+use replica::Replica;
+use rpc::pb;
+use rpc::peer::PeerTrafficClass;
+use rpc::pki::{DataEncryptionKeys, PkiDir, PkiError};
+use state::{Command, CommandOp, Precondition, State};
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Status};
+
+use crate::grpc::{MasterContext, status};
+use crate::pki::rotation::RotationProgressReporter;
+use crate::pki::token_signing;
+use crate::storage::records;
+
+/// Interval at which the leader checks for an unfinished encryption key rotation.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Number of checks between two queries of which encryption keys the other members hold.
+const CHECKS_PER_MEMBER_QUERY: u32 = 12;
+/// Timeout for installing encryption keys on another master.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The keys with which this master encrypts and decrypts Secrets at rest.
+#[derive(Debug)]
+pub struct EncryptionKeyring {
+    dir: PkiDir,
+    keys: ArcSwap<DataEncryptionKeys>,
+    store: OnceLock<KeyringReplica>,
+    writing: Mutex<()>,
+}
+
+struct KeyringReplica(Replica);
+
+impl std::fmt::Debug for KeyringReplica {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("KeyringReplica")
+    }
+}
+
+impl EncryptionKeyring {
+    /// Loads the encryption keys from the PKI directory.
+    ///
+    /// # Errors
+    /// Fails if the key file is corrupt.
+    pub fn load(dir: PkiDir) -> Result<Arc<Self>, PkiError> {
+        let keys = ArcSwap::from_pointee(dir.data_keys()?);
+        Ok(Arc::new(Self { dir, keys, store: OnceLock::new(), writing: Mutex::default() }))
+    }
+
+    /// Attaches the replica whose state names the active encryption key from now on.
+    pub fn attach_replica(&self, replica: Replica) {
+        let _ = self.store.set(KeyringReplica(replica));
+    }
+
+    /// Returns the IDs of all encryption keys that this master holds.
+    pub fn ids(&self) -> Vec<String> {
+        self.keys.load().ids().map(str::to_owned).collect()
+    }
+
+    /// Returns the ID of the active encryption key: the one that the state names, or else the cluster's first key.
+    /// `None` if the cluster has no keys.
+    pub fn active(&self) -> Option<String> {
+        let named = self.store.get().and_then(|store| records::active_key(&store.0.local_state()));
+        named.or_else(|| Some(self.keys.load().active().to_owned()).filter(|id| !id.is_empty()))
+    }
+
+    /// Serializes all encryption keys and the ID of the active one, for a joining master or a snapshot.
+    ///
+    /// # Errors
+    /// Fails if serialization fails, which does not happen in practice.
+    pub fn to_json(&self) -> Result<Vec<u8>, PkiError> {
+        let mut keys = DataEncryptionKeys::clone(&self.keys.load());
+        if let Some(active) = self.active() {
+            keys.activate(&active);
+        }
+        keys.to_json()
+    }
+
+    /// Modifies the encryption keys, writing them to disk before they take effect. Blocks.
+    fn update(&self, change: impl FnOnce(&mut DataEncryptionKeys) -> Result<(), PkiError>) -> Result<(), PkiError> {
+        let _one_at_a_time = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = self.keys.load_full();
+        let mut keys = DataEncryptionKeys::clone(&before);
+        change(&mut keys)?;
+        if keys != *before {
+            self.dir.write_data_keys(&keys)?;
+            self.keys.store(Arc::new(keys));
+        }
+        Ok(())
+    }
+
+    /// Generates and stores a new encryption key without activating it, and returns its ID.
+    async fn generate_key(self: &Arc<Self>) -> Result<String, Status> {
+        let keys = self.clone();
+        let added = tokio::task::spawn_blocking(move || {
+            let mut fresh = String::new();
+            keys.update(|keys| keys.add_random_key().map(|id| fresh = id)).map(|()| fresh)
+        });
+        flatten_task_result(added.await)
+    }
+
+    /// Adds the encryption keys sent by the leader. If `only` is not empty, deletes all keys except that one.
+    ///
+    /// # Errors
+    /// Fails if the keys are invalid or cannot be written.
+    pub async fn install(self: &Arc<Self>, json: bytes::Bytes, only: String) -> Result<(), Status> {
+        let keys = self.clone();
+        let installed = tokio::task::spawn_blocking(move || {
+            let theirs = DataEncryptionKeys::from_json(&json)?;
+            keys.update(|keys| {
+                keys.merge(&theirs);
+                if !only.is_empty() {
+                    keys.keep_only(&only);
+                }
+                Ok(())
+            })
+        });
+        flatten_task_result(installed.await)
+    }
+}
+
+fn flatten_task_result<T>(work: Result<Result<T, PkiError>, tokio::task::JoinError>) -> Result<T, Status> {
+    let internal = |error: String| Status::internal(error);
+    work.map_err(|error| internal(error.to_string()))?.map_err(|error| internal(error.to_string()))
+}
+
+impl SecretEncryptor for EncryptionKeyring {
+    fn encrypt(&self, place: &str, plain: &[u8]) -> Result<Option<(String, Vec<u8>)>, String> {
+        let Some(active) = self.active() else { return Ok(None) };
+        let blob = self.keys.load().encrypt(&active, place, plain).map_err(|error| error.to_string())?;
+        Ok(Some((active, blob)))
+    }
+
+    fn decrypt(&self, key: &str, place: &str, blob: &[u8]) -> Result<Vec<u8>, String> {
+        self.keys.load().decrypt(key, place, blob).map_err(|error| error.to_string())
+    }
+}
+
+/// Rotates the encryption key and re-encrypts all Secrets. Runs on the leader.
+///
+/// # Errors
+/// Fails if a member does not accept the key, in which case the old key stays active, or if this member loses
+/// leadership.
+pub async fn rotate(shared: &MasterContext, progress: &RotationProgressReporter) -> Result<(), Status> {
+    let fresh = shared.keys.generate_key().await?;
+    progress.report(format!("created key {fresh}")).await;
+    for member in shared.addresses.members() {
+        install(shared, &member, "").await.map_err(|status| {
+            Status::failed_precondition(format!(
+                "master {} did not accept the new key ({}), so the old one stays in use: start that master, or remove it \
+                 with `hactl cluster remove {}`",
+                member.name,
+                status.message(),
+                member.id
+            ))
+        })?;
+        progress.report(format!("master {} has the new key", member.name)).await;
+    }
+    records::set_active_key(&shared.replica, &fresh, shared.now()).await?;
+    progress.report(format!("Secrets are encrypted with key {fresh} from now on")).await;
+    let count = reencrypt_secrets(shared).await?;
+    progress
+        .report(format!(
+            "{count} Secrets were re-encrypted; the old key is deleted when no version in the history needs it"
+        ))
+        .await;
+    Ok(())
+}
+
+/// Re-encrypts every Secret that is not encrypted with the active key, and returns their number.
+async fn reencrypt_secrets(shared: &MasterContext) -> Result<usize, Status> {
+    let mut count = 0;
+    let Some(active) = shared.keys.active() else { return Ok(0) };
+    token_signing::reencrypt(shared, &active).await?;
+    loop {
+        let state = shared.replica.local_state();
+        let remaining: Vec<_> = state
+            .list("", "secrets", None)
+            .filter(|(_, record)| encryption::key_id(record) != Some(active.as_str()))
+            .map(|(key, record)| (key.clone(), record.clone()))
+            .collect();
+        drop(state);
+        if remaining.is_empty() {
+            return Ok(count);
+        }
+        for (key, record) in remaining {
+            let put = encryption::reencrypt(&record, &*shared.keys).map_err(Status::internal)?;
+            let Some(put) = put else { return Ok(count) };
+            let command = Command {
+                preconditions: vec![Precondition::revision(key, record.revision)],
+                ops: vec![CommandOp::put(put)],
+                time_ms: shared.now().as_millisecond(),
+                ..Command::default()
+            };
+            // A rejection means a concurrent write; the next pass checks the Secret again.
+            if records::propose(&shared.replica, command).await?.rejection.is_none() {
+                count += 1;
+            }
+        }
+    }
+}
+
+/// Returns whether any Secret or token signing key, including old versions of Secrets, is encrypted with a key other
+/// than `active`.
+fn old_keys_in_use(state: &State, active: &str) -> bool {
+    let other = |record: &Arc<state::Record>| encryption::key_id(record).is_some_and(|key| key != active);
+    let present = state.list("", "secrets", None).any(|(_, record)| other(record));
+    present
+        || token_signing::uses_old_encryption_key(state, active)
+        || state.events_after(state.compacted()).map_or(true, |mut events| {
+            events.any(|event| {
+                encryption::is_encrypted_resource(&event.key) && event.old.iter().chain(event.new.iter()).any(other)
+            })
+        })
+}
+
+/// Sends all encryption keys to a member. If `only` is not empty, the member keeps only that key.
+async fn install(shared: &MasterContext, member: &pb::MemberInfo, only: &str) -> Result<(), Status> {
+    let json = shared.keys.to_json().map_err(|error| Status::internal(error.to_string()))?;
+    if member.id == shared.config.member_id {
+        return shared.keys.install(json.into(), only.to_owned()).await;
+    }
+    let mut request = Request::new(pb::InstallDataKeysRequest { data_keys: json.into(), only: only.to_owned() });
+    request.set_timeout(INSTALL_TIMEOUT);
+    let mut client = shared.peers.client(member.id, &member.peer_address, PeerTrafficClass::General);
+    let response = tokio::time::timeout(INSTALL_TIMEOUT, client.install_data_keys(request)).await;
+    response.map_err(|_| Status::deadline_exceeded("the request timed out"))??;
+    Ok(())
+}
+
+/// While this master leads, completes interrupted key rotations and sends encryption keys to members that lack them.
+pub async fn run(shared: Arc<MasterContext>, shutdown: CancellationToken) {
+    let mut round = 0_u32;
+    loop {
+        tokio::select! {
+            () = shutdown.cancelled() => return,
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+        }
+        if shared.replica.leadership().borrow().leading.is_none() {
+            continue;
+        }
+        round = round.wrapping_add(1);
+        if let Err(status) = reconcile_keys(&shared, round.is_multiple_of(CHECKS_PER_MEMBER_QUERY)).await {
+            tracing::warn!(message = status.message(), "failed to reconcile Secret encryption keys; will retry");
+        }
+    }
+}
+
+async fn reconcile_keys(shared: &MasterContext, query_members: bool) -> Result<(), Status> {
+    let Some(active) = shared.keys.active() else { return Ok(()) };
+    let ids = shared.keys.ids();
+    if !ids.contains(&active) {
+        return Err(Status::internal(format!(
+            "this master lacks the key {active}; run `hactl cluster transfer-leadership` to receive it"
+        )));
+    }
+    reencrypt_secrets(shared).await?;
+    let state = shared.replica.local_state();
+    // A new key that is not active yet belongs to a rotation in progress. A write encrypted with the previous key may
+    // still be in flight.
+    let settled_ms = i64::try_from(shared.config.key_retirement_delay.as_millis()).unwrap_or(i64::MAX);
+    let settled =
+        records::active_key_since(&state).is_none_or(|since_ms| shared.now().as_millisecond() - since_ms > settled_ms);
+    let stale = ids.len() > 1 && settled && !shared.rotations.is_in_progress() && !old_keys_in_use(&state, &active);
+    if !stale && !query_members {
+        return Ok(());
+    }
+    for member in shared.addresses.members() {
+        if member.id == shared.config.member_id {
+            continue;
+        }
+        let Some(status) = status::fetch_member_status(shared, &member).await else {
+            // The member could come back with only the old key, or with too many keys, so retry later.
+            if stale {
+                return Err(Status::unavailable(format!("master {} does not respond", member.name)));
+            }
+            continue;
+        };
+        if stale && status.sealing_key != active {
+            return Err(Status::unavailable(format!("master {} still encrypts with an old key", member.name)));
+        }
+        let lacks = !status.data_keys.contains(&active);
+        if stale || lacks {
+            install(shared, &member, if stale { &active } else { "" }).await?;
+        }
+    }
+    if stale {
+        // The leader deletes its old keys last, so that it retries if an earlier step fails.
+        let json = shared.keys.to_json().map_err(|error| Status::internal(error.to_string()))?;
+        shared.keys.install(json.into(), active.clone()).await?;
+        tracing::info!(key = active, "deleted old Secret encryption keys");
+    }
+    Ok(())
+}

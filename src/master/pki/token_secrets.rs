@@ -1,0 +1,141 @@
+//! The leader's controller for Secrets of type `kubernetes.io/service-account-token`: fills in their tokens, and
+//! deletes them when their ServiceAccount is gone. `control` decides what each Secret needs; this module signs,
+//! encrypts and writes.
+//!
+//! It is level-triggered: any change of a Secret, ServiceAccount or signing key only causes all such Secrets to be
+//! reconciled.
+
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use apiserver::ServiceAccountTokenKeys;
+use control::ReconcileContext;
+use control::auth::token_secrets::{self, SECRET_TYPE, TokenSecretAction};
+use control::object::{emit, encryption, record};
+use futures::FutureExt as _;
+use objects::Kinds;
+use replica::Term;
+use replica::watch::{StateWatcher, WatchFilter};
+use state::{Command, CommandOp, Key, Precondition, Record, Revision, State};
+use tokio::time::MissedTickBehavior;
+use tokio_util::sync::CancellationToken;
+
+use crate::grpc::MasterContext;
+use crate::pki::token_signing::ReplicatedTokenSigner;
+
+/// Interval of a full resync. It detects deleted signing keys, which change neither Secrets nor ServiceAccounts.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Reconciles ServiceAccount token Secrets while this master leads, until `shutdown`.
+pub async fn run(shared: Arc<MasterContext>, signer: Arc<ReplicatedTokenSigner>, shutdown: CancellationToken) {
+    let watch = |resource: &str| {
+        shared.replica.watch(WatchFilter::resource("", resource), shared.replica.local_state().revision())
+    };
+    let (mut secrets, mut accounts) = (watch("secrets"), watch("serviceaccounts"));
+    let mut leadership = shared.replica.leadership();
+    let mut all = tokio::time::interval(RESYNC_INTERVAL);
+    all.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // The revisions of Secrets that are up to date, so that not every Secret is decrypted on every change.
+    let mut done = BTreeMap::new();
+    loop {
+        let term = leadership.borrow_and_update().leading;
+        let failed = match term {
+            Some(term) => reconcile_all(&shared, &signer, term, &mut done).await,
+            None => 0,
+        };
+        let delay = if failed > 0 { RETRY_DELAY } else { RESYNC_INTERVAL };
+        tokio::select! {
+            () = shutdown.cancelled() => return,
+            () = tokio::time::sleep(delay) => {}
+            _ = all.tick() => done.clear(),
+            changed = leadership.changed() => if changed.is_err() { return } else { done.clear() },
+            () = next_event(&mut secrets, &watch, "secrets") => {}
+            () = next_event(&mut accounts, &watch, "serviceaccounts") => done.clear(),
+        }
+    }
+}
+
+/// Waits for the next event, and restarts the watch if it fell behind compaction.
+async fn next_event(watcher: &mut StateWatcher, watch: impl Fn(&str) -> StateWatcher, resource: &str) {
+    if watcher.next().await.is_err() {
+        *watcher = watch(resource);
+    }
+}
+
+/// Reconciles the token Secrets that are not known to be up to date, and returns the number of failures.
+async fn reconcile_all(
+    shared: &MasterContext,
+    signer: &ReplicatedTokenSigner,
+    term: Term,
+    done: &mut BTreeMap<Key, Revision>,
+) -> usize {
+    let state = shared.replica.local_state();
+    let of_type =
+        |record: &Record| record.header.fields.get("type") == Some(SECRET_TYPE) && record.header.deletion_ms == 0;
+    let mut failed = 0;
+    for (key, record) in state.list("", "secrets", None).filter(|(_, record)| of_type(record)) {
+        if done.get(key) == Some(&record.revision) {
+            continue;
+        }
+        let Ok(result) =
+            AssertUnwindSafe(reconcile_secret(shared, signer, term, (key, record), &state)).catch_unwind().await
+        else {
+            crate::leader::count_panic("controller", key);
+            // The next full resync retries the Secret.
+            done.insert(key.clone(), record.revision);
+            continue;
+        };
+        match result {
+            Ok(false) => drop(done.insert(key.clone(), record.revision)),
+            Ok(true) => {
+                tracing::info!(secret = %key, "updated ServiceAccount token Secret")
+            }
+            Err(reason) => {
+                tracing::debug!(secret = %key, reason, "failed to reconcile token Secret; will retry");
+                failed += 1;
+            }
+        }
+    }
+    failed
+}
+
+/// Reconciles one token Secret, and returns whether a write was needed.
+async fn reconcile_secret(
+    shared: &MasterContext,
+    signer: &ReplicatedTokenSigner,
+    term: Term,
+    (key, record): (&Key, &Arc<Record>),
+    state: &State,
+) -> Result<bool, String> {
+    let secret = record::parse(&*encryption::decrypt_record(record, Some(&*shared.keys))?);
+    let token_claims = signer.verify(&token_secrets::token(&secret), state);
+    let token_claims = token_claims.and_then(|claims_json| serde_json::from_slice(&claims_json).ok());
+    let id = uuid::Uuid::new_v4().to_string();
+    let command = match token_secrets::reconcile(&secret, token_claims.as_ref(), state, shared.now(), id) {
+        TokenSecretAction::Nothing => return Ok(false),
+        TokenSecretAction::Delete => {
+            let context = ReconcileContext::new(shared.now(), 0, Arc::new(shared.config.settings.clone()));
+            let Some(command) = emit::delete(key, record, &context) else { return Ok(false) };
+            command
+        }
+        TokenSecretAction::IssueToken(claims) => {
+            let claims_json = serde_json::to_vec(&claims).map_err(|error| error.to_string())?;
+            let token = signer.sign(&claims_json, claims.exp).await?;
+            let full = token_secrets::populate(&secret, &token, &claims, &shared.trust.bundles().client);
+            let kind = Kinds::builtin().by_resource("", "secrets").ok_or("Secret is no kind")?;
+            let put = record::put(kind, &full).map_err(|error| error.to_string())?;
+            let ops = vec![CommandOp::put(encryption::encrypt_put(put, &*shared.keys)?)];
+            Command {
+                preconditions: vec![Precondition::revision(key.clone(), record.revision)],
+                ops,
+                ..Command::default()
+            }
+        }
+    };
+    let command = Command { time_ms: shared.now().as_millisecond(), ..command };
+    // A rejection means a concurrent write, which triggers another reconcile.
+    shared.replica.propose_as_leader(term, command).await.map(|_| true).map_err(|error| error.to_string())
+}

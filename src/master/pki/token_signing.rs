@@ -1,0 +1,304 @@
+//! The keys that sign ServiceAccount tokens. They are stored in the replicated state, so that every master, snapshot
+//! and restored cluster has them. The private keys are encrypted at rest like Secrets.
+//!
+//! ```text
+//! leader: no key exists ─▶ create one                              rotate ─▶ a new key signs
+//!         an old key's last token expired ─▶ delete the key        finish ─▶ delete all old keys now
+//! ```
+//! The newest key signs. Each key records an upper bound on the expiry of its tokens. The bound is raised before a
+//! longer-lived token is signed, by an extra day, so that this costs one write per day.
+//!
+//! `control::auth::tokens` defines the claims and the resulting user, and `rpc::pki::jws` the signature.
+//!
+//! **Invariant:** unless an administrator deletes it, a key exists for as long as any token that it signed is valid.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use control::object::encryption::SecretEncryptor;
+use replica::Replica;
+use rpc::pki::jws::{self, TokenSigningKey, TokenVerificationKey};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use state::{ApplyError, Command, CommandOp, Key, Precondition, Record, State};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use crate::grpc::MasterContext;
+use crate::pki::encryption_keys::EncryptionKeyring;
+use crate::pki::rotation::RotationProgressReporter;
+use crate::storage::records::{self, GROUP};
+
+const RESOURCE: &str = "tokenkeys";
+/// Margin by which a signing key's recorded token expiry is extended beyond the requested one, in seconds.
+const EXPIRY_MARGIN_SECONDS: i64 = 24 * 3600;
+/// Time for which an old signing key is kept after its last token has expired, in seconds. It allows for clock skew
+/// between masters.
+const CLOCK_SKEW_SECONDS: i64 = 300;
+/// Maximum number of attempts to update a signing key when writes conflict.
+const MAX_ATTEMPTS: usize = 8;
+/// Interval at which the leader checks for expired signing keys.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Delay before a failed reconcile of the signing keys is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// A ServiceAccount token signing key as stored in the state. Keys are numbered, and the highest one signs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct SigningKeyRecord {
+    /// The public key: the elliptic curve point in Base64.
+    public: String,
+    /// The private key in Base64, encrypted unless the cluster has no encryption key.
+    private: String,
+    /// ID of the encryption key that protects the private key; empty if it is not encrypted.
+    sealed_with: String,
+    /// Upper bound on the expiry of the tokens that this key has signed, in Unix seconds.
+    until: i64,
+}
+
+/// A token signing key together with its storage key and revision.
+struct SigningKeyEntry {
+    key: Key,
+    revision: u64,
+    stored: SigningKeyRecord,
+}
+
+impl SigningKeyEntry {
+    fn from_record(key: &Key, record: &Record) -> Option<Self> {
+        Some(Self { key: key.clone(), revision: record.revision, stored: records::spec(record)? })
+    }
+
+    fn number(&self) -> u64 {
+        self.key.name.parse().unwrap_or(0)
+    }
+
+    /// Returns a command that replaces this key's record, provided that its revision is unchanged.
+    fn update_command(&self, stored: &SigningKeyRecord, now: jiff::Timestamp) -> Command {
+        let put = records::put(self.key.clone(), stored, false, now);
+        records::command(vec![Precondition::revision(self.key.clone(), self.revision)], put, now)
+    }
+}
+
+impl SigningKeyRecord {
+    /// Encrypts a private key. The ciphertext is bound to its storage key and cannot be decrypted under another one.
+    fn encrypt(pkcs8: &[u8], storage_key: &Key, until: i64, encryptor: &dyn SecretEncryptor) -> Result<Self, String> {
+        let public = TokenSigningKey::parse(pkcs8).map_err(|error| error.to_string())?.public().clone();
+        let (sealed_with, private) =
+            encryptor.encrypt(&storage_key.to_string(), pkcs8)?.unwrap_or_else(|| (String::new(), pkcs8.to_vec()));
+        Ok(Self { public: BASE64.encode(public.point()), private: BASE64.encode(private), sealed_with, until })
+    }
+
+    fn decrypt(&self, storage_key: &Key, encryptor: &dyn SecretEncryptor) -> Result<Vec<u8>, String> {
+        let private = BASE64.decode(&self.private).map_err(|_| format!("{storage_key} is damaged"))?;
+        if self.sealed_with.is_empty() {
+            Ok(private)
+        } else {
+            encryptor.decrypt(&self.sealed_with, &storage_key.to_string(), &private)
+        }
+    }
+
+    fn public(&self) -> Option<TokenVerificationKey> {
+        TokenVerificationKey::parse(&BASE64.decode(&self.public).ok()?).ok()
+    }
+}
+
+fn key(number: u64) -> Key {
+    // Zero-padded, so that keys sort by number.
+    Key::new(GROUP, RESOURCE, "", format!("{number:020}"))
+}
+
+/// Returns all token signing keys, oldest first. The last one signs.
+fn list_signing_keys(state: &State) -> Vec<SigningKeyEntry> {
+    state.list(GROUP, RESOURCE, None).filter_map(|(key, record)| SigningKeyEntry::from_record(key, record)).collect()
+}
+
+fn public_keys(state: &State) -> Vec<TokenVerificationKey> {
+    list_signing_keys(state).iter().filter_map(|entry| entry.stored.public()).collect()
+}
+
+/// Returns whether any token signing key is not encrypted with the encryption key `active`.
+pub fn uses_old_encryption_key(state: &State, active: &str) -> bool {
+    list_signing_keys(state).iter().any(|entry| entry.stored.sealed_with != active)
+}
+
+/// Signs and verifies ServiceAccount tokens for this master's API server.
+pub struct ReplicatedTokenSigner {
+    /// The replicated state, which stores the signing keys.
+    pub replica: Replica,
+    /// The encryption keys that decrypt the private signing keys.
+    pub keys: Arc<EncryptionKeyring>,
+    /// The wall clock.
+    pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
+}
+
+#[async_trait::async_trait]
+impl apiserver::ServiceAccountTokenKeys for ReplicatedTokenSigner {
+    async fn sign(&self, claims: &[u8], until: i64) -> Result<String, String> {
+        let mut state = self.replica.local_state();
+        for _ in 0..MAX_ATTEMPTS {
+            let entry = list_signing_keys(&state).pop().ok_or("the leader has not created a token signing key yet")?;
+            if until <= entry.stored.until {
+                let key = TokenSigningKey::parse(&entry.stored.decrypt(&entry.key, &*self.keys)?);
+                return key.and_then(|key| key.sign(claims)).map_err(|error| error.to_string());
+            }
+            let later = SigningKeyRecord { until: until.saturating_add(EXPIRY_MARGIN_SECONDS), ..entry.stored.clone() };
+            let written = self.replica.propose(entry.update_command(&later, (self.now)())).await;
+            written.map_err(|error| error.to_string())?;
+            state = self.replica.read().await.map_err(|error| error.to_string())?;
+        }
+        Err("the token signing keys keep changing".to_owned())
+    }
+
+    fn verify(&self, token: &str, state: &State) -> Option<Vec<u8>> {
+        jws::verify(token, &public_keys(state))
+    }
+
+    fn public_keys(&self, state: &State) -> (Value, &'static str) {
+        (json!({"keys": public_keys(state).iter().map(TokenVerificationKey::jwk).collect::<Vec<_>>()}), jws::ALGORITHM)
+    }
+}
+
+/// Creates a new signing key, unless another one has been added after the key numbered `last`.
+async fn create_key(shared: &MasterContext, last: u64) -> Result<(), Status> {
+    let pkcs8 = TokenSigningKey::generate().map_err(|error| Status::internal(error.to_string()))?;
+    let (key, now) = (key(last + 1), shared.now());
+    let stored = SigningKeyRecord::encrypt(&pkcs8, &key, now.as_second() + EXPIRY_MARGIN_SECONDS, &*shared.keys)
+        .map_err(Status::internal)?;
+    let put = records::put(key.clone(), &stored, false, now);
+    match records::propose(&shared.replica, records::command(vec![Precondition::absent(key)], put, now))
+        .await?
+        .rejection
+    {
+        None | Some(ApplyError::AlreadyExists(_) | ApplyError::Conflict(_)) => Ok(()),
+        Some(refusal) => Err(Status::internal(format!("{refusal:?}"))),
+    }
+}
+
+/// Deletes the old signing keys for which `is_expired` returns true, and returns their number.
+async fn delete_old_keys(
+    shared: &MasterContext,
+    state: &State,
+    is_expired: impl Fn(&SigningKeyRecord) -> bool,
+) -> Result<usize, Status> {
+    let mut old_keys = list_signing_keys(state);
+    old_keys.pop();
+    old_keys.retain(|entry| is_expired(&entry.stored));
+    if old_keys.is_empty() {
+        return Ok(0);
+    }
+    // The preconditions keep a key that has meanwhile signed a longer-lived token.
+    let command = Command {
+        preconditions: old_keys.iter().map(|entry| Precondition::revision(entry.key.clone(), entry.revision)).collect(),
+        ops: old_keys.iter().map(|entry| CommandOp::delete(entry.key.clone())).collect(),
+        time_ms: shared.now().as_millisecond(),
+        system: true,
+        ..Command::default()
+    };
+    match records::propose(&shared.replica, command).await?.rejection {
+        None => Ok(old_keys.len()),
+        Some(refusal) => Err(Status::aborted(format!("conflict with a concurrent change: {refusal:?}"))),
+    }
+}
+
+/// Creates a new token signing key, which signs from now on. Runs on the leader.
+///
+/// # Errors
+/// Fails if the key cannot be stored, for example because there is no leader.
+pub async fn rotate(shared: &MasterContext, progress: &RotationProgressReporter) -> Result<(), Status> {
+    let last = list_signing_keys(&shared.replica.local_state()).last().map_or(0, SigningKeyEntry::number);
+    create_key(shared, last).await?;
+    progress
+        .report("a new key signs tokens from now on; existing tokens stay valid until they expire".to_owned())
+        .await;
+    Ok(())
+}
+
+/// Deletes all signing keys except the newest, which invalidates every token that they signed.
+///
+/// # Errors
+/// Fails if there is no old key, or the deletion cannot be committed.
+pub async fn finish(shared: &MasterContext, progress: &RotationProgressReporter) -> Result<(), Status> {
+    let state = shared.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+    match delete_old_keys(shared, &state, |_| true).await? {
+        0 => Err(Status::failed_precondition(
+            "there is only one token signing key: start with `hactl cluster secrets rotate-token-key`",
+        )),
+        _ => {
+            progress.report("deleted the old keys: tokens signed with them are no longer valid".to_owned()).await;
+            Ok(())
+        }
+    }
+}
+
+/// Re-encrypts the signing keys that are not encrypted with the active encryption key, and returns their number.
+///
+/// # Errors
+/// Fails if the leader cannot be reached.
+pub async fn reencrypt(shared: &MasterContext, active: &str) -> Result<usize, Status> {
+    let newest = list_signing_keys(&shared.replica.local_state()).pop();
+    if let Some(plain) = newest.filter(|entry| entry.stored.sealed_with.is_empty()) {
+        // Replace a key that the log and snapshots hold in plain text.
+        create_key(shared, plain.number()).await?;
+    }
+    let (mut count, mut damaged) = (0, BTreeSet::new());
+    loop {
+        let mut remaining = list_signing_keys(&shared.replica.local_state()).into_iter();
+        let remaining = remaining.find(|entry| entry.stored.sealed_with != active && !damaged.contains(&entry.key));
+        let Some(entry) = remaining else { return Ok(count) };
+        let SigningKeyEntry { key, stored, .. } = &entry;
+        let pkcs8 = match stored.decrypt(key, &*shared.keys) {
+            Ok(pkcs8) => pkcs8,
+            Err(reason) => {
+                tracing::warn!(%key, reason, "failed to decrypt a token signing key; it cannot sign");
+                damaged.insert(key.clone());
+                continue;
+            }
+        };
+        let fresh = SigningKeyRecord::encrypt(&pkcs8, key, stored.until, &*shared.keys).map_err(Status::internal)?;
+        if fresh.sealed_with != active {
+            return Ok(count);
+        }
+        // A rejection means a concurrent write; the next pass checks the key again.
+        if records::propose(&shared.replica, entry.update_command(&fresh, shared.now())).await?.rejection.is_none() {
+            count += 1;
+        }
+    }
+}
+
+/// While this master leads, creates the first token signing key and deletes old keys whose last token has expired.
+pub async fn run(shared: Arc<MasterContext>, shutdown: CancellationToken) {
+    let mut leadership = shared.replica.leadership();
+    loop {
+        let leads = leadership.borrow_and_update().leading.is_some();
+        let result = if leads { reconcile(&shared).await } else { Ok(()) };
+        let pause = match result {
+            Ok(()) => CHECK_INTERVAL,
+            Err(status) => {
+                tracing::debug!(message = status.message(), "failed to reconcile token signing keys; will retry");
+                RETRY_DELAY
+            }
+        };
+        tokio::select! {
+            () = shutdown.cancelled() => return,
+            () = tokio::time::sleep(pause) => {}
+            changed = leadership.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+async fn reconcile(shared: &MasterContext) -> Result<(), Status> {
+    let state = shared.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+    let newest = list_signing_keys(&state).pop();
+    if newest.as_ref().is_none_or(|entry| entry.stored.decrypt(&entry.key, &*shared.keys).is_err()) {
+        create_key(shared, newest.as_ref().map_or(0, SigningKeyEntry::number)).await?;
+        tracing::info!("created a ServiceAccount token signing key");
+    }
+    let now = shared.unix_now();
+    let count = delete_old_keys(shared, &state, |stored| stored.until + CLOCK_SKEW_SECONDS < now).await?;
+    if count > 0 {
+        tracing::info!(count, "deleted old token signing keys whose tokens have all expired");
+    }
+    Ok(())
+}

@@ -1,0 +1,480 @@
+//! This master's CAs and its own certificates, all of which can change while it runs.
+//!
+//! A certificate is renewed with the same key at two thirds of its lifetime, or when a new CA starts signing. Changes
+//! are written to disk first. Both ports and all clients use them from their next handshake, and nodes are notified.
+//!
+//! CA rotation is in `ca_rotation`, and node certificates are issued by the node gRPC service.
+//!
+//! **Invariant:** the certificates in use are those on disk.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use rpc::pb;
+use rpc::pki::files::CaGeneration;
+use rpc::pki::{
+    CaBundles, CaRole, CertificateAuthorities, PeerCertSubject, PkiDir, PkiError, expiry, files, inspect, kubeconfig,
+    signing_request_for_key, summarize,
+};
+use rpc::tls::{self, CertificateAuthenticator, ReloadableCertificate, ReloadableTlsConfig};
+use rustls::{ClientConfig, ServerConfig};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::Config;
+
+/// Maximum interval between checks for certificate expiry, which guards against changes of the system clock.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The file names of this master's own certificates.
+const MASTER_CERTIFICATES: [&str; 2] = [files::PEER, files::API];
+
+/// The trusted CA certificates of a cluster, with the private keys of the current, next and previous CAs.
+#[derive(Clone)]
+pub struct CaGenerations {
+    /// All trusted CA certificates.
+    pub bundles: CaBundles,
+    /// PEM private keys of the three CAs that currently sign.
+    pub keys: [String; 3],
+    /// PEM private keys of the new CAs, which are trusted but do not sign yet during a rotation.
+    pub next: Option<[String; 3]>,
+    /// PEM private keys of the old CAs, which are kept until a rotation is finished.
+    pub previous: Option<[String; 3]>,
+}
+
+/// Holds this master's CAs, certificates and TLS configurations, and renews them while the master runs.
+pub struct MasterCertificateManager {
+    dir: PkiDir,
+    config: Config,
+    signing_cas: ArcSwap<CertificateAuthorities>,
+    serving_cas: ArcSwap<CertificateAuthorities>,
+    peer: ReloadableCertificate,
+    api: ReloadableCertificate,
+    /// TLS server configuration of the peer port.
+    pub peer_server: ReloadableTlsConfig<ServerConfig>,
+    /// TLS server configuration of the API port.
+    pub api_server: ReloadableTlsConfig<ServerConfig>,
+    /// TLS client configuration for calls to other masters.
+    pub peer_client: ReloadableTlsConfig<ClientConfig>,
+    /// Maps a verified client certificate chain to its identity.
+    pub identifier: CertificateAuthenticator,
+    node_trust: watch::Sender<pb::Trust>,
+    /// Serializes changes to the CAs and certificates.
+    update_lock: Mutex<()>,
+}
+
+impl std::fmt::Debug for MasterCertificateManager {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("MasterCertificateManager(keys withheld)")
+    }
+}
+
+impl MasterCertificateManager {
+    /// Loads the CAs and certificates from disk, and renews those that are due or expired.
+    ///
+    /// # Errors
+    /// Fails if a file is missing or a key does not match its certificate.
+    pub fn load(dir: PkiDir, config: Config, now: i64) -> Result<Arc<Self>, PkiError> {
+        let (signing_cas, serving_cas) = read_cas(&dir)?;
+        let bundles = signing_cas.bundles();
+        for file_name in MASTER_CERTIFICATES {
+            let issuers = if file_name == files::API { &serving_cas } else { &signing_cas };
+            if is_due(&describe_certificate(&dir, &bundles, file_name)?, issuers, now)
+                || has_outdated_names(&dir, &config, file_name)?
+            {
+                renew(&dir, issuers, &config, file_name, now)?;
+            }
+        }
+        let peer = ReloadableCertificate::new(&dir.credential(files::PEER)?, files::PEER)?;
+        let api = ReloadableCertificate::new(&dir.credential(files::API)?, files::API)?;
+        let trust = Self {
+            peer_server: tls::peer_server(&peer, &bundles)?.into(),
+            api_server: tls::api_server(&api, &bundles, config.certificate_grace)?.into(),
+            peer_client: tls::peer_client(&peer, &bundles)?.into(),
+            identifier: CertificateAuthenticator::new(&bundles)?,
+            node_trust: watch::Sender::new(trust_message(&signing_cas, 0)?),
+            signing_cas: ArcSwap::new(signing_cas),
+            serving_cas: ArcSwap::new(serving_cas),
+            update_lock: Mutex::default(),
+            peer,
+            api,
+            dir,
+            config,
+        };
+        Ok(Arc::new(trust))
+    }
+
+    /// Returns the CAs that currently sign certificates.
+    pub fn signing_cas(&self) -> Arc<CertificateAuthorities> {
+        self.signing_cas.load_full()
+    }
+
+    /// Returns the CAs that sign API serving certificates. During a rotation these are the old CAs, the only ones that
+    /// users trust.
+    pub fn serving_cas(&self) -> Arc<CertificateAuthorities> {
+        self.serving_cas.load_full()
+    }
+
+    /// Returns the maximum lifetime of a user certificate.
+    pub fn max_user_certificate_ttl(&self) -> Duration {
+        self.config.lifetimes.user
+    }
+
+    /// Returns all trusted CA certificates.
+    pub fn bundles(&self) -> CaBundles {
+        self.signing_cas.load().bundles()
+    }
+
+    /// Returns this master's PKI directory.
+    pub fn dir(&self) -> &PkiDir {
+        &self.dir
+    }
+
+    /// Subscribes to the CA bundles and renewal requests that are sent to nodes.
+    pub fn watch_node_trust(&self) -> watch::Receiver<pb::Trust> {
+        self.node_trust.subscribe()
+    }
+
+    /// Reads the private keys of the next or previous CAs, which exist only during a rotation.
+    ///
+    /// # Errors
+    /// Fails if the key files are corrupt.
+    pub fn other_keys(&self, file_name: CaGeneration) -> Result<Option<[String; 3]>, PkiError> {
+        self.dir.rotation_keys(file_name)
+    }
+
+    /// Writes a new set of CAs to disk and activates it. Reissues this master's certificates if their CA no longer
+    /// signs.
+    ///
+    /// # Errors
+    /// Fails if the CAs are invalid, in which case nothing changes, or if the files cannot be written.
+    pub fn install(&self, generations: &CaGenerations, now: i64) -> Result<(), PkiError> {
+        let CaGenerations { bundles, keys, next, previous } = generations;
+        let signing_cas = CertificateAuthorities::from_parts(bundles, keys)?;
+        for other in [next, previous].into_iter().flatten() {
+            CertificateAuthorities::from_parts(bundles, other)?;
+        }
+        let bundles = signing_cas.bundles();
+        let peer_server = tls::peer_server(&self.peer, &bundles)?;
+        let api_server = tls::api_server(&self.api, &bundles, self.config.certificate_grace)?;
+        let peer_client = tls::peer_client(&self.peer, &bundles)?;
+        let _one_at_a_time = self.lock();
+        // This order ensures that after a crash every key has its certificate and no key that is still needed is lost.
+        self.dir.write_bundles(&bundles.union(&self.bundles())?)?;
+        if next.is_some() {
+            self.dir.write_rotation_keys(CaGeneration::Next, next.as_ref())?;
+        }
+        self.dir.write_rotation_keys(CaGeneration::Previous, previous.as_ref())?;
+        self.dir.write_authorities(&signing_cas)?;
+        if next.is_none() {
+            self.dir.write_rotation_keys(CaGeneration::Next, None)?;
+        }
+        let (signing_cas, serving_cas) = read_cas(&self.dir)?;
+        self.identifier.replace(&bundles)?;
+        self.peer_server.replace(peer_server);
+        self.api_server.replace(api_server);
+        self.peer_client.replace(peer_client);
+        self.signing_cas.store(signing_cas.clone());
+        self.serving_cas.store(serving_cas);
+        let renew_before = self.node_trust.borrow().renew_before;
+        self.node_trust.send_replace(trust_message(&signing_cas, renew_before)?);
+        self.renew_where(now, |about, issuers| !is_issued_by(issuers, about))
+    }
+
+    /// Renews this master's certificates regardless of their age, and tells nodes to renew theirs.
+    ///
+    /// # Errors
+    /// Fails if the certificates cannot be written.
+    pub fn renew_all(&self, now: i64) -> Result<(), PkiError> {
+        let _one_at_a_time = self.lock();
+        self.renew_where(now, |_, _| true)?;
+        self.node_trust.send_modify(|node_trust| node_trust.renew_before = now);
+        Ok(())
+    }
+
+    fn renew_due(&self, now: i64) -> Result<(), PkiError> {
+        let _one_at_a_time = self.lock();
+        self.renew_where(now, |about, issuers| is_due(about, issuers, now))?;
+        self.renew_kubeconfig(&self.signing_cas(), now)
+    }
+
+    fn renew_where(
+        &self,
+        now: i64,
+        wanted: impl Fn(&inspect::CertificateSummary, &CertificateAuthorities) -> bool,
+    ) -> Result<(), PkiError> {
+        let bundles = self.bundles();
+        for (file_name, certificate, issuers) in
+            [(files::PEER, &self.peer, self.signing_cas()), (files::API, &self.api, self.serving_cas())]
+        {
+            if wanted(&describe_certificate(&self.dir, &bundles, file_name)?, &issuers)
+                || has_outdated_names(&self.dir, &self.config, file_name)?
+            {
+                renew(&self.dir, &issuers, &self.config, file_name, now)?;
+                certificate.replace(&self.dir.credential(file_name)?, file_name)?;
+                tracing::info!(file_name, "certificate renewed");
+            }
+        }
+        Ok(())
+    }
+
+    /// Renews the administrator's kubeconfig in the data directory, if there is one and it is due.
+    fn renew_kubeconfig(&self, issuers: &CertificateAuthorities, now: i64) -> Result<(), PkiError> {
+        let Some(path) = &self.config.kubeconfig else { return Ok(()) };
+        let text = match std::fs::read_to_string(path) {
+            Ok(text) => text,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+            Err(source) => return Err(PkiError::File { path: path.clone(), source }),
+        };
+        // Leave a kubeconfig alone that a user has replaced.
+        let Ok(pem) = kubeconfig::certificate(&text) else { return Ok(()) };
+        let about = summarize(&pem, &issuers.signing_certificates().client, "the kubeconfig's certificate")?;
+        let trusts = kubeconfig::ca_bundle(&text)? == issuers.bundles().client;
+        if trusts && !about.issuer.is_empty() && !about.expiry.needs_renewal(now) {
+            return Ok(());
+        }
+        let credential = kubeconfig::admin_credential(issuers, &self.config.lifetimes, now)?;
+        let renewed = kubeconfig::renewed(&text, &credential, &issuers.bundles().client)?;
+        files::write_private(path, renewed.as_bytes())?;
+        tracing::info!(path = %path.display(), "the administrator's kubeconfig was renewed");
+        Ok(())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, ()> {
+        self.update_lock.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the earliest expiry of this master's certificates in Unix seconds, and whether any renewal is overdue.
+    pub fn earliest_expiry(&self, now: i64) -> (i64, bool) {
+        let ends = self.expiries();
+        (
+            ends.iter().map(|end| end.not_after).min().unwrap_or_default(),
+            ends.iter().any(|end| end.is_renewal_overdue(now)),
+        )
+    }
+
+    /// Returns a warning if a signing CA has expired or has less than a tenth of its lifetime left.
+    pub fn ca_expiry_warning(&self, now: i64) -> Option<&'static str> {
+        let own = self.signing_cas.load().signing_certificates();
+        let ends: Vec<_> =
+            CaRole::ALL.into_iter().filter_map(|role| expiry(own.for_role(role), role.name()).ok()).collect();
+        if ends.iter().any(|end| end.is_expired(now)) {
+            return Some(
+                "has expired CAs, so kubectl and other clients reject its certificates: `hactl cluster certs rotate-issuers` and \
+                 then the same command with --finish replace them",
+            );
+        }
+        let soon = ends.iter().any(|end| (end.not_after - now) * 10 < end.not_after - end.issued());
+        soon.then_some("has CAs that expire soon: run `hactl cluster certs rotate-issuers`")
+    }
+
+    fn export_metrics(&self) {
+        for file_name in MASTER_CERTIFICATES {
+            let pem = self.dir.credential(file_name).map(|pair| pair.certificate_pem);
+            if let Ok(end) = pem.and_then(|pem| expiry(&pem, file_name)) {
+                metrics::gauge!("hactl_certificate_end_seconds", "certificate" => file_name).set(end.not_after as f64);
+            }
+        }
+    }
+
+    fn expiries(&self) -> Vec<inspect::CertificateValidity> {
+        let end = |file_name| expiry(&self.dir.credential(file_name).ok()?.certificate_pem, file_name).ok();
+        MASTER_CERTIFICATES.into_iter().filter_map(end).collect()
+    }
+
+    /// Lists this master's own certificates and the CAs that it trusts.
+    pub fn certificates(&self) -> Vec<pb::CertificateInfo> {
+        list_certificates(&self.dir, &self.bundles(), &self.config.name, &MASTER_CERTIFICATES)
+    }
+
+    /// Renews this master's certificates and the administrator's kubeconfig when they are due, until `shutdown`.
+    pub async fn run(
+        self: Arc<Self>,
+        now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
+        shutdown: CancellationToken,
+    ) {
+        let (mut node_trust, mut address) = (self.watch_node_trust(), self.config.address.subscribe());
+        loop {
+            let trust = self.clone();
+            let at = now().as_second();
+            let renewed = tokio::task::spawn_blocking(move || trust.renew_due(at)).await;
+            if let Ok(Err(error)) = renewed {
+                tracing::error!(%error, "failed to renew a certificate; will retry");
+            }
+            self.export_metrics();
+            let due = self.expiries().iter().map(|end| end.renew_at()).min().unwrap_or_default();
+            let remaining = Duration::from_secs(u64::try_from(due - now().as_second()).unwrap_or(0));
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                () = tokio::time::sleep(remaining.clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)) => {}
+                // The CAs have changed, so the kubeconfig must be updated.
+                Ok(()) = node_trust.changed() => {}
+                Ok(()) = address.changed() => {}
+            }
+        }
+    }
+}
+
+fn trust_message(issuers: &CertificateAuthorities, renew_before: i64) -> Result<pb::Trust, PkiError> {
+    let bundles = issuers.bundles();
+    Ok(pb::Trust {
+        peer_issuer_pem: bundles.peer,
+        node_issuer_pem: bundles.node,
+        client_issuer_pem: bundles.client,
+        signs_with: fingerprint(&issuers.signing_certificates().node, "node")?,
+        renew_before,
+    })
+}
+
+/// Returns the fingerprint of the first certificate in a PEM bundle.
+fn fingerprint(bundle: &str, what: &str) -> Result<String, PkiError> {
+    Ok(inspect::short_fingerprint(&inspect::certificates(bundle, what)?[0]))
+}
+
+/// Reads the signing CAs and the CAs for API serving certificates from disk.
+fn read_cas(dir: &PkiDir) -> Result<(Arc<CertificateAuthorities>, Arc<CertificateAuthorities>), PkiError> {
+    let signing_cas = Arc::new(dir.authorities()?);
+    let serving_cas = match dir.rotation_keys(CaGeneration::Previous)? {
+        Some(keys) => Arc::new(CertificateAuthorities::from_parts(&signing_cas.bundles(), &keys)?),
+        None => signing_cas.clone(),
+    };
+    Ok((signing_cas, serving_cas))
+}
+
+/// Describes a certificate in the PKI directory, identifying its issuer among the trusted CAs of its role.
+fn describe_certificate(
+    dir: &PkiDir,
+    bundles: &CaBundles,
+    file_name: &str,
+) -> Result<inspect::CertificateSummary, PkiError> {
+    summarize(&dir.credential(file_name)?.certificate_pem, bundle_for(file_name, bundles), file_name)
+}
+
+fn bundle_for<'a>(file_name: &str, bundles: &'a CaBundles) -> &'a str {
+    match file_name {
+        files::PEER => &bundles.peer,
+        files::NODE => &bundles.node,
+        _ => &bundles.client,
+    }
+}
+
+fn is_issued_by(issuers: &CertificateAuthorities, about: &inspect::CertificateSummary) -> bool {
+    let own = issuers.signing_certificates();
+    CaRole::ALL
+        .into_iter()
+        .any(|role| fingerprint(own.for_role(role), role.name()).is_ok_and(|own| own == about.issuer))
+}
+
+fn is_due(about: &inspect::CertificateSummary, issuers: &CertificateAuthorities, now: i64) -> bool {
+    about.expiry.needs_renewal(now) || !is_issued_by(issuers, about)
+}
+
+/// Returns whether this is the API serving certificate and the master's address or `tls-san` has changed since it was
+/// issued.
+fn has_outdated_names(dir: &PkiDir, config: &Config, file_name: &str) -> Result<bool, PkiError> {
+    Ok(file_name == files::API
+        && inspect::server_names(&dir.credential(file_name)?.certificate_pem, file_name)?
+            != config.api_name().subject_alt_names())
+}
+
+/// Reissues one of this master's certificates with its existing private key.
+fn renew(
+    dir: &PkiDir,
+    issuers: &CertificateAuthorities,
+    config: &Config,
+    file_name: &str,
+    now: i64,
+) -> Result<(), PkiError> {
+    let csr = signing_request_for_key(&dir.credential(file_name)?.key_pem)?;
+    let pem = if file_name == files::PEER {
+        let name =
+            PeerCertSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: config.member_id };
+        issuers.issue_peer(&csr, &name, config.lifetimes.peer, now)?
+    } else {
+        issuers.issue_api(&csr, &config.api_name(), config.lifetimes.api, now)?
+    };
+    dir.write_certificate(file_name, &pem)
+}
+
+/// Lists the named certificates of a PKI directory and the trusted CAs, for display.
+fn list_certificates(dir: &PkiDir, bundles: &CaBundles, holder: &str, own: &[&str]) -> Vec<pb::CertificateInfo> {
+    let file = |name: &str| dir.path().join(name).display().to_string();
+    let info = |holder: &str, name: String, about: inspect::CertificateSummary, file: String| pb::CertificateInfo {
+        holder: holder.to_owned(),
+        name,
+        not_before: about.expiry.not_before,
+        not_after: about.expiry.not_after,
+        issuer: about.issuer,
+        serial: about.serial,
+        file,
+        trust: String::new(),
+    };
+    let mut all: Vec<_> = own
+        .iter()
+        .filter_map(|file_name| Some((file_name, describe_certificate(dir, bundles, file_name).ok()?)))
+        .map(|(file_name, about)| info(holder, (*file_name).to_owned(), about, file(&format!("{file_name}.pem"))))
+        .collect();
+    for role in CaRole::ALL {
+        let certificates = inspect::certificates(bundles.for_role(role), role.name()).unwrap_or_default();
+        for certificate in certificates {
+            let pem = rpc::pki::certificate_to_pem(&certificate);
+            let Ok(about) = summarize(&pem, &pem, role.name()) else { continue };
+            let name = format!("{} issuer", role.name());
+            all.push(info("cluster", name, about, file(&format!("{}-issuer.pem", role.name()))));
+        }
+    }
+    all
+}
+
+/// Identifies the stopped master, and optionally its node, whose certificates [`renew_offline`] renews.
+#[derive(Clone, Debug)]
+pub struct OfflineRenewalOptions {
+    /// Configuration of the stopped master.
+    pub config: Config,
+    /// Name and UID of the Node on this machine, if it is also a node.
+    pub node: Option<(String, String)>,
+}
+
+/// Renews the certificates and kubeconfig of a stopped master with the CA keys in its data directory, and lists the
+/// resulting certificates. Blocks.
+///
+/// Expired CAs still sign: masters, nodes and hactl's own clients ignore the expiry of a trusted CA, so the cluster can
+/// start again and rotate its CAs. Other clients reject the certificates until then.
+///
+/// # Errors
+/// Fails if the data directory is not a master's, or the files cannot be written.
+pub fn renew_offline(
+    offline: &OfflineRenewalOptions,
+    kubeconfig: &PathBuf,
+) -> Result<Vec<pb::CertificateInfo>, crate::Error> {
+    let config = &offline.config;
+    let dir = PkiDir::new(&config.data_dir);
+    let (issuers, serving_cas) = read_cas(&dir)?;
+    let now = rpc::pki::unix_now();
+    let mut file_name = MASTER_CERTIFICATES.to_vec();
+    renew(&dir, &issuers, config, files::PEER, now)?;
+    renew(&dir, &serving_cas, config, files::API, now)?;
+    if let Some((name, uid)) = &offline.node {
+        let csr = signing_request_for_key(&dir.credential(files::NODE)?.key_pem)?;
+        let name =
+            rpc::pki::NodeCertSubject { cluster_id: config.cluster_id.clone(), name: name.clone(), uid: uid.clone() };
+        dir.write_certificate(files::NODE, &issuers.issue_node(&csr, &name, config.lifetimes.node, now)?)?;
+        file_name.push(files::NODE);
+    }
+    let credential = kubeconfig::admin_credential(&issuers, &config.lifetimes, now)?;
+    let bundles = issuers.bundles();
+    let text = std::fs::read_to_string(kubeconfig).unwrap_or_default();
+    let text = kubeconfig::renewed(&text, &credential, &bundles.client).unwrap_or_else(|_| {
+        let server = kubeconfig::KubeconfigServer {
+            context: "hactl".to_owned(),
+            url: format!("https://{}", config.advertise_api),
+            tls_name: Some(tls::API_NAME.to_owned()),
+        };
+        kubeconfig::render(kubeconfig::ADMIN_USER, &[server], &credential, &bundles)
+    });
+    files::write_private(kubeconfig, text.as_bytes())?;
+    Ok(list_certificates(&dir, &bundles, &config.name, &file_name))
+}

@@ -1,0 +1,421 @@
+//! The open connections of one port, and which of them is closed when a limit is reached.
+//!
+//! ```text
+//! accept ─▶ handshaking ─▶ anonymous ─(valid bearer token)─▶ authenticated ◀─ certificate of a user or node
+//!                └──────────────────────────────────────────▶ exempt       ◀─ certificate of an administrator or peer
+//! ```
+//!
+//! Rejecting the newest connection would let the earliest clients lock out all others. A full stage instead closes the
+//! oldest connection of the client that has the most in it. A client is an IP address before authentication, and a user
+//! afterwards.
+//!
+//! **Invariant:** a connection that is not authenticated never causes an authenticated one to be closed.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io;
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::task::{Context, Poll, ready};
+
+use apiserver::{ConcurrencyLimitReached, InflightPermit, PermitPool};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_util::sync::CancellationToken;
+
+use crate::server::response_budget::ResponseBudget;
+
+/// Maximum number of connections whose TLS handshake is not complete.
+const MAX_HANDSHAKING_CONNECTIONS: usize = 4096;
+/// Maximum number of connections that have presented neither a certificate nor a valid token.
+const MAX_ANONYMOUS_CONNECTIONS: usize = 512;
+/// Maximum number of bytes that a client may send during its TLS handshake.
+const MAX_HANDSHAKE_BYTES: usize = 16 << 10;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ConnectionStage {
+    Handshaking,
+    Anonymous,
+    Authenticated,
+}
+
+impl ConnectionStage {
+    fn label(self) -> &'static str {
+        match self {
+            Self::Handshaking => "handshaking",
+            Self::Anonymous => "anonymous",
+            Self::Authenticated => "authenticated",
+        }
+    }
+}
+
+/// Tracks the open connections of one port and evicts connections when a limit is reached.
+pub struct ConnectionTracker {
+    seats: PermitPool,
+    /// Connection slots per user and IP address. The address alone is not enough, because a node's pods share it with
+    /// each other and with the kubelet.
+    seats_per_user: PermitPool,
+    /// One connection table per authentication stage, indexed by `ConnectionStage`.
+    stages: Mutex<[ConnectionsInStage; 3]>,
+}
+
+/// The connections in one authentication stage, grouped by client.
+#[derive(Default)]
+struct ConnectionsInStage {
+    max: usize,
+    len: usize,
+    last_id: u64,
+    clients: HashMap<String, ClientConnections>,
+    /// Clients in eviction order: the last one has the most connections and, among equals, the oldest connection.
+    ranking: BTreeSet<ClientEvictionRank>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ClientEvictionRank {
+    connections: usize,
+    oldest: Reverse<u64>,
+    client: String,
+}
+
+#[derive(Default)]
+struct ClientConnections {
+    connections: BTreeMap<u64, TrackedConnection>,
+    budget: Arc<ResponseBudget>,
+}
+
+/// A tracked connection. It owns the connection's slots, so that an eviction frees them at once.
+struct TrackedConnection {
+    seats: Vec<InflightPermit>,
+    evicted: CancellationToken,
+}
+
+impl ConnectionsInStage {
+    fn rank(&self, client: &str) -> Option<ClientEvictionRank> {
+        let connections = &self.clients.get(client)?.connections;
+        let oldest = Reverse(*connections.first_key_value()?.0);
+        Some(ClientEvictionRank { connections: connections.len(), oldest, client: client.to_owned() })
+    }
+
+    fn update<T>(&mut self, client: &str, change: impl FnOnce(&mut ClientConnections) -> T) -> T {
+        if let Some(rank) = self.rank(client) {
+            self.len -= rank.connections;
+            self.ranking.remove(&rank);
+        }
+        let outcome = change(self.clients.entry(client.to_owned()).or_default());
+        match self.rank(client) {
+            Some(rank) => {
+                self.len += rank.connections;
+                self.ranking.insert(rank);
+            }
+            None => drop(self.clients.remove(client)),
+        }
+        outcome
+    }
+
+    fn count(&self, client: Option<&str>) -> usize {
+        match client {
+            Some(client) => self.clients.get(client).map_or(0, |client| client.connections.len()),
+            None => self.len,
+        }
+    }
+
+    /// Closes the oldest connection of `client`, or of the client that has the most.
+    fn evict(&mut self, stage: ConnectionStage, client: Option<&str>) {
+        let largest = self.ranking.last().map(|rank| rank.client.as_str());
+        let Some(client) = client.or(largest).map(str::to_owned) else { return };
+        if let Some((_, entry)) = self.update(&client, |client| client.connections.pop_first()) {
+            entry.evicted.cancel();
+            metrics::counter!("hactl_connections_evicted_total", "stage" => stage.label()).increment(1);
+        }
+    }
+}
+
+impl ConnectionTracker {
+    /// Creates a connection tracker. Each limit is paired with the setting name that labels it in `/metrics`.
+    pub fn new(total: (&'static str, usize), per_address: (&'static str, usize)) -> Arc<Self> {
+        // A tenth stays free for handshakes, without which no administrator could connect.
+        let limits = [MAX_HANDSHAKING_CONNECTIONS, MAX_ANONYMOUS_CONNECTIONS, total.1 - total.1 / 10];
+        Arc::new(Self {
+            seats: PermitPool::new(total, per_address),
+            seats_per_user: PermitPool::new(("", usize::MAX), ("", per_address.1.div_ceil(2))),
+            stages: Mutex::new(limits.map(|max| ConnectionsInStage { max, ..ConnectionsInStage::default() })),
+        })
+    }
+
+    /// Registers a new connection, evicting an unauthenticated one if necessary.
+    ///
+    /// # Errors
+    /// Returns the limit that was reached if no unauthenticated connection can be evicted.
+    pub fn accept(self: &Arc<Self>, from: IpAddr) -> Result<Arc<ConnectionRegistration>, ConcurrencyLimitReached> {
+        let address = from.to_string();
+        let seat = self.seats.try_acquire(&address).or_else(|_| {
+            self.evict_unauthenticated(Some(address.as_str()).filter(|address| self.seats.is_key_full(address)));
+            self.seats.try_acquire(&address)
+        })?;
+        let evicted = CancellationToken::new();
+        let entry = TrackedConnection { seats: vec![seat], evicted: evicted.clone() };
+        let (position, _) = self.insert(ConnectionStage::Handshaking, &address, entry);
+        let position = Mutex::new(position);
+        Ok(Arc::new(ConnectionRegistration {
+            connections: self.clone(),
+            address,
+            position,
+            user: OnceLock::new(),
+            evicted,
+        }))
+    }
+
+    fn evict_unauthenticated(&self, client: Option<&str>) {
+        let mut stages = self.stages();
+        let count = |stage: ConnectionStage| stages[stage as usize].count(client);
+        let stage = if count(ConnectionStage::Anonymous) >= count(ConnectionStage::Handshaking) {
+            ConnectionStage::Anonymous
+        } else {
+            ConnectionStage::Handshaking
+        };
+        stages[stage as usize].evict(stage, client);
+    }
+
+    fn insert(
+        &self,
+        stage: ConnectionStage,
+        client: &str,
+        entry: TrackedConnection,
+    ) -> (ConnectionLocation, Arc<ResponseBudget>) {
+        let mut stages = self.stages();
+        let table = &mut stages[stage as usize];
+        if table.len >= table.max {
+            table.evict(stage, None);
+        }
+        table.last_id += 1;
+        let id = table.last_id;
+        let budget = table.update(client, |client| {
+            client.connections.insert(id, entry);
+            client.budget.clone()
+        });
+        (ConnectionLocation::Listed { stage, client: client.to_owned(), id }, budget)
+    }
+
+    /// Removes a connection from its stage's table. Returns `None` if it was evicted or is exempt.
+    fn remove(&self, position: &ConnectionLocation) -> Option<TrackedConnection> {
+        let ConnectionLocation::Listed { stage, client, id } = position else { return None };
+        self.stages()[*stage as usize].update(client, |client| client.connections.remove(id))
+    }
+
+    fn stages(&self) -> MutexGuard<'_, [ConnectionsInStage; 3]> {
+        self.stages.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+enum ConnectionLocation {
+    Listed { stage: ConnectionStage, client: String, id: u64 },
+    Exempt { _entry: TrackedConnection },
+}
+
+/// One open connection. It counts against the limits until it is dropped or evicted.
+pub struct ConnectionRegistration {
+    connections: Arc<ConnectionTracker>,
+    address: String,
+    position: Mutex<ConnectionLocation>,
+    /// The response budget of the connection's user, set on authentication. An exempt connection has no budget.
+    user: OnceLock<Option<Arc<ResponseBudget>>>,
+    /// Cancelled when the connection must be closed.
+    pub evicted: CancellationToken,
+}
+
+impl ConnectionRegistration {
+    /// Records that the TLS handshake is complete and the client has presented no certificate.
+    pub fn set_anonymous(&self) {
+        let mut position = self.position();
+        if let Some(entry) = self.connections.remove(&position) {
+            *position = self.connections.insert(ConnectionStage::Anonymous, &self.address, entry).0;
+        }
+    }
+
+    /// Attributes the connection to its first user. Evicts it if the user has half of its address's connections.
+    pub fn set_user(&self, user: &str) {
+        self.user.get_or_init(|| {
+            let mut position = self.position();
+            let entry = self.connections.remove(&position);
+            let seat = self.connections.seats_per_user.try_acquire(&format!("{user}@{}", self.address));
+            let (Some(mut entry), Ok(seat)) = (entry, seat) else {
+                self.evicted.cancel();
+                return Some(Arc::default());
+            };
+            entry.seats.push(seat);
+            let (listed, budget) = self.connections.insert(ConnectionStage::Authenticated, user, entry);
+            *position = listed;
+            Some(budget)
+        });
+    }
+
+    /// Exempts the connection of an administrator or a peer from eviction and from the response budget.
+    pub fn set_exempt(&self) {
+        self.user.get_or_init(|| {
+            let mut position = self.position();
+            if let Some(entry) = self.connections.remove(&position) {
+                *position = ConnectionLocation::Exempt { _entry: entry };
+            }
+            None
+        });
+    }
+
+    /// Returns whether a certificate or a valid bearer token has identified the connection's user.
+    pub fn is_authenticated(&self) -> bool {
+        self.user.get().is_some()
+    }
+
+    /// Returns the budget that all connections of this connection's user share.
+    pub fn budget(&self) -> Option<&Arc<ResponseBudget>> {
+        self.user.get()?.as_ref()
+    }
+
+    /// Returns the key by which concurrent calls are limited: the user, or before authentication this connection.
+    pub fn caller_key(&self) -> String {
+        match &*self.position() {
+            ConnectionLocation::Listed { stage: ConnectionStage::Authenticated, client, .. } => {
+                format!("user {client}")
+            }
+            ConnectionLocation::Listed { id, .. } => format!("connection {id}"),
+            ConnectionLocation::Exempt { .. } => "exempt".to_owned(),
+        }
+    }
+
+    fn position(&self) -> MutexGuard<'_, ConnectionLocation> {
+        self.position.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for ConnectionRegistration {
+    fn drop(&mut self) {
+        self.connections.remove(&self.position());
+    }
+}
+
+/// A stream whose reads fail after `MAX_HANDSHAKE_BYTES`, until the TLS handshake is complete.
+pub struct HandshakeLimitedStream<S> {
+    stream: S,
+    bytes_left: Option<usize>,
+}
+
+impl<S> HandshakeLimitedStream<S> {
+    /// Wraps a newly accepted stream with the handshake size limit in force.
+    pub fn new(stream: S) -> Self {
+        Self { stream, bytes_left: Some(MAX_HANDSHAKE_BYTES) }
+    }
+
+    /// Removes the size limit once the TLS handshake is complete.
+    pub fn remove_limit(&mut self) {
+        self.bytes_left = None;
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for HandshakeLimitedStream<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.bytes_left == Some(0) {
+            return Poll::Ready(Err(io::Error::other(format!("the handshake exceeds {MAX_HANDSHAKE_BYTES} bytes"))));
+        }
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        self.bytes_left = self.bytes_left.map(|left| left.saturating_sub(buffer.filled().len() - before));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for HandshakeLimitedStream<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+
+    use super::*;
+
+    fn accept(connections: &Arc<ConnectionTracker>, host: u8) -> Arc<ConnectionRegistration> {
+        connections.accept(IpAddr::from([10, 0, 0, host])).expect("accepted")
+    }
+
+    fn evicted(all: &[Arc<ConnectionRegistration>]) -> Vec<usize> {
+        (0..all.len()).filter(|index| all[*index].evicted.is_cancelled()).collect()
+    }
+
+    #[test]
+    fn a_new_connection_replaces_the_oldest_unauthenticated_one_of_the_busiest_address() {
+        let connections = ConnectionTracker::new(("", 5), ("", 3));
+        let mut all = Vec::from([1, 2, 2, 2, 3].map(|host| accept(&connections, host)));
+        all[1].set_user("jane");
+        all.push(accept(&connections, 2));
+        assert_eq!(evicted(&all), [2], "at the limit of an address");
+        all.push(accept(&connections, 4));
+        assert_eq!(evicted(&all), [2, 3], "at the total limit");
+        all.clear();
+        assert_eq!(connections.seats.used(), 0);
+        assert!(connections.stages().iter().all(|table| table.clients.is_empty() && table.ranking.is_empty()));
+    }
+
+    #[test]
+    fn authenticated_connections_are_not_replaced_by_new_ones() {
+        let connections = ConnectionTracker::new(("", 10), ("", 2));
+        let all = [1, 1, 2].map(|host| accept(&connections, host));
+        all[0].set_user("jane");
+        all[1].set_exempt();
+        assert!(connections.accept(IpAddr::from([10, 0, 0, 1])).is_err());
+        assert!(evicted(&all).is_empty());
+    }
+
+    #[test]
+    fn anonymous_connections_are_limited() {
+        let connections = ConnectionTracker::new(("", 10_000), ("", 10_000));
+        let all =
+            Vec::from_iter((0..=MAX_ANONYMOUS_CONNECTIONS).map(|index| accept(&connections, 1 + u8::from(index > 0))));
+        all.iter().for_each(|connection| connection.set_anonymous());
+        assert_eq!(evicted(&all), [1]);
+    }
+
+    #[test]
+    fn one_user_fills_neither_an_address_nor_the_port() {
+        let connections = ConnectionTracker::new(("", 10), ("", 4));
+        let open = |host, user| {
+            let connection = accept(&connections, host);
+            connection.set_user(user);
+            connection
+        };
+        let mut all = vec![open(1, "node"), open(1, "tenant"), open(1, "tenant"), open(1, "tenant")];
+        assert_eq!(evicted(&all), [3]);
+        all.extend((2..9).map(|host| open(host, "tenant")));
+        all.push(open(9, "other"));
+        assert_eq!(evicted(&all), [1, 2, 3]);
+    }
+
+    #[tokio::test]
+    async fn a_handshake_has_a_size_limit() {
+        let mut stream = HandshakeLimitedStream::new(tokio::io::repeat(0));
+        stream.read_exact(&mut [0; MAX_HANDSHAKE_BYTES]).await.expect("within the limit");
+        assert!(stream.read_u8().await.is_err());
+        stream.remove_limit();
+        assert!(stream.read_u8().await.is_ok());
+    }
+}

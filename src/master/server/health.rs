@@ -1,0 +1,69 @@
+//! The master's checks for `/livez` and `/readyz`.
+
+use std::sync::Arc;
+
+use apiserver::{HealthCheckResult, HealthChecker};
+
+use crate::grpc::MasterContext;
+
+/// Provides the API server with this master's liveness and readiness checks.
+pub struct MasterHealth {
+    /// The components of the running master that the checks inspect.
+    pub shared: Arc<MasterContext>,
+}
+
+const READINESS_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
+
+impl MasterHealth {
+    /// Publishes this master's readiness to [`crate::Config::ready`] until the future is dropped.
+    pub async fn publish(self) {
+        loop {
+            self.shared.config.ready.send_replace(self.readiness().iter().all(|check| check.result.is_ok()));
+            tokio::time::sleep(READINESS_POLL_INTERVAL).await;
+        }
+    }
+}
+
+impl HealthChecker for MasterHealth {
+    fn liveness(&self) -> Vec<HealthCheckResult> {
+        Vec::new()
+    }
+
+    fn no_leader_diagnosis(&self) -> String {
+        crate::server::no_leader::no_leader_message(&self.shared)
+    }
+
+    fn readiness(&self) -> Vec<HealthCheckResult> {
+        let now = self.shared.replica.leadership().borrow().clone();
+        let leader = match now.leader {
+            Some(_) => Ok(()),
+            None => Err("no leader: too few masters are running or can reach each other".to_owned()),
+        };
+        let serving = if now.serving {
+            Ok(())
+        } else {
+            Err("no leader was confirmed within the last 10 s, or what was committed before the start is still being applied"
+                .to_owned())
+        };
+        vec![
+            HealthCheckResult { name: "leader", result: leader },
+            HealthCheckResult { name: "caught-up", result: serving },
+            HealthCheckResult {
+                name: "state",
+                result: self
+                    .shared
+                    .consensus
+                    .quarantined()
+                    .map_or(Ok(()), |reason| Err(format!("this master {reason}"))),
+            },
+            HealthCheckResult {
+                name: "disk",
+                result: self
+                    .shared
+                    .consensus
+                    .disk_problem()
+                    .map_or(Ok(()), |reason| Err(format!("this master {reason}"))),
+            },
+        ]
+    }
+}

@@ -1,0 +1,260 @@
+//! Per-port limits on connections and TLS handshakes, and idle timeouts.
+//!
+//! These limits apply before a client is authenticated. Limits per request and per user are in `apiserver`.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+
+/// The connection limits and timeouts of one port. The `api-*` settings configure them for the API port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PortLimits {
+    /// Maximum number of open connections (`api-connections`).
+    pub connections: usize,
+    /// Maximum number of open connections from one IP address (`api-connections-per-address`).
+    pub connections_per_address: usize,
+    /// Maximum number of concurrent TLS handshakes (`api-handshakes`). One IP address may use half of them.
+    pub handshakes: usize,
+    /// Timeout for a TLS handshake (`api-handshake-time`).
+    pub handshake_timeout: Duration,
+    /// Timeout for receiving a request's headers, and for a connection's first request (`api-header-time`).
+    pub header_timeout: Duration,
+    /// A connection without a request for this long is closed (`api-idle`).
+    pub idle_timeout: Duration,
+    /// A connection whose client reads nothing of a response for this long is closed (`api-stalled`).
+    pub stall_timeout: Duration,
+    /// Maximum number of concurrent requests, watches and node streams on one connection (`api-streams`).
+    pub streams: u32,
+}
+
+impl Default for PortLimits {
+    fn default() -> Self {
+        Self {
+            connections: 10_000,
+            connections_per_address: 4_000,
+            handshakes: 256,
+            handshake_timeout: Duration::from_secs(10),
+            header_timeout: Duration::from_secs(30),
+            idle_timeout: Duration::from_secs(300),
+            stall_timeout: Duration::from_secs(60),
+            streams: 2_000,
+        }
+    }
+}
+
+impl PortLimits {
+    /// Returns the limits for the peer port, whose clients are a few authenticated masters with long-lived connections.
+    pub fn for_peer_port() -> Self {
+        Self {
+            connections_per_address: 10_000,
+            idle_timeout: Duration::MAX,
+            stall_timeout: Duration::MAX,
+            ..Self::default()
+        }
+    }
+
+    /// Exports the timeouts (in seconds) and the stream limit as metrics. The pools export their own limits.
+    pub fn export_metrics(&self) {
+        for (setting, limit) in [
+            ("api-handshake-time", self.handshake_timeout.as_secs_f64()),
+            ("api-header-time", self.header_timeout.as_secs_f64()),
+            ("api-idle", self.idle_timeout.as_secs_f64()),
+            ("api-stalled", self.stall_timeout.as_secs_f64()),
+            ("api-streams", f64::from(self.streams)),
+        ] {
+            metrics::gauge!("hactl_bound", "setting" => setting).set(limit);
+        }
+    }
+}
+
+/// For each client IP address, the number of waiting or running handshakes and the semaphore that limits them.
+type HandshakesByAddress = HashMap<IpAddr, (usize, Arc<Semaphore>)>;
+
+/// Limits concurrent TLS handshakes. One IP address may hold half of the permits; further handshakes wait.
+#[derive(Clone, Debug)]
+pub(crate) struct HandshakeLimiter {
+    setting: &'static str,
+    total: Arc<Semaphore>,
+    max_per_address: usize,
+    addresses: Arc<Mutex<HandshakesByAddress>>,
+}
+
+/// Permission to run one TLS handshake, released on drop.
+pub(crate) struct HandshakePermit {
+    _address_permit: OwnedSemaphorePermit,
+    _total_permit: OwnedSemaphorePermit,
+    waiter: HandshakeWaiter,
+}
+
+/// Keeps a client address registered in the `HandshakeLimiter` while one of its handshakes waits or runs.
+struct HandshakeWaiter {
+    limiter: HandshakeLimiter,
+    from: IpAddr,
+}
+
+impl HandshakeLimiter {
+    /// Creates a limiter with the given number of permits. A non-empty `setting` labels its metrics.
+    pub fn new(setting: &'static str, permits: usize) -> Self {
+        if !setting.is_empty() {
+            metrics::gauge!("hactl_bound", "setting" => setting).set(permits as f64);
+        }
+        Self {
+            setting,
+            total: Arc::new(Semaphore::new(permits.clamp(1, Semaphore::MAX_PERMITS))),
+            max_per_address: permits.div_ceil(2).clamp(1, Semaphore::MAX_PERMITS),
+            addresses: Arc::default(),
+        }
+    }
+
+    /// Waits until a TLS handshake from the address `from` may run.
+    pub async fn acquire(&self, from: IpAddr) -> HandshakePermit {
+        let semaphore = {
+            let mut addresses = self.addresses();
+            let (waiting, semaphore) =
+                addresses.entry(from).or_insert_with(|| (0, Arc::new(Semaphore::new(self.max_per_address))));
+            *waiting += 1;
+            semaphore.clone()
+        };
+        let waiter = HandshakeWaiter { limiter: self.clone(), from };
+        let address_permit = semaphore.acquire_owned().await.expect("the semaphore is never closed");
+        let total_permit = self.total.clone().acquire_owned().await.expect("the semaphore is never closed");
+        self.add_to_usage_metric(1.0);
+        HandshakePermit { _address_permit: address_permit, _total_permit: total_permit, waiter }
+    }
+
+    fn addresses(&self) -> MutexGuard<'_, HandshakesByAddress> {
+        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn add_to_usage_metric(&self, by: f64) {
+        if !self.setting.is_empty() {
+            metrics::gauge!("hactl_bound_used", "setting" => self.setting).increment(by);
+        }
+    }
+}
+
+impl Drop for HandshakePermit {
+    fn drop(&mut self) {
+        self.waiter.limiter.add_to_usage_metric(-1.0);
+    }
+}
+
+impl Drop for HandshakeWaiter {
+    fn drop(&mut self) {
+        let mut addresses = self.limiter.addresses();
+        if let Some((waiting, _)) = addresses.get_mut(&self.from) {
+            *waiting -= 1;
+            if *waiting == 0 {
+                addresses.remove(&self.from);
+            }
+        }
+    }
+}
+
+/// Tracks the requests of one connection in order to detect that it is idle.
+///
+/// The idle timer polls at the earliest time it could expire, so that a request never has to wake a task.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ConnectionActivity(Arc<Mutex<RequestCounters>>);
+
+#[derive(Debug)]
+struct RequestCounters {
+    in_flight: usize,
+    total: u64,
+    last_ended: Instant,
+}
+
+impl Default for RequestCounters {
+    fn default() -> Self {
+        Self { in_flight: 0, total: 0, last_ended: Instant::now() }
+    }
+}
+
+/// Marks one request as in flight on its connection until it is dropped.
+pub(crate) struct ActiveRequestGuard(ConnectionActivity);
+
+impl ConnectionActivity {
+    /// Records the start of a request. The request ends when the returned guard is dropped.
+    pub fn begin(&self) -> ActiveRequestGuard {
+        let mut requests = self.requests();
+        requests.in_flight += 1;
+        requests.total += 1;
+        ActiveRequestGuard(self.clone())
+    }
+
+    /// Completes if the connection receives no request within `limit`; otherwise never completes.
+    pub async fn first_request_timeout(&self, limit: Duration) {
+        tokio::time::sleep(limit).await;
+        if self.requests().total > 0 {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Completes when the connection has had no request in flight for `limit`.
+    pub async fn idle_for(&self, limit: Duration) {
+        loop {
+            let idle_time = {
+                let requests = self.requests();
+                if requests.in_flight > 0 { Duration::ZERO } else { requests.last_ended.elapsed() }
+            };
+            if idle_time >= limit {
+                return;
+            }
+            tokio::time::sleep(limit - idle_time).await;
+        }
+    }
+
+    fn requests(&self) -> MutexGuard<'_, RequestCounters> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for ActiveRequestGuard {
+    fn drop(&mut self) {
+        let mut requests = self.0.requests();
+        requests.in_flight -= 1;
+        requests.last_ended = Instant::now();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ONE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
+    const TWO: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 2));
+
+    #[tokio::test(start_paused = true)]
+    async fn one_address_cannot_take_all_handshake_permits() {
+        let limiter = HandshakeLimiter::new("", 4);
+        let held = [limiter.acquire(ONE).await, limiter.acquire(ONE).await];
+        let wait = Duration::from_secs(1);
+        assert!(tokio::time::timeout(wait, limiter.acquire(ONE)).await.is_err(), "half is its share");
+        let other = tokio::time::timeout(wait, limiter.acquire(TWO)).await;
+        assert!(other.is_ok(), "another address gets in");
+        drop((held, other));
+        assert!(limiter.addresses().is_empty(), "idle addresses are removed");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_is_idle_only_without_open_requests() {
+        let limit = Duration::from_secs(60);
+        let activity = ConnectionActivity::default();
+        let open = activity.begin();
+        assert!(tokio::time::timeout(limit * 3, activity.idle_for(limit)).await.is_err(), "one is open");
+        let from = tokio::time::Instant::now();
+        let idle = tokio::spawn({
+            let activity = activity.clone();
+            async move { activity.idle_for(limit).await }
+        });
+        drop(open);
+        tokio::time::sleep(limit / 2).await;
+        drop(activity.begin());
+        idle.await.expect("ends");
+        assert_eq!(from.elapsed(), limit * 3 / 2, "a short request counts too");
+    }
+}

@@ -1,0 +1,550 @@
+//! The listener for the API port and the peer port: accepts connections, terminates TLS, identifies the client and
+//! routes to gRPC or HTTP by content type.
+//!
+//! ```text
+//! accept ─▶ connection slot       ─▶ ClientHello ─▶ handshake permit      ─▶ requests ─▶ idle: closed
+//!           (total, per address)     (timeout)      (total, per address)     (header timeout)
+//! ```
+//!
+//! Clients are unknown before the handshake, so the earlier steps are limited per IP address. A handshake permit covers
+//! only the server's work, not waiting for the client, so a client that stops halfway blocks nobody.
+//!
+//! At a limit, unauthenticated connections are evicted in favour of new ones (see the `connections` module).
+//!
+//! Handshakes and connections that announce bulk traffic run on a separate runtime if the port has one
+//! (`PortHandlers::bulk`).
+//!
+//! **Invariant:** every request carries the verified [`Identity`] of its connection, which is attached before any
+//! handler runs.
+
+use std::convert::Infallible;
+use std::net::{IpAddr, SocketAddr};
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use apiserver::AuthenticationCallback;
+use axum::body::Body;
+use control::auth::authorizer::UserIdentity;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use http::header::CONTENT_TYPE;
+use http::{Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use rpc::TlsIdentity;
+use rpc::pki::inspect;
+use rpc::tls::{CertificateAuthenticator, ReloadableTlsConfig};
+use rpc::transport::{BoxedConnection, Transport, TransportListener};
+use rustls::ServerConfig;
+use tokio::runtime::Handle;
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tower::ServiceExt;
+
+use crate::Error;
+use crate::server::connections::{ConnectionRegistration, ConnectionTracker, HandshakeLimitedStream};
+use crate::server::limits::{ConnectionActivity, HandshakeLimiter, PortLimits};
+use crate::server::slow_clients::{SlowClientDetector, WriteTimeoutStream};
+
+/// HTTP/2 keep-alive interval and timeout. A half-open connection is detected within twice this time.
+const KEEP_ALIVE: Duration = Duration::from_secs(15);
+/// Maximum number of unsent bytes that one HTTP/2 stream buffers for a client that does not read.
+const SEND_BUFFER_BYTES: usize = 64 * 1024;
+/// HTTP/2 receive window of a whole connection from a node, peer or administrator, in bytes. A node carries all its log
+/// and exec streams on one connection, so the window is large enough that unread streams do not block the others.
+const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
+/// HTTP/2 receive window of a whole connection from any client other than a node, peer or administrator, in bytes.
+const USER_CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
+/// An anonymous HTTP/2 connection is closed after this many requests, and is sent GOAWAY after half of them. Kubernetes
+/// does so after the first one (`UnauthenticatedHTTP2DOSMitigation`).
+pub const MAX_ANONYMOUS_REQUESTS: usize = 64;
+/// Maximum total size of one request's headers, in bytes.
+const MAX_HEADER_BYTES: u32 = 64 * 1024;
+/// Time that in-flight requests have to complete at shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Time that a client whose access was revoked has to read the reason before its connection is closed.
+const REVOCATION_DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
+/// Time that in-flight requests have to complete after their connection's client certificate has expired.
+const EXPIRY_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum lifetime of a connection on which a node may only renew its expired certificate or learn that its access was
+/// revoked.
+const RESTRICTED_CONNECTION_TTL: Duration = Duration::from_secs(30);
+/// Maximum time for which a slow client holds a handshake permit. The server's part of the handshake is done by then.
+const MAX_HANDSHAKE_PERMIT_TIME: Duration = Duration::from_millis(100);
+/// Delay after `accept` fails, which most likely means that no file descriptor is free.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Checks whether a client identity may use the port, and returns the reason if not.
+pub type IdentityCheckFn = Arc<dyn Fn(&TlsIdentity) -> Result<(), String> + Send + Sync>;
+/// Returns a future that yields the reason when a client's access is revoked. Returns `None` if the client already has
+/// no access; each of its requests then gets the reason.
+pub type RevocationWatchFn = Arc<dyn Fn(&TlsIdentity) -> Option<BoxFuture<'static, String>> + Send + Sync>;
+
+/// The gRPC and HTTP routers and the access checks of one port.
+#[derive(Clone)]
+pub struct PortHandlers {
+    /// Router for requests with a gRPC content type.
+    pub grpc: axum::Router,
+    /// Router for all requests other than gRPC. `None` on the peer port.
+    pub http: Option<axum::Router>,
+    /// Checks that a node certificate still belongs to an existing Node.
+    pub check_identity: IdentityCheckFn,
+    /// Signals that a client's access was revoked, which closes its connections.
+    pub watch_revocation: RevocationWatchFn,
+    /// The runtime for TLS handshakes, which anyone can cause, and for connections that announce bulk traffic. The
+    /// port's own runtime only delivers their readiness events. With `None`, everything runs on the port's runtime.
+    pub bulk: Option<Handle>,
+}
+
+/// A bound TCP port with its TLS configuration and connection limits.
+pub struct TlsListener {
+    listener: Box<dyn TransportListener>,
+    tls: ReloadableTlsConfig<ServerConfig>,
+    identifier: CertificateAuthenticator,
+    limits: PortLimits,
+    profile: PortProfile,
+}
+
+/// The fixed properties in which the API port and the peer port differ.
+#[derive(Clone, Copy)]
+pub struct PortProfile {
+    /// Name of the port in error messages: `API` or `peer`.
+    pub name: &'static str,
+    /// The flag that sets the port's listen address, for error messages.
+    pub setting: &'static str,
+    /// Whether the port's limits come from settings and are exported as metrics.
+    exports_limits: bool,
+    /// Whether a connection is closed when its client certificate expires.
+    closes_on_certificate_expiry: bool,
+    /// HTTP/2 receive window of one stream, in bytes.
+    stream_window_bytes: u32,
+}
+
+impl PortProfile {
+    /// Returns the setting name that labels a limit in `/metrics`, or an empty string if this port exports no limits.
+    fn metric_label(self, setting: &'static str) -> &'static str {
+        if self.exports_limits { setting } else { "" }
+    }
+
+    /// Returns how long a connection may stay open, or `None` for no limit. `ends` is the certificate's expiry in Unix
+    /// seconds.
+    fn connection_lifetime(self, identity: &TlsIdentity, ends: Option<i64>, now: i64) -> Option<Duration> {
+        if matches!(identity, TlsIdentity::ExpiredNode { .. }) {
+            return Some(RESTRICTED_CONNECTION_TTL);
+        }
+        let remaining = ends.filter(|_| self.closes_on_certificate_expiry)? - now;
+        Some(Duration::from_secs(u64::try_from(remaining).unwrap_or(0)))
+    }
+}
+
+/// The profile of the API port, which serves users and nodes.
+pub const API: PortProfile = PortProfile {
+    name: "API",
+    setting: "--listen-api",
+    exports_limits: true,
+    closes_on_certificate_expiry: true,
+    stream_window_bytes: 256 << 10,
+};
+/// The profile of the peer port. Certificate expiry closes no connection there, because membership is checked on every
+/// call and the connections are always in use.
+pub const PEER: PortProfile = PortProfile {
+    name: "peer",
+    setting: "--listen-peer",
+    exports_limits: false,
+    closes_on_certificate_expiry: false,
+    stream_window_bytes: 1 << 20,
+};
+
+impl TlsListener {
+    /// Starts listening on `address`.
+    ///
+    /// # Errors
+    /// Fails if the address is in use or does not belong to this machine. The error names the flag to change.
+    pub async fn bind(
+        transport: &Arc<dyn Transport>,
+        profile: PortProfile,
+        address: &str,
+        tls: ReloadableTlsConfig<ServerConfig>,
+        identifier: CertificateAuthenticator,
+        limits: PortLimits,
+    ) -> Result<Self, Error> {
+        let listener = transport.listen(address).await.map_err(|source| Error::Port {
+            what: profile.name,
+            setting: profile.setting,
+            address: address.to_owned(),
+            source,
+        })?;
+        Ok(Self { listener, tls, identifier, limits, profile })
+    }
+
+    /// Returns the local address of the listener.
+    ///
+    /// # Errors
+    /// Fails if the operating system cannot report it.
+    pub fn address(&self) -> std::io::Result<SocketAddr> {
+        self.listener.local_address()
+    }
+
+    /// Serves connections until `shutdown`, then briefly drains in-flight requests.
+    pub async fn serve(self, handlers: PortHandlers, shutdown: CancellationToken) {
+        let limits = self.limits;
+        let registry = ConnectionTracker::new(
+            (self.profile.metric_label("api-connections"), limits.connections),
+            (self.profile.metric_label("api-connections-per-address"), limits.connections_per_address),
+        );
+        let limiter = HandshakeLimiter::new(self.profile.metric_label("api-handshakes"), limits.handshakes);
+        let connections = TaskTracker::new();
+        loop {
+            let accepted = tokio::select! {
+                () = shutdown.cancelled() => break,
+                accepted = self.listener.accept() => accepted,
+            };
+            let (stream, from) = match accepted {
+                Ok((stream, from)) => (stream, from.ip().to_canonical()),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to accept a connection");
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                    continue;
+                }
+            };
+            let registration = match registry.accept(from) {
+                Ok(registration) => registration,
+                Err(full) => {
+                    tracing::debug!(%from, setting = full.0, "rejecting connection: limit reached");
+                    continue;
+                }
+            };
+            let (tls, identifier, limiter) = (self.tls.load(), self.identifier.clone(), limiter.clone());
+            let (handlers, shutdown, profile) = (handlers.clone(), shutdown.clone(), self.profile);
+            connections.spawn(async move {
+                let handshake =
+                    tokio::time::timeout(limits.handshake_timeout, tls_handshake(stream, from, tls, limiter));
+                let handshake = registration.evicted.clone().run_until_cancelled_owned(handshake);
+                let (stream, is_bulk) = match run_on(handlers.bulk.clone(), handshake).await.flatten() {
+                    Some(Ok(Ok(secured))) => secured,
+                    Some(Ok(Err(error))) => return tracing::debug!(%from, %error, "TLS handshake failed"),
+                    Some(Err(_)) => return tracing::debug!(%from, "TLS handshake timed out"),
+                    None => return,
+                };
+                let (runtime, evicted) = (handlers.bulk.clone().filter(|_| is_bulk), registration.evicted.clone());
+                let accepted = AcceptedConnection { stream, from, registration };
+                let served = serve_connection(accepted, identifier, handlers, limits, profile, shutdown);
+                run_on(runtime, evicted.run_until_cancelled_owned(Box::pin(served))).await;
+            });
+        }
+        connections.close();
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, connections.wait()).await;
+    }
+}
+
+/// Runs `task` on `runtime`, or in place without one. Returns `None` if that runtime ends first.
+async fn run_on<T: Send + 'static>(
+    runtime: Option<Handle>,
+    task: impl Future<Output = T> + Send + 'static,
+) -> Option<T> {
+    match runtime {
+        Some(runtime) => runtime.spawn(task).await.ok(),
+        None => Some(task.await),
+    }
+}
+
+/// Completes the TLS handshake, and returns the stream and whether its client announced bulk traffic.
+async fn tls_handshake(
+    stream: BoxedConnection,
+    from: IpAddr,
+    tls: Arc<ServerConfig>,
+    limiter: HandshakeLimiter,
+) -> std::io::Result<(TlsStream<HandshakeLimitedStream<BoxedConnection>>, bool)> {
+    // Acquire a permit only after the ClientHello, so that silent connections block nobody.
+    let start_handshake =
+        LazyConfigAcceptor::new(rustls::server::Acceptor::default(), HandshakeLimitedStream::new(stream)).await?;
+    let is_bulk = rpc::tls::is_bulk(&start_handshake.client_hello());
+    let permit = limiter.acquire(from).await;
+    let mut handshake = start_handshake.into_stream(tls);
+    let mut stream = match tokio::time::timeout(MAX_HANDSHAKE_PERMIT_TIME, &mut handshake).await {
+        Ok(secured) => secured?,
+        Err(_) => {
+            drop(permit);
+            handshake.await?
+        }
+    };
+    stream.get_mut().0.remove_limit();
+    Ok((stream, is_bulk))
+}
+
+/// A connection whose TLS handshake is complete.
+struct AcceptedConnection {
+    stream: TlsStream<HandshakeLimitedStream<BoxedConnection>>,
+    from: IpAddr,
+    registration: Arc<ConnectionRegistration>,
+}
+
+/// Registers the holder of a connection's certificate, and returns the connection's HTTP/2 window in bytes.
+fn register(registration: &ConnectionRegistration, identity: &TlsIdentity) -> u32 {
+    match identity {
+        TlsIdentity::Anonymous => registration.set_anonymous(),
+        TlsIdentity::User { .. } if !identity.is_admin() => {
+            registration.set_user(apiserver::user_limit_key(&api_user(identity)))
+        }
+        TlsIdentity::Node { name, .. } | TlsIdentity::ExpiredNode { name, .. } => {
+            registration.set_user(&UserIdentity::node(name).name);
+            return CONNECTION_WINDOW_BYTES;
+        }
+        TlsIdentity::User { .. } | TlsIdentity::Peer { .. } => {
+            registration.set_exempt();
+            return CONNECTION_WINDOW_BYTES;
+        }
+    }
+    USER_CONNECTION_WINDOW_BYTES
+}
+
+/// Serves the requests of one connection and holds the state that they share.
+struct ConnectionRequestHandler {
+    identity: TlsIdentity,
+    from: IpAddr,
+    handlers: PortHandlers,
+    registration: Arc<ConnectionRegistration>,
+    connection: apiserver::ClientConnectionHandle,
+    activity: ConnectionActivity,
+    stalls: SlowClientDetector,
+    anonymous_requests: AtomicUsize,
+}
+
+impl ConnectionRequestHandler {
+    /// Starts a request. An error resets its stream, or closes an HTTP/1 connection.
+    fn start(
+        self: &Arc<Self>,
+        mut request: Request<hyper::body::Incoming>,
+    ) -> BoxFuture<'static, std::io::Result<Response<Body>>> {
+        if self.registration.evicted.is_cancelled() {
+            return std::future::ready(Err(std::io::ErrorKind::ConnectionAborted.into())).boxed();
+        }
+        request.extensions_mut().insert(self.connection.clone());
+        // The audit log records the client's IP address.
+        request.extensions_mut().insert(self.from);
+        if self.registration.is_authenticated() {
+            return self.clone().respond(request).boxed();
+        }
+        let registration = self.registration.clone();
+        let on_authenticated = move |user: &UserIdentity| registration.set_user(apiserver::user_limit_key(user));
+        request.extensions_mut().insert(AuthenticationCallback(Arc::new(on_authenticated)));
+        if request.version() != http::Version::HTTP_2 {
+            return self.clone().respond(request).boxed();
+        }
+        // The first poll verifies the token before the next stream is accepted, so that a client with a valid one may
+        // open any number of streams at once.
+        let mut response = self.clone().respond(request).boxed();
+        let early = (&mut response).now_or_never();
+        if !self.registration.is_authenticated() {
+            let count = self.anonymous_requests.fetch_add(1, Ordering::Relaxed) + 1;
+            if count >= MAX_ANONYMOUS_REQUESTS {
+                self.registration.evicted.cancel();
+            } else if count >= MAX_ANONYMOUS_REQUESTS / 2 {
+                self.connection.goaway.cancel();
+            }
+        }
+        early.map_or(response, |early| std::future::ready(early).boxed())
+    }
+
+    async fn respond(self: Arc<Self>, mut request: Request<hyper::body::Incoming>) -> std::io::Result<Response<Body>> {
+        let open = self.activity.begin();
+        let (is_grpc, uri) = (is_grpc(&request), request.uri().clone());
+        if is_grpc {
+            request.extensions_mut().insert(self.registration.clone());
+        }
+        let answer = route_request(request, self.identity.clone(), self.handlers.clone());
+        let Ok(response) = AssertUnwindSafe(answer).catch_unwind().await.map_err(|_| {
+            apiserver::record_panic(uri.path());
+            std::io::Error::other("the request panicked")
+        })?;
+        // The gRPC streams of a node are few, and their queues are bounded.
+        let response = match self.registration.budget().filter(|_| !is_grpc) {
+            Some(budget) => budget.meter(response)?,
+            None => response,
+        };
+        Ok(self.stalls.track(apiserver::hold_until_sent(response, open)))
+    }
+}
+
+async fn serve_connection(
+    AcceptedConnection { stream, from, registration }: AcceptedConnection,
+    identifier: CertificateAuthenticator,
+    handlers: PortHandlers,
+    limits: PortLimits,
+    profile: PortProfile,
+    shutdown: CancellationToken,
+) {
+    let (now, chain) = (rpc::pki::unix_now(), stream.get_ref().1.peer_certificates());
+    let Some(identity) = identifier.identify(chain, now) else {
+        tracing::debug!("verified client certificate has no identity or has just expired");
+        return;
+    };
+    let lifetime = profile.connection_lifetime(
+        &identity,
+        chain.and_then(<[_]>::first).and_then(|leaf| inspect::expires_at(leaf)),
+        now,
+    );
+    let (revoked, lifetime) = match (handlers.watch_revocation)(&identity) {
+        Some(revoked) => (revoked, lifetime),
+        None => (std::future::pending().boxed(), Some(RESTRICTED_CONNECTION_TTL)),
+    };
+    let lifetime = sleep_or_pending(lifetime);
+    tokio::pin!(revoked, lifetime);
+    let caller = identity.clone();
+    let activity = ConnectionActivity::default();
+    let stalls = SlowClientDetector::default();
+    let api_connection = apiserver::ClientConnectionHandle::default();
+    let _ends = api_connection.close.clone().drop_guard();
+    let window_bytes = register(&registration, &identity);
+    let handler = Arc::new(ConnectionRequestHandler {
+        identity,
+        from,
+        handlers,
+        registration: registration.clone(),
+        connection: api_connection.clone(),
+        activity: activity.clone(),
+        stalls: stalls.clone(),
+        anonymous_requests: AtomicUsize::new(0),
+    });
+    let service = hyper::service::service_fn(move |request| handler.start(request));
+    let mut server = auto::Builder::new(TokioExecutor::new());
+    server
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(limits.header_timeout)
+        .max_buf_size(MAX_HEADER_BYTES as usize);
+    server
+        .http2()
+        .timer(TokioTimer::new())
+        .keep_alive_interval(KEEP_ALIVE)
+        .keep_alive_timeout(KEEP_ALIVE)
+        .max_concurrent_streams(limits.streams)
+        .max_send_buf_size(SEND_BUFFER_BYTES)
+        .max_header_list_size(MAX_HEADER_BYTES)
+        .initial_stream_window_size(profile.stream_window_bytes)
+        .initial_connection_window_size(window_bytes);
+    let connection = server
+        .serve_connection_with_upgrades(TokioIo::new(WriteTimeoutStream::new(stream, limits.stall_timeout)), service);
+    tokio::pin!(connection);
+    let mut dismissed = api_connection.goaway.cancelled().boxed().fuse();
+    let served = std::future::poll_fn(|cx| {
+        if dismissed.poll_unpin(cx).is_ready() {
+            connection.as_mut().graceful_shutdown();
+        }
+        connection.as_mut().poll(cx)
+    });
+    // hyper waits without a timeout until it knows the protocol, so close connections that never send a request.
+    let ended = tokio::select! {
+        ended = served => ended,
+        () = activity.first_request_timeout(limits.header_timeout) => return,
+        () = api_connection.close.cancelled() => return,
+        reason = &mut revoked => {
+            tracing::info!(%caller, %reason, "closing connection: access revoked");
+            connection.as_mut().graceful_shutdown();
+            let _ = tokio::time::timeout(REVOCATION_DRAIN_TIMEOUT, connection).await;
+            return;
+        }
+        () = &mut lifetime => {
+            tracing::debug!(%caller, "closing connection: certificate expired or access denied");
+            connection.as_mut().graceful_shutdown();
+            let _ = tokio::time::timeout(EXPIRY_DRAIN_TIMEOUT, connection).await;
+            return;
+        }
+        () = stalls.stalled_for(limits.stall_timeout) => {
+            metrics::counter!("hactl_api_stalled_total").increment(1);
+            tracing::info!("closing connection: client is not reading the response (setting api-stalled)");
+            return;
+        }
+        () = activity.idle_for(limits.idle_timeout) => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+        () = shutdown.cancelled() => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
+    if let Err(error) = ended {
+        tracing::debug!(%error, "connection ended");
+    }
+    // The connection may have been upgraded to another protocol. Its tasks end under the same conditions and are
+    // awaited here.
+    api_connection.tasks.close();
+    tokio::select! {
+        () = api_connection.tasks.wait() => return,
+        reason = revoked => tracing::info!(%caller, %reason, "closing stream: access revoked"),
+        () = lifetime => tracing::debug!(%caller, "closing stream: certificate expired"),
+        () = shutdown.cancelled() => {}
+    }
+    api_connection.close.cancel();
+    api_connection.tasks.wait().await;
+}
+
+/// Sleeps for the given duration, or forever if it is `None`.
+async fn sleep_or_pending(lifetime: Option<Duration>) {
+    match lifetime {
+        Some(lifetime) => tokio::time::sleep(lifetime).await,
+        None => std::future::pending().await,
+    }
+}
+
+fn is_grpc<B>(request: &Request<B>) -> bool {
+    request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}
+
+async fn route_request(
+    mut request: Request<hyper::body::Incoming>,
+    identity: TlsIdentity,
+    handlers: PortHandlers,
+) -> Result<Response<Body>, Infallible> {
+    let grpc = is_grpc(&request);
+    let rejection = (handlers.check_identity)(&identity).err();
+    let http = match (grpc, handlers.http, rejection) {
+        (true, _, None) => None,
+        (true, _, Some(reason)) => return Ok(tonic::Status::permission_denied(reason).into_http()),
+        (false, Some(http), None) => Some(http),
+        (false, Some(_), Some(reason)) => return Ok(unauthorized(&reason)),
+        (false, None, _) => {
+            let mut response = Response::new(Body::from("this port is for masters only\n"));
+            *response.status_mut() = http::StatusCode::NOT_FOUND;
+            return Ok(response);
+        }
+    };
+    let router = match http {
+        Some(http) => {
+            request.extensions_mut().insert(api_user(&identity));
+            http
+        }
+        None => {
+            request.extensions_mut().insert(identity);
+            handlers.grpc
+        }
+    };
+    router.oneshot(request).await
+}
+
+/// Converts a TLS identity to the user as which the API server authenticates the request.
+pub fn api_user(identity: &TlsIdentity) -> UserIdentity {
+    match identity {
+        TlsIdentity::User { name, groups } => UserIdentity::authenticated(name.clone(), groups.clone()),
+        TlsIdentity::Node { name, .. } => UserIdentity::node(name),
+        TlsIdentity::Peer { .. } | TlsIdentity::ExpiredNode { .. } | TlsIdentity::Anonymous => {
+            UserIdentity::anonymous()
+        }
+    }
+}
+
+fn unauthorized(reason: &str) -> Response<Body> {
+    let status = serde_json::json!({
+        "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
+        "message": reason, "reason": "Unauthorized", "code": 401,
+    });
+    let mut response = Response::new(Body::from(status.to_string()));
+    *response.status_mut() = http::StatusCode::UNAUTHORIZED;
+    response.headers_mut().insert(CONTENT_TYPE, http::HeaderValue::from_static("application/json"));
+    response
+}

@@ -1,0 +1,11 @@
+//! The master's listeners and their limits, health checks, metrics and the audit log.
+
+pub mod audit;
+pub(crate) mod connections;
+pub(crate) mod health;
+pub(crate) mod limits;
+pub(crate) mod listeners;
+pub(crate) mod metrics;
+pub(crate) mod no_leader;
+pub(crate) mod response_budget;
+pub(crate) mod slow_clients;

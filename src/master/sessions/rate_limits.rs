@@ -1,0 +1,104 @@
+//! Limits how much each node writes to the replicated log through this master.
+//!
+//! Writes about pods share the node's rate, and each namespace gets a quarter of it, so one tenant's pods cannot use it
+//! up. The Node's own status, Events and new sessions each have a rate of their own. The buckets outlive a session.
+
+use apiserver::filters::rate_limit::{
+    KeyedRateLimiter, MIN_NODE_WRITE_BYTES, NODE_EVENT_RATE, NODE_WRITE_RATE, TokenBucketRate,
+};
+use rpc::pb::write::Write;
+
+use super::NodeSessionManager;
+
+/// Write rate limit for one namespace's pods on one node, and for the Node object itself.
+const SHARE_RATE: TokenBucketRate = TokenBucketRate { bytes_per_second: 512 << 10, burst_bytes: 16 << 20 };
+/// Rate limit for a node's new sessions and certificates: 16 per second, after a burst of 512.
+const SESSION_RATE: TokenBucketRate = TokenBucketRate { bytes_per_second: 128 << 10, burst_bytes: 4 << 20 };
+/// Minimum size charged for an Event from a node, in bytes.
+const MIN_EVENT_BYTES: usize = 512;
+/// Maximum length of a namespace name in a rate limiter key, in bytes. It keeps a node from filling the limiter with
+/// long keys.
+const MAX_NAMESPACE_BYTES: usize = 63;
+
+/// The category of a node's write, which determines the rate limits that it is charged to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeWriteClass<'a> {
+    /// A write to the Node object or the node's volumes.
+    Node,
+    /// A write about a pod in the given namespace.
+    Pod { namespace: &'a str },
+    /// An Event recorded by the node.
+    Event,
+    /// A new session or certificate.
+    Session,
+}
+
+impl<'a> NodeWriteClass<'a> {
+    pub(super) fn for_write(write: &'a Write) -> Self {
+        let namespace = match write {
+            Write::NodeStatus(_) | Write::VolumeGone(_) => return Self::Node,
+            Write::Event(_) => return Self::Event,
+            Write::PodStatus(status) => &status.namespace,
+            Write::PodGone(gone) => &gone.namespace,
+            Write::Mirror(mirror) => &mirror.namespace,
+        };
+        Self::Pod { namespace: &namespace[..namespace.floor_char_boundary(MAX_NAMESPACE_BYTES)] }
+    }
+
+    fn cost(self, bytes: usize) -> usize {
+        bytes.max(if self == Self::Event { MIN_EVENT_BYTES } else { MIN_NODE_WRITE_BYTES })
+    }
+}
+
+pub(super) struct NodeWriteRateLimiters {
+    pods: KeyedRateLimiter<String>,
+    /// Rate limits keyed by `<node>/<namespace>` for pods, and by `<node>` for the Node object.
+    shares: KeyedRateLimiter<String>,
+    events: KeyedRateLimiter<String>,
+    sessions: KeyedRateLimiter<String>,
+}
+
+impl Default for NodeWriteRateLimiters {
+    fn default() -> Self {
+        let [pods, shares, events, sessions] =
+            [NODE_WRITE_RATE, SHARE_RATE, NODE_EVENT_RATE, SESSION_RATE].map(KeyedRateLimiter::new);
+        Self { pods, shares, events, sessions }
+    }
+}
+
+impl NodeWriteRateLimiters {
+    fn buckets(&self, node: &str, class: NodeWriteClass<'_>) -> Vec<(&KeyedRateLimiter<String>, String)> {
+        let own = node.to_owned();
+        match class {
+            NodeWriteClass::Node => vec![(&self.shares, own)],
+            NodeWriteClass::Pod { namespace } => vec![(&self.shares, format!("{node}/{namespace}")), (&self.pods, own)],
+            NodeWriteClass::Event => vec![(&self.events, own)],
+            NodeWriteClass::Session => vec![(&self.sessions, own)],
+        }
+    }
+}
+
+impl NodeSessionManager {
+    /// Charges a write of `bytes` to `node`. Returns false, and charges nothing, if the node has exceeded a rate of
+    /// `class`.
+    pub(crate) fn try_charge(&self, node: &str, class: NodeWriteClass<'_>, bytes: usize) -> bool {
+        let buckets = self.0.rates.buckets(node, class);
+        if buckets.iter().any(|(limiter, key)| limiter.blocked_until(key).is_some()) {
+            return false;
+        }
+        buckets.into_iter().for_each(|(limiter, key)| limiter.charge(key, class.cost(bytes)));
+        true
+    }
+
+    /// Charges the rest for a write that was charged as `charged_bytes` and turned out to have `actual_bytes`.
+    pub(super) fn charge_excess(
+        &self,
+        node: &str,
+        class: NodeWriteClass<'_>,
+        charged_bytes: usize,
+        actual_bytes: usize,
+    ) {
+        let Some(excess) = actual_bytes.checked_sub(class.cost(charged_bytes)) else { return };
+        self.0.rates.buckets(node, class).into_iter().for_each(|(limiter, key)| limiter.charge(key, excess));
+    }
+}

@@ -1,0 +1,168 @@
+//! Destinations for automatic snapshots: a directory, or S3-compatible storage (`s3://bucket/folder`).
+//!
+//! **Invariant:** a snapshot appears under its final name only when it is complete, and no other file is touched.
+
+use std::fs::{DirBuilder, File};
+use std::io::{self, BufReader, BufWriter};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use futures::{StreamExt, TryStreamExt};
+use object_store::{ObjectStore, ObjectStoreExt, WriteMultipart};
+
+use super::content;
+use super::s3;
+use crate::Error;
+use crate::grpc::snapshots::SnapshotSource;
+
+const S3: &str = "s3://";
+/// Size of one part of a multipart S3 upload, in bytes.
+const PART_BYTES: usize = 8 << 20;
+const MAX_CONCURRENT_PARTS: usize = 2;
+
+/// The location to which automatic snapshots are saved.
+#[derive(Clone, Debug)]
+pub enum SnapshotDestination {
+    /// A directory on the leader's file system.
+    Directory(PathBuf),
+    /// A prefix in an S3-compatible bucket.
+    ObjectStore { store: Arc<dyn ObjectStore>, folder: object_store::path::Path, url: String },
+}
+
+impl std::fmt::Display for SnapshotDestination {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Directory(dir) => dir.display().fmt(f),
+            Self::ObjectStore { url, .. } => f.write_str(url),
+        }
+    }
+}
+
+fn storage_error(error: impl std::fmt::Display) -> Error {
+    Error::Rejected(error.to_string())
+}
+
+impl SnapshotDestination {
+    /// Parses an absolute path or an `s3://bucket/folder` URL.
+    ///
+    /// # Errors
+    /// Fails if the text is neither, or the AWS settings in the environment are invalid.
+    pub fn parse(text: &str) -> Result<Self, Error> {
+        if let Some(rest) = text.strip_prefix(S3) {
+            let (bucket, folder) = rest.split_once('/').unwrap_or((rest, ""));
+            if bucket.is_empty() {
+                return Err(Error::Invalid(format!("{text} names no bucket; write s3://bucket/folder")));
+            }
+            let folder = object_store::path::Path::parse(folder.trim_end_matches('/'))
+                .map_err(|error| Error::Invalid(error.to_string()))?;
+            return Ok(Self::ObjectStore { store: Arc::new(s3::bucket(bucket)?), folder, url: text.to_owned() });
+        }
+        let dir = PathBuf::from(text);
+        if !dir.is_absolute() || text.contains("://") {
+            return Err(Error::Invalid(format!("{text} is neither an absolute path nor s3://bucket/folder")));
+        }
+        Ok(Self::Directory(dir))
+    }
+
+    /// Lists the file names at the destination.
+    ///
+    /// # Errors
+    /// Fails if the destination cannot be read.
+    pub async fn list(&self) -> Result<Vec<String>, Error> {
+        match self {
+            Self::Directory(dir) => match std::fs::read_dir(dir) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+                Err(error) => Err(storage_error(error)),
+                Ok(entries) => {
+                    Ok(entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect())
+                }
+            },
+            Self::ObjectStore { store, folder, .. } => {
+                let objects: Vec<_> = store.list(Some(folder)).try_collect().await.map_err(storage_error)?;
+                let direct = |path: &object_store::path::Path| {
+                    path.prefix_match(folder).map(|rest| rest.map(|part| part.as_ref().to_owned()).collect::<Vec<_>>())
+                };
+                Ok(objects
+                    .iter()
+                    .filter_map(|object| match direct(&object.location)?.as_slice() {
+                        [name] => Some(name.clone()),
+                        _ => None,
+                    })
+                    .collect())
+            }
+        }
+    }
+
+    /// Deletes a file from the destination.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be deleted.
+    pub async fn remove(&self, name: &str) -> Result<(), Error> {
+        match self {
+            Self::Directory(dir) => std::fs::remove_file(dir.join(name)).map_err(storage_error),
+            Self::ObjectStore { store, folder, .. } => {
+                store.delete(&folder.clone().join(name)).await.map_err(storage_error)
+            }
+        }
+    }
+
+    /// Writes a snapshot under a name that does not exist yet.
+    ///
+    /// # Errors
+    /// Fails if the snapshot cannot be written completely; nothing of it is left behind.
+    pub async fn put(&self, name: &str, source: SnapshotSource) -> Result<(), Error> {
+        match self {
+            Self::Directory(dir) => {
+                let (dir, name) = (dir.clone(), name.to_owned());
+                let written = tokio::task::spawn_blocking(move || write_to_directory(&dir, &name, source));
+                written.await.map_err(storage_error)?
+            }
+            Self::ObjectStore { store, folder, .. } => upload(store.as_ref(), &folder.clone().join(name), source).await,
+        }
+    }
+}
+
+fn write_to_directory(dir: &Path, name: &str, material: SnapshotSource) -> Result<(), Error> {
+    let file_error = |source| Error::File { path: dir.join(name), source };
+    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(file_error)?;
+    let partial_path = dir.join(format!(".{name}.partial"));
+    let written = (|| {
+        let _ = std::fs::remove_file(&partial_path);
+        let file = File::options().create_new(true).write(true).mode(0o600).open(&partial_path).map_err(file_error)?;
+        let out = material.write(BufWriter::with_capacity(1 << 20, file)).map_err(file_error)?;
+        let file = out.into_inner().map_err(|error| file_error(error.into_error()))?;
+        file.sync_all().map_err(file_error)?;
+        content::check(BufReader::with_capacity(1 << 20, File::open(&partial_path).map_err(file_error)?))?;
+        std::fs::rename(&partial_path, dir.join(name)).and_then(|()| File::open(dir)?.sync_all()).map_err(file_error)
+    })();
+    if written.is_err() {
+        let _ = std::fs::remove_file(&partial_path);
+    }
+    written
+}
+
+/// Uploads a snapshot in parts. The object appears only when the upload is complete.
+async fn upload(store: &dyn ObjectStore, path: &object_store::path::Path, source: SnapshotSource) -> Result<(), Error> {
+    let mut upload =
+        WriteMultipart::new_with_chunk_size(store.put_multipart(path).await.map_err(storage_error)?, PART_BYTES);
+    let mut parts = source.stream();
+    while let Some(part) = parts.next().await {
+        let taken = match part {
+            Ok(part) => upload.wait_for_capacity(MAX_CONCURRENT_PARTS).await.map(|()| part).map_err(storage_error),
+            Err(status) => Err(storage_error(status.message())),
+        };
+        match taken {
+            Ok(part) => upload.put(part.data),
+            Err(error) => {
+                // If the abort fails too, the bucket's lifecycle rules must remove the parts.
+                let _ = upload.abort().await;
+                return Err(error);
+            }
+        }
+    }
+    upload.finish().await.map(drop).map_err(storage_error)
+}
+
+#[cfg(test)]
+mod tests;

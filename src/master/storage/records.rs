@@ -1,0 +1,430 @@
+//! Internal records that masters store in the replicated state under the group `hactl.io`, which the API does not
+//! expose: join tokens, the registry of member IDs, and the active keys and CAs. Token signing keys are stored in the
+//! same group.
+//!
+//! A body has the form `{"metadata":{"name":…,"resourceVersion":…},"spec":…}` and is written only by this module.
+//!
+//! **Invariant:** a member ID is registered once and its record is never deleted, so IDs are never reused.
+
+use replica::Replica;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use state::{ApplyError, Command, CommandOp, CommandOutcome, Key, Precondition, PutOp, Record, RecordHeader, State};
+
+/// The API group of the masters' internal records.
+pub const GROUP: &str = "hactl.io";
+const TOKENS: &str = "jointokens";
+const MEMBERS: &str = "members";
+const RECOVERY: &str = "recovery";
+
+/// Maximum number of attempts to allocate a member ID when other masters take the same one concurrently.
+const MAX_ATTEMPTS: usize = 16;
+
+/// A join token as stored in the replicated state, with a hash in place of its secret.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinTokenRecord {
+    /// The public ID of the join token, which is also the name of its record.
+    #[serde(default)]
+    pub id: String,
+    /// Hash of the join token's secret, from `rpc::token::hash`.
+    pub hash: String,
+    /// Whether a machine may join as a master with this token.
+    pub master: bool,
+    /// Whether a machine may join as a node with this token.
+    pub node: bool,
+    /// Expiry time of the join token, in Unix seconds.
+    pub expires: i64,
+    /// Free-form description shown when join tokens are listed.
+    pub description: String,
+    /// Hash of the CA certificates that the join token pins. Empty in records that do not store it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub pin: String,
+    /// The only machine names that may join with this token. Set by the cloud controller; empty means any name.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeSet::is_empty")]
+    pub names: std::collections::BTreeSet<String>,
+    /// Whether the join token is valid only together with a proof of the machine's cloud instance identity.
+    #[serde(default)]
+    pub instance_identity: bool,
+    /// Maximum number of nodes that may join with this token; 0 means no limit.
+    #[serde(default)]
+    pub nodes_max: u32,
+    /// The UIDs of the nodes that have joined with this token. Recorded only if `nodes_max` is set.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeSet::is_empty")]
+    pub node_uids: std::collections::BTreeSet<String>,
+}
+
+/// The registry entry of a Raft member ID that was allocated, including the IDs of removed members.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberRecord {
+    /// The master's name.
+    pub name: String,
+    /// Address (`host:port`) of the master's peer port.
+    pub peer_address: String,
+    /// Address (`host:port`) of the master's API port.
+    pub api_address: String,
+    /// Whether the member was removed, which revokes its peer certificate.
+    pub removed: bool,
+    /// Fingerprint of the nonce in the member's join request, so that a retried join gets the same member ID.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub joiner: String,
+}
+
+/// The public key to which snapshot files are encrypted.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct RecoveryKeyRecord {
+    recipient: String,
+}
+
+/// The status of the leader's automatic snapshots, stored in the replicated state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AutomaticSnapshotRecord {
+    /// Time of the last attempt to save an automatic snapshot, in Unix seconds.
+    pub tried: i64,
+    /// Time at which an automatic snapshot was last saved, in Unix seconds.
+    pub saved: i64,
+    /// File name of the last saved automatic snapshot.
+    pub name: String,
+}
+
+/// The gRPC error returned when an internal record cannot be read or written.
+type Status = tonic::Status;
+
+/// Returns the storage key of the join token with the given ID.
+pub fn token_key(id: &str) -> Key {
+    Key::new(GROUP, TOKENS, "", id)
+}
+
+/// Returns the storage key of the member record with the given ID.
+pub fn member_key(id: u64) -> Key {
+    // Zero-padded, so that keys sort by ID.
+    Key::new(GROUP, MEMBERS, "", format!("{id:020}"))
+}
+
+/// Returns a watch filter that matches the registration and removal of one member.
+pub fn member_filter(id: u64) -> replica::watch::WatchFilter {
+    let key = member_key(id);
+    replica::watch::WatchFilter::resource(key.group, key.resource).named(key.name)
+}
+
+/// Returns all stored join tokens, including expired ones.
+pub fn tokens(state: &State) -> Vec<JoinTokenRecord> {
+    state
+        .list(GROUP, TOKENS, None)
+        .filter_map(|(key, record)| Some(JoinTokenRecord { id: key.name.clone(), ..spec(record)? }))
+        .collect()
+}
+
+/// Returns the stored join token with the given ID.
+pub fn token(state: &State, id: &str) -> Option<JoinTokenRecord> {
+    Some(JoinTokenRecord { id: id.to_owned(), ..spec(state.get(&token_key(id))?)? })
+}
+
+/// Returns every member ID that was ever allocated, with its record.
+pub fn members(state: &State) -> Vec<(u64, MemberRecord)> {
+    state.list(GROUP, MEMBERS, None).filter_map(|(key, record)| Some((key.name.parse().ok()?, spec(record)?))).collect()
+}
+
+/// Returns whether the first master has yet to register itself, which it does after registering its machine's Node.
+pub fn is_cluster_being_created(state: &State) -> bool {
+    last_member_id(state) == 0
+}
+
+/// Returns the record of the member with the given ID, even if the member was removed.
+pub fn member(state: &State, id: u64) -> Option<MemberRecord> {
+    spec(state.get(&member_key(id))?)
+}
+
+/// Returns whether a member was removed. It reads only the record's header, because it runs on every peer call.
+pub fn is_removed(state: &State, id: u64) -> bool {
+    state.get(&member_key(id)).is_some_and(|record| record.header.fields.contains_key("removed"))
+}
+
+/// Stores a new join token.
+///
+/// # Errors
+/// Fails if the leader cannot be reached or the token ID exists.
+pub async fn put_token(replica: &Replica, token: &JoinTokenRecord, now: jiff::Timestamp) -> Result<(), Status> {
+    let key = token_key(&token.id);
+    let command = command(vec![Precondition::absent(key.clone())], put(key, token, false, now), now);
+    check_applied(propose(replica, command).await?)
+}
+
+/// Deletes the join tokens with the given IDs.
+///
+/// # Errors
+/// Fails if the leader cannot be reached.
+pub async fn delete_tokens(replica: &Replica, ids: &[String], now: jiff::Timestamp) -> Result<(), Status> {
+    let ops = ids.iter().map(|id| CommandOp::delete(token_key(id))).collect();
+    check_applied(propose(replica, Command { ops, time_ms: now.as_millisecond(), ..Command::default() }).await?)
+}
+
+/// Registers a member under the next free ID, or under the ID that an earlier attempt of the same join was given.
+///
+/// # Errors
+/// Fails if the leader cannot be reached or concurrent joins keep taking the ID.
+pub async fn register_member(replica: &Replica, member: &MemberRecord, now: jiff::Timestamp) -> Result<u64, Status> {
+    for _ in 0..MAX_ATTEMPTS {
+        let state = replica.local_state();
+        let same = |known: &MemberRecord| !known.removed && !known.joiner.is_empty() && known.joiner == member.joiner;
+        if let Some((id, known)) = members(&state).into_iter().find(|(_, known)| same(known)) {
+            if known == *member {
+                return Ok(id);
+            }
+            let key = member_key(id);
+            let preconditions = vec![Precondition::exists(key.clone())];
+            check_applied(propose(replica, command(preconditions, put(key, member, false, now), now)).await?)?;
+            return Ok(id);
+        }
+        let id = last_member_id(&state) + 1;
+        let key = member_key(id);
+        let command = command(vec![Precondition::absent(key.clone())], put(key, member, member.removed, now), now);
+        match propose(replica, command).await?.rejection {
+            None => return Ok(id),
+            Some(ApplyError::AlreadyExists(_) | ApplyError::Conflict(_)) => {}
+            Some(other) => return Err(Status::internal(format!("{other:?}"))),
+        }
+    }
+    Err(Status::unavailable("other masters keep joining; try again"))
+}
+
+/// Updates the addresses in the record of a member, if it has one and they differ.
+///
+/// # Errors
+/// Fails if the leader cannot be reached or the record changed concurrently.
+pub async fn set_member_addresses(
+    replica: &Replica,
+    own: &rpc::pb::MemberInfo,
+    now: jiff::Timestamp,
+) -> Result<(), Status> {
+    let (state, key) = (replica.local_state(), member_key(own.id));
+    let Some((revision, current)) = state.get(&key).map(|record| record.revision).zip(member(&state, own.id)) else {
+        return Ok(());
+    };
+    let (peer_address, api_address) = (own.peer_address.clone(), own.api_address.clone());
+    let updated = MemberRecord { peer_address, api_address, ..current.clone() };
+    if current.removed || updated == current {
+        return Ok(());
+    }
+    let preconditions = vec![Precondition::revision(key.clone(), revision)];
+    check_applied(propose(replica, command(preconditions, put(key, &updated, false, now), now)).await?)
+}
+
+/// Returns the highest member ID that was ever allocated, or 0 if there is none.
+fn last_member_id(state: &State) -> u64 {
+    state.list(GROUP, MEMBERS, None).last().and_then(|(key, _)| key.name.parse().ok()).unwrap_or(0)
+}
+
+/// Marks a member as removed, which revokes its peer certificate.
+///
+/// # Errors
+/// Fails if the leader cannot be reached.
+pub async fn remove_member(replica: &Replica, id: u64, now: jiff::Timestamp) -> Result<(), Status> {
+    let Some(mut current) = member(&replica.local_state(), id) else { return Ok(()) };
+    current.removed = true;
+    let key = member_key(id);
+    let command = command(vec![Precondition::exists(key.clone())], put(key, &current, true, now), now);
+    check_applied(propose(replica, command).await?)
+}
+
+/// Returns the next free member ID and the command that registers it. Used offline, during a restore.
+pub fn registration(state: &State, member: &MemberRecord, now: jiff::Timestamp) -> (u64, Command) {
+    let id = last_member_id(state) + 1;
+    let key = member_key(id);
+    (id, command(vec![Precondition::absent(key.clone())], put(key, member, member.removed, now), now))
+}
+
+/// Returns a command that marks all members except `keep` as removed. Used offline, during a restore or recovery.
+pub fn remove_members(state: &State, keep: Option<u64>, now: jiff::Timestamp) -> Command {
+    let kept = keep.map(member_key);
+    let ops =
+        state.list(GROUP, MEMBERS, None).filter(|(key, _)| Some(*key) != kept.as_ref()).filter_map(|(key, record)| {
+            let current = MemberRecord { removed: true, ..spec(record)? };
+            Some(CommandOp::put(put(key.clone(), &current, true, now)))
+        });
+    Command { ops: ops.collect(), time_ms: now.as_millisecond(), ..Command::default() }
+}
+
+fn recovery_key() -> Key {
+    Key::new(GROUP, RECOVERY, "", "key")
+}
+
+/// Returns the public key to which snapshot files are encrypted, or `None` if the cluster has no recovery key.
+pub fn recovery_recipient(state: &State) -> Option<String> {
+    spec::<RecoveryKeyRecord>(state.get(&recovery_key())?).map(|key| key.recipient)
+}
+
+/// Returns the ID of the active Secret encryption key, or `None` before the first rotation.
+pub fn active_key(state: &State) -> Option<String> {
+    spec::<ActiveEncryptionKeyRecord>(state.get(&active_key_key())?).map(|active| active.id)
+}
+
+/// Returns the time at which the current encryption key became active, in Unix milliseconds.
+pub fn active_key_since(state: &State) -> Option<i64> {
+    state.get(&active_key_key()).map(|record| record.header.creation_ms)
+}
+
+#[derive(Serialize, Deserialize)]
+struct ActiveCaRecord {
+    trust: String,
+    signs_with: String,
+}
+
+fn active_ca_key() -> Key {
+    Key::new(GROUP, "issuers", "", "active")
+}
+
+/// Returns the hashes of the trusted CAs and of the signing CAs, or `None` before the first CA rotation.
+pub fn active_cas(state: &State) -> Option<(String, String)> {
+    spec::<ActiveCaRecord>(state.get(&active_ca_key())?).map(|active| (active.trust, active.signs_with))
+}
+
+/// Records the hashes of the trusted CAs and of the signing CAs.
+///
+/// # Errors
+/// Fails if the leader cannot be reached.
+pub async fn set_active_cas(
+    replica: &Replica,
+    trust: &str,
+    signs_with: &str,
+    now: jiff::Timestamp,
+) -> Result<(), Status> {
+    let active = ActiveCaRecord { trust: trust.to_owned(), signs_with: signs_with.to_owned() };
+    let put = put(active_ca_key(), &active, false, now);
+    check_applied(propose(replica, command(Vec::new(), put, now)).await?)
+}
+
+#[derive(Serialize, Deserialize)]
+struct ActiveEncryptionKeyRecord {
+    id: String,
+}
+
+fn active_key_key() -> Key {
+    Key::new(GROUP, "datakeys", "", "active")
+}
+
+/// Stores the public key to which snapshot files are encrypted.
+///
+/// # Errors
+/// Fails if the leader cannot be reached.
+pub async fn put_recovery_recipient(replica: &Replica, recipient: &str, now: jiff::Timestamp) -> Result<(), Status> {
+    let key = RecoveryKeyRecord { recipient: recipient.to_owned() };
+    let command = command(Vec::new(), put(recovery_key(), &key, false, now), now);
+    check_applied(propose(replica, command).await?)
+}
+
+fn automatic_key() -> Key {
+    Key::new(GROUP, RECOVERY, "", "automatic")
+}
+
+/// Returns the status of automatic snapshots, or `None` before the first attempt.
+pub fn automatic_snapshot(state: &State) -> Option<AutomaticSnapshotRecord> {
+    spec(state.get(&automatic_key())?)
+}
+
+/// Records the status of automatic snapshots as the leader of `term`. Returns `false` if that term has ended.
+///
+/// # Errors
+/// Fails if a quorum cannot be reached.
+pub async fn record_automatic_snapshot(
+    replica: &Replica,
+    term: replica::Term,
+    snapshot: &AutomaticSnapshotRecord,
+    now: jiff::Timestamp,
+) -> Result<bool, Status> {
+    let command = command(Vec::new(), put(automatic_key(), snapshot, false, now), now);
+    match replica.propose_as_leader(term, command).await {
+        Ok(outcome) => check_applied(outcome).map(|()| true),
+        Err(replica::Error::Deposed(_)) => Ok(false),
+        Err(error) => Err(Status::unavailable(error.to_string())),
+    }
+}
+
+/// Makes the encryption key with the given ID the active one.
+///
+/// # Errors
+/// Fails if the leader cannot be reached.
+pub async fn set_active_key(replica: &Replica, id: &str, now: jiff::Timestamp) -> Result<(), Status> {
+    let put = put(active_key_key(), &ActiveEncryptionKeyRecord { id: id.to_owned() }, false, now);
+    check_applied(propose(replica, command(Vec::new(), put, now)).await?)
+}
+
+/// Proposes a command and converts errors to gRPC statuses.
+///
+/// # Errors
+/// `UNAVAILABLE` without a leader, `DEADLINE_EXCEEDED` if the outcome is unknown, and `INVALID_ARGUMENT` if the command
+/// is too large.
+pub async fn propose(replica: &Replica, command: Command) -> Result<CommandOutcome, Status> {
+    replica.propose(command).await.map_err(|error| match error {
+        replica::Error::TooLarge(_) => Status::invalid_argument(error.to_string()),
+        replica::Error::Unknown(_) => Status::deadline_exceeded(error.to_string()),
+        _ => Status::unavailable(error.to_string()),
+    })
+}
+
+fn check_applied(outcome: CommandOutcome) -> Result<(), Status> {
+    match outcome.rejection {
+        None => Ok(()),
+        Some(refusal) => Err(Status::aborted(format!("conflict with a concurrent change: {refusal:?}"))),
+    }
+}
+
+/// Builds a system command that writes one internal record under the given preconditions.
+pub fn command(preconditions: Vec<Precondition>, put: PutOp, now: jiff::Timestamp) -> Command {
+    let time_ms = now.as_millisecond();
+    Command { preconditions, ops: vec![CommandOp::put(put)], time_ms, system: true, ..Command::default() }
+}
+
+/// Builds the write of an internal record. `removed` sets the header field that [`is_removed`] reads.
+pub fn put(key: Key, spec: &impl Serialize, removed: bool, now: jiff::Timestamp) -> PutOp {
+    let name = serde_json::Value::from(key.name.as_str());
+    let head = format!(r#"{{"metadata":{{"name":{name},"resourceVersion":"#);
+    // These specs are plain structs of strings, numbers and booleans: they always serialize.
+    let spec = serde_json::to_string(spec).unwrap_or_else(|_| "null".into());
+    let mut header =
+        RecordHeader { uid: format!("{key}"), creation_ms: now.as_millisecond(), ..RecordHeader::default() };
+    if removed {
+        header.fields.insert("removed", "true");
+    }
+    let split = u32::try_from(head.len()).unwrap_or(u32::MAX);
+    PutOp { key, header, body: format!(r#"{head}}},"spec":{spec}}}"#).into(), split, ..PutOp::default() }
+}
+
+/// Parses the `spec` of an internal record. Returns `None` if it does not match `T`.
+pub fn spec<T: DeserializeOwned>(record: &Record) -> Option<T> {
+    #[derive(Deserialize)]
+    struct InternalRecordBody<T> {
+        spec: T,
+    }
+    serde_json::from_slice::<InternalRecordBody<T>>(&record.json()).ok().map(|body| body.spec)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_join_token_round_trips_through_its_record() {
+        let token = JoinTokenRecord {
+            id: "0a".into(),
+            hash: "ff".into(),
+            master: true,
+            node: false,
+            expires: 7,
+            description: "for \"b\"".into(),
+            pin: "ee".into(),
+            ..JoinTokenRecord::default()
+        };
+        let put = put(token_key("0a"), &token, false, jiff::Timestamp::UNIX_EPOCH);
+        let record = Record {
+            header: put.header,
+            body: put.body,
+            split: put.split,
+            managed_fields: put.managed_fields,
+            created: 3,
+            revision: 3,
+        };
+        assert_eq!(spec::<JoinTokenRecord>(&record), Some(token));
+        let json: serde_json::Value = serde_json::from_slice(&record.json()).expect("JSON");
+        assert_eq!(json["metadata"]["resourceVersion"], "3");
+    }
+}

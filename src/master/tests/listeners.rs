@@ -1,0 +1,112 @@
+//! Tests of which runtime serves a connection, and that a stalled TLS handshake blocks no other client.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use http_body_util::BodyExt;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use rpc::pki::{CertificateAuthorities, PeerCertSubject, signing_request};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::*;
+use crate::PortLimits;
+use crate::server::listeners::{PEER, PortHandlers, TlsListener};
+
+/// Returns the name of the thread that serves a connection with this TLS configuration.
+async fn served_by(address: &str, name: &str, config: Arc<rustls::ClientConfig>) -> String {
+    let transport: Arc<dyn Transport> = Arc::new(TcpTransport);
+    let io = connect_tls(&transport, address, name, config, TIMEOUT).await.expect("connects");
+    let (mut sender, connection) =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(io)).await.expect("handshake");
+    tokio::spawn(connection);
+    let request = Request::get("https://hactl/").body(Body::empty()).expect("a request");
+    let body = sender.send_request(request).await.expect("answers").into_body().collect().await.expect("a body");
+    String::from_utf8_lossy(&body.to_bytes()).into_owned()
+}
+
+/// The TLS configurations of two masters, and the server's DNS name.
+struct PeerTlsFixture {
+    server: Arc<rustls::ServerConfig>,
+    client: Arc<rustls::ClientConfig>,
+    identifier: tls::CertificateAuthenticator,
+    name: String,
+}
+
+fn peers() -> PeerTlsFixture {
+    let issuers = CertificateAuthorities::create("c", &CertificateLifetimes::default(), unix_now()).expect("issuers");
+    let peer = |member| {
+        let name = PeerCertSubject { cluster_id: "c".into(), epoch: 1, member };
+        let (key_pem, csr) = signing_request().expect("a key");
+        let certificate_pem = issuers.issue_peer(&csr, &name, TIMEOUT * 60, unix_now()).expect("signed");
+        tls::ReloadableCertificate::new(&rpc::pki::CertifiedKeyPem { certificate_pem, key_pem }, "peer").expect("pair")
+    };
+    let bundles = issuers.bundles();
+    PeerTlsFixture {
+        server: tls::peer_server(&peer(1), &bundles).expect("a server"),
+        client: tls::peer_client(&peer(2), &bundles).expect("a client"),
+        identifier: tls::CertificateAuthenticator::new(&bundles).expect("an identifier"),
+        name: PeerCertSubject::dns("c", 1),
+    }
+}
+
+impl PeerTlsFixture {
+    async fn port(&self, limits: PortLimits) -> TlsListener {
+        let transport: Arc<dyn Transport> = Arc::new(TcpTransport);
+        let (server, identifier) = (self.server.clone().into(), self.identifier.clone());
+        TlsListener::bind(&transport, PEER, "127.0.0.1:0", server, identifier, limits).await.expect("a port")
+    }
+}
+
+/// Returns handlers that respond with the name of their thread.
+fn handlers(bulk: Option<tokio::runtime::Handle>) -> PortHandlers {
+    let response = || async { std::thread::current().name().unwrap_or_default().to_owned() };
+    PortHandlers {
+        grpc: axum::Router::new(),
+        http: Some(axum::Router::new().fallback(response)),
+        check_identity: Arc::new(|_| Ok(())),
+        watch_revocation: Arc::new(|_| Some(Box::pin(std::future::pending()))),
+        bulk,
+    }
+}
+
+#[test]
+fn bulk_never_passes_through_the_thread_of_the_port() {
+    let runtime = |name: &str| {
+        let built =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).thread_name(name).enable_all().build();
+        built.expect("a runtime")
+    };
+    let (port_runtime, bulk_runtime, test) = (runtime("port"), runtime("bulk"), runtime("test"));
+    let peers = peers();
+    let stop = CancellationToken::new();
+    let port = test.block_on(peers.port(PortLimits::for_peer_port()));
+    let address = port.address().expect("bound").to_string();
+    port_runtime.spawn(port.serve(handlers(Some(bulk_runtime.handle().clone())), stop.clone()));
+    test.block_on(async {
+        assert_eq!(served_by(&address, &peers.name, peers.client.clone()).await, "port");
+        assert_eq!(served_by(&address, &peers.name, tls::for_bulk(&peers.client)).await, "bulk");
+    });
+    stop.cancel();
+}
+
+#[tokio::test]
+async fn a_stalled_handshake_blocks_no_other_client() {
+    let peers = peers();
+    // The handshake timeout is too long to free the permit during the test.
+    let port =
+        peers.port(PortLimits { handshakes: 1, handshake_timeout: TIMEOUT * 10, ..PortLimits::for_peer_port() }).await;
+    let address = port.address().expect("bound").to_string();
+    let stop = CancellationToken::new();
+    tokio::spawn(port.serve(handlers(None), stop.clone()));
+
+    let name = rustls::pki_types::ServerName::try_from(peers.name.clone()).expect("a name");
+    let mut hello = Vec::new();
+    let mut client = rustls::ClientConnection::new(peers.client.clone(), name).expect("a client");
+    client.write_tls(&mut hello).expect("written");
+    let mut half = tokio::net::TcpStream::connect(&address).await.expect("connects");
+    half.write_all(&hello).await.expect("sent");
+    half.read_u8().await.expect("the server has done its part");
+
+    assert!(!served_by(&address, &peers.name, peers.client.clone()).await.is_empty());
+    stop.cancel();
+}

@@ -1,0 +1,43 @@
+//! Keeps the timestamps in `managedFields` unchanged when a write changes nothing else.
+
+use serde_json::{Map, Value};
+
+use super::MANAGED_FIELDS;
+use super::managers::{ManagedFields, ManagedFieldsEntry};
+use crate::meta;
+
+/// Restores the old `managedFields` timestamps in `new` if nothing else differs from `live`, so that a no-op write
+/// stays a no-op. Call it last, after defaulting and after server-owned fields are restored.
+pub fn preserve_timestamps_if_unchanged(live: Option<&Value>, new: &mut Value) {
+    let Some(live) = live else { return };
+    let (Some(old), Some(sent)) = (meta::at(live, MANAGED_FIELDS), meta::at(new, MANAGED_FIELDS)) else { return };
+    if equal_ignoring_timestamps(old, sent) && equal_ignoring_managed_fields(live, new) {
+        let old = old.clone();
+        meta::set(new, MANAGED_FIELDS, old);
+    }
+}
+
+/// Compares two `managedFields` lists, ignoring timestamps and the entry order that depends on them.
+fn equal_ignoring_timestamps(old: &Value, new: &Value) -> bool {
+    let timeless = |json: &Value| -> Option<Vec<ManagedFieldsEntry>> {
+        let managers = ManagedFields::from_json(Some(json)).ok()?;
+        let mut entries: Vec<ManagedFieldsEntry> =
+            managers.entries().map(|entry| ManagedFieldsEntry { time: None, ..entry.clone() }).collect();
+        entries.sort_by_cached_key(|entry| (entry.operation, entry.describe_manager(), entry.api_version.clone()));
+        Some(entries)
+    };
+    timeless(old).is_some_and(|old| Some(old) == timeless(new))
+}
+
+fn equal_ignoring_managed_fields(old: &Value, new: &Value) -> bool {
+    let (Value::Object(old), Value::Object(new)) = (old, new) else { return old == new };
+    let metadata = |object: &Map<String, Value>| {
+        let mut metadata = object.get("metadata").cloned().unwrap_or_default();
+        meta::remove(&mut metadata, &["managedFields"]);
+        metadata
+    };
+    let rest = |(name, value): (&String, &Value), other: &Map<String, Value>| {
+        name == "metadata" || other.get(name) == Some(value)
+    };
+    old.len() == new.len() && old.iter().all(|member| rest(member, new)) && metadata(old) == metadata(new)
+}

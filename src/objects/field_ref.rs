@@ -1,0 +1,164 @@
+//! A reference to a field and its path. Validation walks objects with it, so that every error names its field.
+
+use serde_json::Value;
+
+use crate::error::abbreviated;
+use crate::{FieldError, FieldErrorType, FieldErrors};
+
+static NULL: Value = Value::Null;
+
+/// A field of a JSON object: its path and its value (null if absent). The counterpart of Kubernetes' `field.Path`.
+#[derive(Clone, Debug)]
+pub struct FieldRef<'a> {
+    /// Path from the top of the object, such as `spec.containers[0].image`.
+    pub path: String,
+    /// Value of the field; null if the field is absent.
+    pub value: &'a Value,
+}
+
+impl<'a> FieldRef<'a> {
+    /// Creates a reference to the whole object, with an empty path.
+    pub fn root(value: &'a Value) -> Self {
+        Self { path: String::new(), value }
+    }
+
+    /// Creates a reference to `value`, whose errors are reported at `path`.
+    pub fn new(path: impl Into<String>, value: &'a Value) -> Self {
+        Self { path: path.into(), value }
+    }
+
+    /// Returns the child field `name`, whether or not it is present.
+    pub fn field(&self, name: &str) -> FieldRef<'a> {
+        let path = if self.path.is_empty() { name.to_owned() } else { format!("{}.{name}", self.path) };
+        FieldRef { path, value: self.value.get(name).unwrap_or(&NULL) }
+    }
+
+    /// Returns the nested field reached by following `names` in order.
+    pub fn fields(&self, names: &[&str]) -> FieldRef<'a> {
+        names.iter().fold(self.clone(), |at, name| at.field(name))
+    }
+
+    /// Returns the map entry `key`, with a path like `metadata.labels[app]`.
+    pub fn key(&self, key: &str) -> FieldRef<'a> {
+        FieldRef { path: format!("{}[{key}]", self.path), value: self.value.get(key).unwrap_or(&NULL) }
+    }
+
+    /// Iterates over the items of a list field. Yields nothing if the value is not a list.
+    pub fn items(&self) -> impl Iterator<Item = FieldRef<'a>> + use<'a> {
+        let path = self.path.clone();
+        let list: &'a [Value] = self.value.as_array().map(Vec::as_slice).unwrap_or_default();
+        list.iter().enumerate().map(move |(i, value)| FieldRef { path: format!("{path}[{i}]"), value })
+    }
+
+    /// Iterates over the entries of a map field. Yields nothing if the value is not a map.
+    pub fn entries(&self) -> impl Iterator<Item = (&'a str, FieldRef<'a>)> + use<'a> {
+        let path = self.path.clone();
+        self.value
+            .as_object()
+            .into_iter()
+            .flatten()
+            .map(move |(key, value)| (key.as_str(), FieldRef { path: format!("{path}[{key}]"), value }))
+    }
+
+    /// Returns the number of list items or map entries; 0 for any other value.
+    pub fn len(&self) -> usize {
+        match self.value {
+            Value::Array(list) => list.len(),
+            Value::Object(map) => map.len(),
+            _ => 0,
+        }
+    }
+
+    /// Returns whether the field is absent or has a Go zero value (null, `""`, `[]`, `{}`, false or 0), which clients
+    /// send for "not set".
+    pub fn is_empty(&self) -> bool {
+        crate::meta::is_empty(self.value)
+    }
+
+    /// Returns whether the field is present and not null.
+    pub fn is_set(&self) -> bool {
+        !self.value.is_null()
+    }
+
+    /// Returns the field's string value, or `""` if it is not a string.
+    pub fn text(&self) -> &'a str {
+        self.value.as_str().unwrap_or("")
+    }
+
+    /// Returns the field's integer value, or `None` if it is not an integer.
+    pub fn int(&self) -> Option<i64> {
+        self.value.as_i64()
+    }
+
+    /// Returns the field's boolean value, or false if it is not a boolean.
+    pub fn bool(&self) -> bool {
+        self.value.as_bool().unwrap_or(false)
+    }
+
+    /// Creates a validation error for this field that does not show its value.
+    pub fn error(&self, reason: FieldErrorType, message: impl Into<String>) -> FieldError {
+        FieldError::new(self.path.clone(), reason, message)
+    }
+
+    /// Creates a "Required value" validation error for this field.
+    pub fn required(&self, message: impl Into<String>) -> FieldError {
+        self.error(FieldErrorType::Required, message)
+    }
+
+    /// Creates a "Forbidden" validation error for this field.
+    pub fn forbidden(&self, message: impl Into<String>) -> FieldError {
+        self.error(FieldErrorType::Forbidden, message)
+    }
+
+    /// Creates an "Invalid value" validation error that shows this field's value.
+    pub fn invalid(&self, message: impl Into<String>) -> FieldError {
+        self.error(FieldErrorType::Invalid, message).with_value(abbreviated(self.value))
+    }
+
+    /// Creates an "Invalid value" validation error that shows `value` (for example a map key) instead of the field's
+    /// value.
+    pub fn invalid_value(&self, value: impl Into<Value>, message: impl Into<String>) -> FieldError {
+        self.error(FieldErrorType::Invalid, message).with_value(value.into())
+    }
+
+    /// Creates a "Duplicate value" validation error for this field.
+    pub fn duplicate(&self, value: impl Into<Value>) -> FieldError {
+        self.error(FieldErrorType::Duplicate, "").with_value(value.into())
+    }
+
+    /// Creates an "Unsupported value" validation error that lists the supported values.
+    pub fn unsupported(&self, supported: &[&str]) -> FieldError {
+        let list: Vec<String> = supported.iter().map(|s| format!("{s:?}")).collect();
+        self.error(FieldErrorType::NotSupported, format!("supported values: {}", list.join(", ")))
+            .with_value(abbreviated(self.value))
+    }
+
+    /// Creates a "Too long" validation error that names the field's size limit in bytes.
+    pub fn too_long(&self, max_bytes: usize) -> FieldError {
+        self.error(FieldErrorType::TooLong, format!("may not be more than {max_bytes} bytes"))
+    }
+
+    /// Validates that the field is one of `supported`. An absent or empty field is an error only if `required` is true.
+    pub fn one_of(&self, supported: &[&str], required: bool, errors: &mut FieldErrors) {
+        match self.text() {
+            "" if required => errors.push(self.required("")),
+            "" => {}
+            text if supported.contains(&text) => {}
+            _ => errors.push(self.unsupported(supported)),
+        }
+    }
+
+    /// Validates that the field, if set, is not negative.
+    pub fn non_negative(&self, errors: &mut FieldErrors) {
+        if self.int().is_some_and(|n| n < 0) {
+            errors.push(self.invalid("must be greater than or equal to 0"));
+        }
+    }
+
+    /// Validates that an update leaves the field semantically equal to `old`.
+    pub fn immutable(&self, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+        if !crate::meta::semantic_eq(self.value, old.value) {
+            errors.push(self.invalid("field is immutable"));
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! DaemonSet: runs one pod on every eligible node.
+
+use jiff::Timestamp;
+use k8s_openapi::api::apps::v1::DaemonSet;
+use serde_json::{Value, json};
+
+use super::template;
+use crate::kinds::validation::amount;
+use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
+use crate::{FieldErrors, FieldRef, meta, patch};
+
+static COLUMNS: &[TableColumn] = &[
+    table::NAME,
+    table::column(
+        "Desired",
+        "integer",
+        0,
+        "The total number of nodes that should be running the daemon pod (including nodes correctly running the daemon pod).",
+    ),
+    table::column(
+        "Current",
+        "integer",
+        0,
+        "The number of nodes that are running at least 1 daemon pod and are supposed to run the daemon pod.",
+    ),
+    table::column(
+        "Ready",
+        "integer",
+        0,
+        "numberReady is the number of nodes that should be running the daemon pod and have one or more of the daemon pod running with a Ready Condition.",
+    ),
+    table::column("Up-to-date", "integer", 0, "The total number of nodes that are running updated daemon pod"),
+    table::column(
+        "Available",
+        "integer",
+        0,
+        "The number of nodes that should be running the daemon pod and have one or more of the daemon pod running and available (ready for at least spec.minReadySeconds)",
+    ),
+    table::column(
+        "Node Selector",
+        "string",
+        0,
+        "NodeSelector is a selector which must be true for the pod to fit on a node.",
+    ),
+    table::AGE,
+    template::CONTAINERS,
+    template::IMAGES,
+    template::SELECTOR,
+];
+
+pub(crate) const KIND: Kind = Kind {
+    group: "apps",
+    kind: "DaemonSet",
+    plural: "daemonsets",
+    singular: "daemonset",
+    short_names: &["ds"],
+    categories: &["all"],
+    status: true,
+    columns: COLUMNS,
+    strategy: KindStrategy {
+        typed: TypedCodec::of::<DaemonSet>(),
+        default,
+        validate,
+        create: |object| {
+            let none = json!({"currentNumberScheduled": 0, "numberMisscheduled": 0, "desiredNumberScheduled": 0, "numberReady": 0});
+            meta::set(object, &["status"], none);
+        },
+        generation: Some(spec_changed),
+        fields: |object, fields| template::add_selector_field(object, &["spec", "selector", "matchLabels"], fields),
+        row,
+        patch_schema: &patch::WORKLOAD,
+        ..KindStrategy::DEFAULT
+    },
+    ..Kind::BASE
+};
+
+fn default(object: &mut Value) {
+    template::default_template(object, &["spec", "template"]);
+    meta::set_if_absent(object, &["spec", "revisionHistoryLimit"], json!(10));
+    meta::set_if_empty(object, &["spec", "updateStrategy", "type"], json!("RollingUpdate"));
+    if meta::text(object, &["spec", "updateStrategy", "type"]) == "RollingUpdate" {
+        for (field, nodes) in [("maxUnavailable", 1), ("maxSurge", 0)] {
+            meta::set_if_absent(object, &["spec", "updateStrategy", "rollingUpdate", field], json!(nodes));
+        }
+    }
+}
+
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    template::validate(new, old, KIND.kind, errors);
+    let spec = new.field("spec");
+    spec.field("revisionHistoryLimit").non_negative(errors);
+    let strategy = spec.field("updateStrategy");
+    match strategy.field("type").text() {
+        "RollingUpdate" => validate_rolling_update(&strategy.field("rollingUpdate"), errors),
+        "OnDelete" => {}
+        _ => strategy.field("type").one_of(&["OnDelete", "RollingUpdate"], true, errors),
+    }
+}
+
+/// Validates a DaemonSet's rolling update: exactly one of `maxUnavailable` and `maxSurge` must be non-zero.
+fn validate_rolling_update(rolling: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let (unavailable, surge) = (rolling.field("maxUnavailable"), rolling.field("maxSurge"));
+    for at in [&unavailable, &surge] {
+        amount::validate_int_or_percent(at, errors);
+        amount::validate_at_most_100_percent(at, errors);
+    }
+    match (amount::is_zero(&unavailable), amount::is_zero(&surge)) {
+        (false, false) => errors.push(surge.invalid("may not be set when maxUnavailable is non-zero")),
+        (true, true) => errors.push(unavailable.required("cannot be 0 when maxSurge is 0")),
+        _ => {}
+    }
+}
+
+fn row(object: &Value, now: Timestamp) -> Vec<Value> {
+    let count = |field| table::count(object, &["status", field]);
+    let [names, images, selector] = template::wide_cells(object);
+    vec![
+        table::name(object),
+        count("desiredNumberScheduled"),
+        count("currentNumberScheduled"),
+        count("numberReady"),
+        count("updatedNumberScheduled"),
+        count("numberAvailable"),
+        table::pairs(object, &["spec", "template", "spec", "nodeSelector"]),
+        table::age(object, now),
+        names,
+        images,
+        selector,
+    ]
+}

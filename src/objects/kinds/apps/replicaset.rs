@@ -1,0 +1,54 @@
+//! ReplicaSet: keeps a given number of pods of one template running.
+
+use jiff::Timestamp;
+use k8s_openapi::api::apps::v1::ReplicaSet;
+use serde_json::{Value, json};
+
+use super::template;
+use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
+use crate::{meta, patch};
+
+static COLUMNS: &[TableColumn] = &[
+    table::NAME,
+    table::column("Desired", "integer", 0, "Replicas is the number of desired pods."),
+    table::column("Current", "integer", 0, "Replicas is the most recently observed number of non-terminating pods."),
+    table::column(
+        "Ready",
+        "integer",
+        0,
+        "The number of non-terminating pods targeted by this ReplicaSet with a Ready Condition.",
+    ),
+    table::AGE,
+    template::CONTAINERS,
+    template::IMAGES,
+    template::SELECTOR,
+];
+
+pub(crate) const KIND: Kind = Kind {
+    group: "apps",
+    kind: "ReplicaSet",
+    plural: "replicasets",
+    singular: "replicaset",
+    short_names: &["rs"],
+    categories: &["all"],
+    status: true,
+    scale: true,
+    selectable_fields: &["status.replicas"],
+    columns: COLUMNS,
+    strategy: KindStrategy {
+        typed: TypedCodec::of::<ReplicaSet>(),
+        default: template::default,
+        validate: |new, old, errors| template::validate(new, old, "ReplicaSet", errors),
+        create: |object| meta::set(object, &["status"], json!({"replicas": 0})),
+        generation: Some(spec_changed),
+        fields: template::fields,
+        row,
+        patch_schema: &patch::WORKLOAD,
+        ..KindStrategy::DEFAULT
+    },
+    ..Kind::BASE
+};
+
+fn row(object: &Value, now: Timestamp) -> Vec<Value> {
+    template::replica_row(object, now, template::wide_cells(object))
+}

@@ -1,0 +1,169 @@
+//! Defaulting and validation of a Job's `podFailurePolicy`, `podReplacementPolicy` and `successPolicy`.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
+use crate::{FieldErrorType, FieldErrors, FieldRef, meta, names};
+
+const MAX_RULES: usize = 20;
+const MAX_EXIT_CODES: usize = 255;
+const MAX_PATTERNS: usize = 20;
+const MAX_INDEXES_BYTES: usize = 64 * 1024;
+
+/// Defaults the `status` of each `onPodConditions` pattern to `True`. `rules` is the path of the rule list.
+pub(crate) fn default(object: &mut Value, rules: &[&str]) {
+    for rule in meta::list_mut(object, rules) {
+        for pattern in meta::list_mut(rule, &["onPodConditions"]) {
+            meta::set_if_empty(pattern, &["status"], json!("True"));
+        }
+    }
+}
+
+pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let failure = spec.field("podFailurePolicy");
+    let rules = failure.field("rules");
+    validate_max_items(&rules, MAX_RULES, errors);
+    // Each rule is compared with all containers, so rules beyond the limit are not validated.
+    for rule in rules.items().take(MAX_RULES) {
+        validate_failure_rule(spec, &rule, errors);
+    }
+    let replacement = spec.field("podReplacementPolicy");
+    let supported: &[&str] = if failure.is_set() { &["Failed"] } else { &["Failed", "TerminatingOrFailed"] };
+    replacement.one_of(supported, false, errors);
+    let success = spec.field("successPolicy");
+    if success.is_set() {
+        let rules = success.field("rules");
+        if rules.is_empty() {
+            errors.push(rules.required("at least one rules must be specified when the successPolicy is specified"));
+        }
+        validate_max_items(&rules, MAX_RULES, errors);
+        for rule in rules.items() {
+            validate_success_rule(spec, &rule, errors);
+        }
+    }
+}
+
+fn validate_max_items(at: &FieldRef<'_>, max: usize, errors: &mut FieldErrors) {
+    if at.len() > max {
+        errors.push(
+            at.error(FieldErrorType::TooMany, format!("must have at most {max} items")).with_value(at.len().into()),
+        );
+    }
+}
+
+fn validate_failure_rule(spec: &FieldRef<'_>, rule: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let action = rule.field("action");
+    action.one_of(&["Count", "FailIndex", "FailJob", "Ignore"], true, errors);
+    if action.text() == "FailIndex" && !spec.field("backoffLimitPerIndex").is_set() {
+        errors.push(action.invalid("requires the backoffLimitPerIndex to be set"));
+    }
+    let (codes, conditions) = (rule.field("onExitCodes"), rule.field("onPodConditions"));
+    match (codes.is_set(), !conditions.is_empty()) {
+        (true, true) => {
+            let why = "specifying both OnExitCodes and OnPodConditions is not supported";
+            errors.push(rule.error(FieldErrorType::Invalid, why));
+        }
+        (false, false) => {
+            errors.push(
+                rule.error(FieldErrorType::Invalid, "specifying one of OnExitCodes and OnPodConditions is required"),
+            );
+        }
+        (true, false) => validate_exit_codes(spec, &codes, errors),
+        (false, true) => validate_pod_conditions(&conditions, errors),
+    }
+}
+
+fn validate_exit_codes(spec: &FieldRef<'_>, codes: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let operator = codes.field("operator");
+    operator.one_of(&["In", "NotIn"], true, errors);
+    let container = codes.field("containerName");
+    let pod = spec.fields(&["template", "spec"]);
+    let known = ["containers", "initContainers"]
+        .iter()
+        .flat_map(|list| pod.field(list).items())
+        .any(|one| one.field("name").text() == container.text());
+    if container.is_set() && !known {
+        errors.push(container.invalid("must be one of the container or initContainer names in the pod template"));
+    }
+    let values = codes.field("values");
+    if values.is_empty() {
+        errors.push(values.invalid("at least one value is required"));
+    }
+    validate_max_items(&values, MAX_EXIT_CODES, errors);
+    let mut seen = BTreeSet::new();
+    for value in values.items() {
+        if operator.text() == "In" && value.int() == Some(0) {
+            errors.push(value.invalid("must not be 0 for the In operator"));
+        }
+        if !seen.insert(value.int()) {
+            errors.push(value.duplicate(value.value.clone()));
+        }
+    }
+    if !values.items().map(|value| value.int()).is_sorted() {
+        errors.push(values.invalid("must be ordered"));
+    }
+}
+
+fn validate_pod_conditions(conditions: &FieldRef<'_>, errors: &mut FieldErrors) {
+    validate_max_items(conditions, MAX_PATTERNS, errors);
+    for pattern in conditions.items() {
+        let kind = pattern.field("type");
+        errors.extend(names::qualified_name(kind.text()).into_iter().map(|message| kind.invalid(message)));
+        pattern.field("status").one_of(&["False", "True", "Unknown"], true, errors);
+    }
+}
+
+fn validate_success_rule(spec: &FieldRef<'_>, rule: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let (indexes, count) = (rule.field("succeededIndexes"), rule.field("succeededCount"));
+    let completions = spec.field("completions").int().unwrap_or(0);
+    if !indexes.is_set() && !count.is_set() {
+        errors.push(rule.required("at least one of succeededCount or succeededIndexes must be specified"));
+    }
+    let named = indexes.value.as_str().map(|text| number_of_indexes(text, completions));
+    if let Some(Err(why)) = &named {
+        errors.push(indexes.invalid(format!("error parsing succeededIndexes: {why}")));
+    }
+    if indexes.text().len() > MAX_INDEXES_BYTES {
+        errors.push(indexes.too_long(MAX_INDEXES_BYTES));
+    }
+    count.non_negative(errors);
+    if count.int().is_some_and(|n| n > completions) {
+        errors.push(
+            count.invalid(format!("must be less than or equal to {completions} (the number of specified completions)")),
+        );
+    }
+    if let Some(Ok(total)) = named
+        && count.int().is_some_and(|n| n > total)
+    {
+        errors.push(count.invalid(format!(
+            "must be less than or equal to {total} (the number of indexes in the specified succeededIndexes field)"
+        )));
+    }
+}
+
+/// Counts the indexes in an interval list such as `0,2-4`. Fails unless they are ascending and below `completions`.
+pub(crate) fn number_of_indexes(text: &str, completions: i64) -> Result<i64, String> {
+    let index = |text: &str| match text.parse::<u32>().map(i64::from) {
+        Ok(index) if index >= completions => Err(format!("too large index: {text:?}")),
+        Ok(index) => Ok(index),
+        Err(_) => Err(format!("cannot convert string to integer for index: {text:?}")),
+    };
+    let (mut total, mut last) = (0, -1);
+    for interval in text.split(',').filter(|_| !text.is_empty()) {
+        let ends: Vec<i64> = interval.split('-').map(index).collect::<Result<_, _>>()?;
+        if ends.len() > 2 {
+            return Err(format!(
+                "the fragment {interval:?} violates the requirement that an index interval can have at most two parts separated by '-'"
+            ));
+        }
+        for end in &ends {
+            if *end <= last {
+                return Err(format!("non-increasing order, previous: {last}, current: {end}"));
+            }
+            last = *end;
+        }
+        total += last - ends[0] + 1;
+    }
+    Ok(total)
+}

@@ -1,0 +1,7 @@
+//! Cluster administration kinds that are alone in their API group, such as Lease and PriorityClass.
+
+pub(crate) mod certificatesigningrequest;
+pub(crate) mod lease;
+pub(crate) mod poddisruptionbudget;
+pub(crate) mod priorityclass;
+pub(crate) mod runtimeclass;

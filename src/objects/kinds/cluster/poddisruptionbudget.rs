@@ -1,0 +1,72 @@
+//! PodDisruptionBudget: limits how many of the selected pods may be evicted at the same time.
+
+use jiff::Timestamp;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use serde_json::{Value, json};
+
+use crate::kinds::apps::template;
+use crate::kinds::validation::amount;
+use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
+use crate::{FieldErrors, FieldRef, meta, patch, selector};
+
+static COLUMNS: &[TableColumn] = &[
+    table::NAME,
+    table::column("Min Available", "string", 0, "The minimum number of pods that must be available."),
+    table::column("Max Unavailable", "string", 0, "The maximum number of pods that may be unavailable."),
+    table::column("Allowed Disruptions", "integer", 0, "Calculated number of pods that may be disrupted at this time."),
+    table::AGE,
+];
+
+pub(crate) const KIND: Kind = Kind {
+    group: "policy",
+    kind: "PodDisruptionBudget",
+    plural: "poddisruptionbudgets",
+    singular: "poddisruptionbudget",
+    short_names: &["pdb"],
+    status: true,
+    requires_resource_version: true,
+    columns: COLUMNS,
+    strategy: KindStrategy {
+        typed: TypedCodec::of::<PodDisruptionBudget>(),
+        validate,
+        create: |object| {
+            let none = json!({"disruptionsAllowed": 0, "currentHealthy": 0, "desiredHealthy": 0, "expectedPods": 0});
+            meta::set(object, &["status"], none);
+        },
+        generation: Some(spec_changed),
+        fields: |object, fields| template::add_selector_field(object, &["spec", "selector", "matchLabels"], fields),
+        row,
+        patch_schema: &patch::WITH_CONDITIONS,
+        ..KindStrategy::DEFAULT
+    },
+    ..Kind::BASE
+};
+
+fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    let spec = new.field("spec");
+    let amounts = [spec.field("minAvailable"), spec.field("maxUnavailable")];
+    if amounts.iter().all(FieldRef::is_set) {
+        errors.push(spec.invalid("minAvailable and maxUnavailable cannot be both set"));
+    }
+    for at in amounts {
+        amount::validate_int_or_percent(&at, errors);
+        amount::validate_at_most_100_percent(&at, errors);
+    }
+    selector::validate(&spec.field("selector"), errors);
+    spec.field("unhealthyPodEvictionPolicy").one_of(&["AlwaysAllow", "IfHealthyBudget"], false, errors);
+}
+
+fn row(object: &Value, now: Timestamp) -> Vec<Value> {
+    let amount = |field| match meta::at(object, &["spec", field]) {
+        None => Value::from("N/A"),
+        Some(Value::String(percent)) => percent.as_str().into(),
+        Some(number) => number.to_string().into(),
+    };
+    vec![
+        table::name(object),
+        amount("minAvailable"),
+        amount("maxUnavailable"),
+        table::count(object, &["status", "disruptionsAllowed"]),
+        table::age(object, now),
+    ]
+}

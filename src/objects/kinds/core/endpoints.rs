@@ -1,0 +1,100 @@
+//! Endpoints: all backend addresses of a Service in one object. Superseded by EndpointSlice.
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Endpoints;
+use serde_json::{Value, json};
+
+use crate::kinds::validation::address;
+use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::{FieldErrors, FieldRef, meta, names};
+
+static COLUMNS: &[TableColumn] = &[
+    table::NAME,
+    table::column("Endpoints", "string", 0, "The set of all endpoints is the union of all subsets."),
+    table::AGE,
+];
+
+pub(crate) const KIND: Kind = Kind {
+    kind: "Endpoints",
+    plural: "endpoints",
+    singular: "endpoints",
+    short_names: &["ep"],
+    create_on_update: true,
+    deprecated: "v1.33+; use discovery.k8s.io/v1 EndpointSlice",
+    columns: COLUMNS,
+    strategy: KindStrategy { typed: TypedCodec::of::<Endpoints>(), default, validate, row, ..KindStrategy::DEFAULT },
+    ..Kind::BASE
+};
+
+fn default(object: &mut Value) {
+    for subset in meta::list_mut(object, &["subsets"]) {
+        for port in meta::list_mut(subset, &["ports"]) {
+            meta::set_if_empty(port, &["protocol"], json!("TCP"));
+        }
+    }
+}
+
+fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    for subset in new.field("subsets").items() {
+        let lists = [subset.field("addresses"), subset.field("notReadyAddresses")];
+        if lists.iter().all(FieldRef::is_empty) {
+            errors.push(subset.required("must specify `addresses` or `notReadyAddresses`"));
+        }
+        for at in lists.iter().flat_map(FieldRef::items) {
+            validate_address(&at, errors);
+        }
+        let ports = subset.field("ports");
+        for port in ports.items() {
+            validate_port(&port, ports.len() > 1, errors);
+        }
+    }
+}
+
+fn validate_address(at: &FieldRef<'_>, errors: &mut FieldErrors) {
+    address::validate_endpoint_ip(&at.field("ip"), errors);
+    for (field, check) in [("hostname", names::label as fn(&str) -> Vec<String>), ("nodeName", names::subdomain)] {
+        let at = at.field(field);
+        if !at.is_empty() {
+            errors.extend(check(at.text()).into_iter().map(|message| at.invalid(message)));
+        }
+    }
+}
+
+fn validate_port(port: &FieldRef<'_>, must_be_named: bool, errors: &mut FieldErrors) {
+    let (name, number) = (port.field("name"), port.field("port"));
+    if name.is_empty() && must_be_named {
+        errors.push(name.required(""));
+    } else if !name.is_empty() {
+        errors.extend(names::label(name.text()).into_iter().map(|message| name.invalid(message)));
+    }
+    let given = number.int().unwrap_or(0);
+    errors.extend(names::port(given).into_iter().map(|message| number.invalid_value(given, message)));
+    port.field("protocol").one_of(&["SCTP", "TCP", "UDP"], true, errors);
+}
+
+/// Returns `ip:port` for every ready address, with IPv6 addresses in brackets.
+fn ready_endpoints(object: &Value) -> Vec<String> {
+    let mut points = Vec::new();
+    for subset in meta::list(object, &["subsets"]) {
+        let ips: Vec<&str> = meta::list(subset, &["addresses"]).iter().map(|one| meta::text(one, &["ip"])).collect();
+        let ports = meta::list(subset, &["ports"]);
+        if ports.is_empty() {
+            points.extend(ips.iter().map(|ip| (*ip).to_owned()));
+        }
+        for port in ports {
+            let port = meta::int(port, &["port"]).unwrap_or(0);
+            points.extend(
+                ips.iter().map(|ip| if ip.contains(':') { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") }),
+            );
+        }
+    }
+    points
+}
+
+fn row(object: &Value, now: Timestamp) -> Vec<Value> {
+    let points = match meta::list(object, &["subsets"]) {
+        [] => "<none>".to_owned(),
+        _ => table::truncated_list(&ready_endpoints(object)),
+    };
+    vec![table::name(object), points.into(), table::age(object, now)]
+}

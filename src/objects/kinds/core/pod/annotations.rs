@@ -1,0 +1,136 @@
+//! Pod annotations that control how a pod is run: fencing leases (at most once) and mirror pods.
+//!
+//! **Invariant:** no client changes them after the pod was created. The only later change is that the leader removes a fencing
+//! lease that the pod does not need (`control::controllers::node::fencing`).
+
+use std::ops::RangeInclusive;
+
+use serde_json::Value;
+
+use super::{HeaderFields, pod_references};
+use crate::{FieldErrors, FieldRef, meta};
+
+/// Pod annotation. If `"true"`, the pod runs only under a fencing lease and is not replaced before that lease has
+/// expired. The default is `"false"`.
+pub const AT_MOST_ONCE: &str = "hactl.io/at-most-once";
+/// Pod annotation that admission writes together with [`AT_MOST_ONCE`]. It distinguishes a user's choice from the value
+/// that earlier builds set by default.
+pub const FENCING_OPT_IN: &str = "hactl.io/fencing-opt-in";
+/// Pod annotation with the duration of the fencing lease, in seconds. A pod needs a lease exactly while it has this
+/// annotation; admission sets a default.
+pub const FENCING_LEASE_SECONDS: &str = "hactl.io/grant-seconds";
+/// Allowed fencing lease durations, in seconds. The minimum gives a node time to fail over from a dead master to
+/// another.
+pub const FENCING_LEASE_SECONDS_RANGE: RangeInclusive<u64> = 5..=86_400;
+/// Annotation of a mirror pod. Its value is the UID that the kubelet uses for the corresponding static pod.
+pub const MIRROR: &str = "kubernetes.io/config.mirror";
+/// Pod annotations that clients cannot change after the pod is created.
+pub const IMMUTABLE: [&str; 3] = [AT_MOST_ONCE, FENCING_LEASE_SECONDS, MIRROR];
+
+/// Pod annotation. If `"true"`, the pod is evicted when another node fits it better. It may be changed at any time.
+pub const DESCHEDULE: &str = "hactl.io/deschedule";
+const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
+
+/// Copies the pod annotations that controllers read into header fields.
+pub(super) fn add_header_fields(pod: &Value, fields: &mut HeaderFields) {
+    for (field, annotation) in [
+        ("at-most-once", AT_MOST_ONCE),
+        ("grant-seconds", FENCING_LEASE_SECONDS),
+        ("mirror", MIRROR),
+        ("deschedule", DESCHEDULE),
+        ("deletion-cost", DELETION_COST),
+    ] {
+        let value = meta::annotation(pod, annotation);
+        if !value.is_empty() {
+            fields.insert(field.into(), value.into());
+        }
+    }
+}
+
+pub(super) fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    let all = new.fields(&["metadata", "annotations"]);
+    let [once, seconds, mirror] = IMMUTABLE.map(|name| all.key(name));
+    if let Some(old) = old {
+        for name in IMMUTABLE {
+            all.key(name).immutable(&old.fields(&["metadata", "annotations"]).key(name), errors);
+        }
+        if mirror.is_set() && !meta::semantic_eq(new.field("spec").value, old.field("spec").value) {
+            errors.push(new.field("spec").forbidden("a static pod can only be changed in its manifest on the node"));
+        }
+        return;
+    }
+    once.one_of(&["false", "true"], false, errors);
+    all.key(DESCHEDULE).one_of(&["false", "true"], false, errors);
+    if seconds.is_set() && once.text() != "true" {
+        errors.push(seconds.forbidden(format!("only for a pod with {AT_MOST_ONCE}: \"true\"")));
+    } else if seconds.is_set()
+        && !seconds.text().parse().is_ok_and(|seconds| FENCING_LEASE_SECONDS_RANGE.contains(&seconds))
+    {
+        let (least, most) = FENCING_LEASE_SECONDS_RANGE.into_inner();
+        errors.push(seconds.invalid(format!("must be a number of seconds from {least} to {most}")));
+    }
+    if mirror.is_set() {
+        validate_mirror_pod(new, &mirror, errors);
+    }
+    if mirror.is_set() && once.text() == "true" {
+        errors.push(once.forbidden("a static pod cannot use a fencing lease"));
+    }
+}
+
+/// Validates a mirror pod. It may not reference other API objects, because the node that creates it would gain access
+/// to them.
+fn validate_mirror_pod(pod: &FieldRef<'_>, mirror: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let spec = pod.field("spec");
+    if mirror.is_empty() {
+        errors.push(mirror.required(""));
+    }
+    if spec.field("nodeName").is_empty() {
+        errors.push(mirror.invalid("must set spec.nodeName if mirror pod annotation is set"));
+    }
+    let references = pod_references(pod.value);
+    let mut sources = spec.field("volumes").items().flat_map(|volume| volume.fields(&["projected", "sources"]).items());
+    let token = sources.any(|source| source.field("serviceAccountToken").is_set());
+    for (is_referenced, what) in [
+        (!references.secrets.is_empty(), "secrets"),
+        (!references.config_maps.is_empty(), "configmaps"),
+        (!references.claims.is_empty(), "persistentvolumeclaims"),
+        (references.runtime_class.is_some(), "runtimeclasses"),
+        (token || !spec.field("serviceAccountName").is_empty(), "serviceaccounts"),
+    ] {
+        if is_referenced {
+            errors.push(spec.forbidden(format!("static pods may not reference {what}")));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[track_caller]
+    fn check(annotations: Value, spec: Value, before: Option<Value>, expected: &str) {
+        let pod = |annotations| json!({"metadata": {"annotations": annotations}, "spec": spec});
+        let (new, old) = (pod(annotations), before.map(pod));
+        let mut errors = FieldErrors::default();
+        validate(&FieldRef::root(&new), old.as_ref().map(FieldRef::root).as_ref(), &mut errors);
+        let messages: String = errors.iter().map(ToString::to_string).collect();
+        assert!(messages.contains(expected) && messages.is_empty() == expected.is_empty(), "{messages}");
+    }
+
+    #[test]
+    fn annotation_values_are_validated() {
+        check(json!({AT_MOST_ONCE: "true", FENCING_LEASE_SECONDS: "60"}), json!({}), None, "");
+        check(json!({AT_MOST_ONCE: "yes"}), json!({}), None, "Unsupported value");
+        check(json!({AT_MOST_ONCE: "true", FENCING_LEASE_SECONDS: "1"}), json!({}), None, "from 5 to 86400");
+        check(json!({FENCING_LEASE_SECONDS: "60"}), json!({}), None, "only for a pod with");
+        check(json!({}), json!({}), Some(json!({FENCING_LEASE_SECONDS: "5"})), "immutable");
+        check(json!({MIRROR: "a"}), json!({"nodeName": "n"}), None, "");
+        check(json!({MIRROR: "a"}), json!({"nodeName": "n"}), Some(json!({})), "immutable");
+        check(json!({MIRROR: "a"}), json!({}), None, "must set spec.nodeName");
+        let secret = json!({"nodeName": "n", "volumes": [{"secret": {"secretName": "s"}}]});
+        check(json!({MIRROR: "a"}), secret, None, "may not reference secrets");
+        check(json!({MIRROR: "a"}), json!({"nodeName": "n", "serviceAccountName": "a"}), None, "serviceaccounts");
+    }
+}

@@ -1,0 +1,238 @@
+//! Pod: a group of containers that share a network address and a lifecycle.
+
+pub mod annotations;
+mod cells;
+mod defaults;
+mod dns;
+mod ephemeral;
+mod lifecycle;
+mod mounts;
+mod references;
+mod requests;
+mod resize;
+mod scheduling;
+mod security;
+mod unsupported;
+mod update;
+mod validate;
+mod volumes;
+
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::{Value, json};
+
+use crate::kinds::{
+    HeaderFields, Kind, KindStrategy, PROXY_VERBS, Subresource, TypedCodec, UPDATE_SUBRESOURCE_VERBS, UpdateTarget,
+    spec_changed,
+};
+use crate::quantity::Quantity;
+use crate::quota::{self, ObjectQuotaUsage};
+use crate::{FieldErrors, FieldRef, meta, patch};
+
+pub(crate) use defaults::default_spec;
+pub(crate) use ephemeral::forbid as forbid_ephemeral;
+pub use references::{PodReferences, pod_references};
+pub use requests::{ResourceQuantities, amounts, pod_amounts};
+pub(crate) use resize::reset_all_except_resources as keep_all_but_resources;
+pub(crate) use validate::validate_spec;
+
+/// API verbs of streaming subresources. WebSocket clients use GET and SPDY clients use POST.
+const STREAM_VERBS: &[&str] = &["create", "get"];
+
+pub(crate) const KIND: Kind = Kind {
+    kind: "Pod",
+    plural: "pods",
+    singular: "pod",
+    short_names: &["po"],
+    categories: &["all"],
+    status: true,
+    subresources: &[
+        Subresource { name: "attach", verbs: STREAM_VERBS, group: "", version: "v1", kind: "PodAttachOptions" },
+        Subresource { name: "binding", verbs: &["create"], group: "", version: "v1", kind: "Binding" },
+        Subresource {
+            name: "ephemeralcontainers",
+            verbs: UPDATE_SUBRESOURCE_VERBS,
+            group: "",
+            version: "v1",
+            kind: "Pod",
+        },
+        Subresource { name: "eviction", verbs: &["create"], group: "policy", version: "v1", kind: "Eviction" },
+        Subresource { name: "exec", verbs: STREAM_VERBS, group: "", version: "v1", kind: "PodExecOptions" },
+        Subresource { name: "log", verbs: &["get"], group: "", version: "v1", kind: "Pod" },
+        Subresource {
+            name: "portforward",
+            verbs: STREAM_VERBS,
+            group: "",
+            version: "v1",
+            kind: "PodPortForwardOptions",
+        },
+        Subresource { name: "proxy", verbs: PROXY_VERBS, group: "", version: "v1", kind: "PodProxyOptions" },
+        Subresource { name: "resize", verbs: UPDATE_SUBRESOURCE_VERBS, group: "", version: "v1", kind: "Pod" },
+        Subresource { name: "why", verbs: &["get"], group: "", version: "v1", kind: "Pod" },
+    ],
+    selectable_fields: &[
+        "spec.nodeName",
+        "spec.restartPolicy",
+        "spec.schedulerName",
+        "spec.serviceAccountName",
+        "spec.hostNetwork",
+        "status.phase",
+        "status.podIP",
+        "status.podIPs",
+        "status.nominatedNodeName",
+    ],
+    graceful_deletion: true,
+    columns: cells::COLUMNS,
+    strategy: KindStrategy {
+        typed: TypedCodec::of::<Pod>(),
+        default: defaults::default_pod,
+        validate,
+        validate_update,
+        create: |object| {
+            let qos = qos_class(object.pointer("/spec").unwrap_or(&Value::Null));
+            meta::set(object, &["status"], json!({"phase": "Pending", "qosClass": qos}));
+            scheduling::prepare(object);
+        },
+        update: |new, old, part| {
+            if part == UpdateTarget::Status && meta::text(new, &["status", "qosClass"]).is_empty() {
+                meta::copy(new, old, &["status", "qosClass"]);
+            }
+        },
+        generation: Some(spec_changed),
+        fields,
+        quota_usage: add_quota_usage,
+        row: cells::row,
+        patch_schema: &patch::POD,
+        ..KindStrategy::DEFAULT
+    },
+    ..Kind::BASE
+};
+
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    let spec = new.field("spec");
+    validate_spec(&spec, errors);
+    annotations::validate(new, old, errors);
+    if old.is_none() {
+        ephemeral::forbid(&spec, "cannot be set on create", errors);
+    }
+}
+
+fn validate_update(new: &FieldRef<'_>, old: &FieldRef<'_>, target: UpdateTarget, errors: &mut FieldErrors) {
+    let (spec, before) = (new.field("spec"), old.field("spec"));
+    match target {
+        UpdateTarget::Resize => resize::validate(new, old, errors),
+        _ => update::validate(&spec, &before, errors),
+    }
+    ephemeral::validate_change(&spec, &before, target, errors);
+}
+
+/// Returns the pod's status condition of type `kind`.
+fn condition<'a>(pod: &'a Value, kind: &str) -> Option<&'a Value> {
+    meta::list(pod, &["status", "conditions"]).iter().find(|condition| meta::text(condition, &["type"]) == kind)
+}
+
+fn fields(pod: &Value, fields: &mut HeaderFields) {
+    for (field, path) in [
+        ("spec.nodeName", ["spec", "nodeName"]),
+        ("spec.restartPolicy", ["spec", "restartPolicy"]),
+        ("spec.schedulerName", ["spec", "schedulerName"]),
+        ("spec.serviceAccountName", ["spec", "serviceAccountName"]),
+        ("status.phase", ["status", "phase"]),
+        ("status.podIP", ["status", "podIP"]),
+        ("status.nominatedNodeName", ["status", "nominatedNodeName"]),
+    ] {
+        fields.insert(field.into(), meta::text(pod, &path).into());
+    }
+    fields.insert("spec.hostNetwork".into(), meta::flag(pod, &["spec", "hostNetwork"]).to_string());
+    let ips: Vec<&str> = meta::list(pod, &["status", "podIPs"]).iter().map(|ip| meta::text(ip, &["ip"])).collect();
+    fields.insert("status.podIPs".into(), ips.join(","));
+    let ready = condition(pod, "Ready").filter(|condition| meta::text(condition, &["status"]) == "True");
+    fields.insert("ready".into(), ready.is_some().to_string());
+    if let Some(since) = ready.and_then(|condition| meta::time(condition, &["lastTransitionTime"])) {
+        fields.insert("ready-since".into(), since.as_millisecond().to_string());
+    }
+    let gates = meta::list(pod, &["spec", "schedulingGates"]).len();
+    if gates > 0 {
+        fields.insert("scheduling-gates".into(), gates.to_string());
+    }
+    if let Some(priority) = meta::int(pod, &["spec", "priority"]).filter(|priority| *priority != 0) {
+        fields.insert("priority".into(), priority.to_string());
+    }
+    requests::add_header_fields(pod, fields);
+    annotations::add_header_fields(pod, fields);
+    scheduling::add_header_fields(pod, fields);
+    let statuses =
+        ["initContainerStatuses", "containerStatuses"].into_iter().flat_map(|list| meta::list(pod, &["status", list]));
+    let restarts = statuses.filter_map(|status| meta::int(status, &["restartCount"])).fold(0, i64::saturating_add);
+    if restarts > 0 {
+        fields.insert("restarts".into(), restarts.to_string());
+    }
+    let claims = Vec::from_iter(references::claims(pod));
+    if !claims.is_empty() {
+        fields.insert("volume-claims".into(), claims.join(","));
+    }
+}
+
+/// Adds a pod's quota scope tags and usage. A terminated pod counts only towards `count/pods`.
+fn add_quota_usage(pod: &Value, uses: &mut ObjectQuotaUsage) {
+    if qos_class(pod.get("spec").unwrap_or(&Value::Null)) == "BestEffort" {
+        uses.add_scope_tag("BestEffort");
+    }
+    if meta::int(pod, &["spec", "activeDeadlineSeconds"]).is_some_and(|seconds| seconds >= 0) {
+        uses.add_scope_tag("Terminating");
+    }
+    if has_affinity_across_namespaces(pod) {
+        uses.add_scope_tag("CrossNamespacePodAffinity");
+    }
+    let class = meta::text(pod, &["spec", "priorityClassName"]);
+    if !class.is_empty() {
+        uses.add_scope_tag("PriorityClass");
+        uses.add_scope_tag(format!("PriorityClass={class}"));
+    }
+    if matches!(meta::text(pod, &["status", "phase"]), "Succeeded" | "Failed") {
+        return;
+    }
+    uses.add("pods", 1);
+    for (resource, requested) in requests::requests_with_overhead(pod) {
+        uses.add(format!("requests.{resource}"), quota::amount(&resource, &requested));
+    }
+    for resource in ["cpu", "ephemeral-storage", "memory"] {
+        if let Some(limit) = pod_amounts(pod, "limits").get(resource) {
+            uses.add(format!("limits.{resource}"), quota::amount(resource, limit));
+        }
+    }
+}
+
+fn has_affinity_across_namespaces(pod: &Value) -> bool {
+    let across = |term: &Value| {
+        !meta::list(term, &["namespaces"]).is_empty() || meta::at(term, &["namespaceSelector"]).is_some()
+    };
+    ["podAffinity", "podAntiAffinity"].iter().any(|kind| {
+        let terms = |when: &str| meta::list(pod, &["spec", "affinity", kind, when]);
+        terms("requiredDuringSchedulingIgnoredDuringExecution").iter().any(across)
+            || terms("preferredDuringSchedulingIgnoredDuringExecution")
+                .iter()
+                .any(|term| across(term.get("podAffinityTerm").unwrap_or(&Value::Null)))
+    })
+}
+
+/// Returns the pod's QoS class: Guaranteed if every container has CPU and memory limits equal to its requests,
+/// BestEffort if none has any, otherwise Burstable.
+fn qos_class(spec: &Value) -> &'static str {
+    let mut any = false;
+    let mut guaranteed = true;
+    for container in meta::list(spec, &["containers"]).iter().chain(meta::list(spec, &["initContainers"])) {
+        for resource in ["cpu", "memory"] {
+            let amount = |list| {
+                Quantity::parse(meta::text(container, &["resources", list, resource])).ok().filter(|q| !q.is_zero())
+            };
+            let (limit, request) = (amount("limits"), amount("requests"));
+            any |= limit.is_some() || request.is_some();
+            guaranteed &= limit.is_some() && (request.is_none() || request == limit);
+        }
+    }
+    match (any, guaranteed) {
+        (false, _) => "BestEffort",
+        (true, true) => "Guaranteed",
+        (true, false) => "Burstable",
+    }
+}

@@ -1,0 +1,82 @@
+//! ReplicationController: the predecessor of ReplicaSet, whose selector is a plain label map.
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::ReplicationController;
+use serde_json::{Value, json};
+
+use crate::kinds::apps::template;
+use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
+use crate::selector::LabelSelector;
+use crate::{FieldErrors, FieldRef, meta, names, patch};
+
+static COLUMNS: &[TableColumn] = &[
+    table::NAME,
+    table::column("Desired", "integer", 0, "Replicas is the number of desired replicas."),
+    table::column("Current", "integer", 0, "Replicas is the most recently observed number of replicas."),
+    table::column("Ready", "integer", 0, "The number of ready replicas for this replication controller."),
+    table::AGE,
+    template::CONTAINERS,
+    template::IMAGES,
+    template::SELECTOR,
+];
+
+pub(crate) const KIND: Kind = Kind {
+    kind: "ReplicationController",
+    plural: "replicationcontrollers",
+    singular: "replicationcontroller",
+    short_names: &["rc"],
+    categories: &["all"],
+    status: true,
+    scale: true,
+    selectable_fields: &["status.replicas"],
+    orphans_by_default: true,
+    columns: COLUMNS,
+    strategy: KindStrategy {
+        typed: TypedCodec::of::<ReplicationController>(),
+        default,
+        validate,
+        create: |object| meta::set(object, &["status"], json!({"replicas": 0})),
+        generation: Some(spec_changed),
+        selector: |object| LabelSelector::from_map(&meta::strings(object, &["spec", "selector"])),
+        fields: |object, fields| {
+            template::add_replicas_field(object, fields);
+            template::add_selector_field(object, &["spec", "selector"], fields);
+        },
+        row,
+        patch_schema: &patch::WORKLOAD,
+        ..KindStrategy::DEFAULT
+    },
+    ..Kind::BASE
+};
+
+fn default(object: &mut Value) {
+    template::default(object);
+    // The selector and the object's labels default to the template's labels.
+    if let Some(labels) = meta::at(object, &["spec", "template", "metadata", "labels"]).cloned() {
+        for path in [["spec", "selector"], ["metadata", "labels"]] {
+            if meta::strings(object, &path).is_empty() {
+                meta::set(object, &path, labels.clone());
+            }
+        }
+    }
+}
+
+fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    let spec = new.field("spec");
+    spec.field("replicas").non_negative(errors);
+    spec.field("minReadySeconds").non_negative(errors);
+    let (at, template) = (spec.field("selector"), spec.field("template"));
+    let selector = meta::strings(at.value, &[]);
+    if selector.is_empty() {
+        errors.push(at.required(""));
+    } else if !template.is_empty() {
+        template::validate_selector_matches(&LabelSelector::from_map(&selector), &template, errors);
+    }
+    names::check_labels(&at, errors);
+    template::validate_long_running(&template, KIND.kind, errors);
+}
+
+fn row(object: &Value, now: Timestamp) -> Vec<Value> {
+    let [names, images] = template::image_cells(object);
+    template::replica_row(object, now, [names, images, table::pairs(object, &["spec", "selector"])])
+}

@@ -1,0 +1,30 @@
+//! ServiceAccount: the identity pods run as.
+
+use k8s_openapi::api::core::v1::ServiceAccount;
+
+use crate::kinds::{Kind, KindStrategy, Subresource, TableColumn, TypedCodec, table};
+use crate::patch;
+
+static COLUMNS: &[TableColumn] = &[table::NAME, table::AGE];
+
+pub(crate) const KIND: Kind = Kind {
+    kind: "ServiceAccount",
+    plural: "serviceaccounts",
+    singular: "serviceaccount",
+    short_names: &["sa"],
+    subresources: &[Subresource {
+        name: "token",
+        verbs: &["create"],
+        group: "authentication.k8s.io",
+        version: "v1",
+        kind: "TokenRequest",
+    }],
+    columns: COLUMNS,
+    strategy: KindStrategy {
+        typed: TypedCodec::of::<ServiceAccount>(),
+        row: |object, now| vec![table::name(object), table::age(object, now)],
+        patch_schema: &patch::SERVICE_ACCOUNT,
+        ..KindStrategy::DEFAULT
+    },
+    ..Kind::BASE
+};

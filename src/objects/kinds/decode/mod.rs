@@ -1,0 +1,139 @@
+//! Decodes a client's object through its `k8s-openapi` struct to find unknown fields and values of the wrong type.
+
+pub(crate) mod lenient;
+
+use schemars::{JsonSchema, SchemaGenerator};
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::Value;
+
+use super::decode::lenient::LenientDeserializer;
+use crate::{FieldError, FieldErrorType, meta, size};
+
+/// Maximum number of list items that are objects, summed over all lists of an object. The two bytes of `{}` become
+/// kilobytes as a typed struct, and again after defaulting.
+const MAX_LIST_OBJECTS: usize = 25_000;
+/// Maximum number of list items that are objects when decoding. It exceeds `MAX_LIST_OBJECTS`, so that an object stays
+/// writable after the server has added to it.
+const MAX_DECODED_LIST_OBJECTS: usize = 40_000;
+
+/// The type-erased operations of a kind's `k8s-openapi` struct: decoding and schema generation.
+#[derive(Clone, Copy)]
+pub(super) struct TypedCodec {
+    /// Deserializes an object into the typed struct and serializes it again.
+    pub round_trip: fn(&Value) -> Result<Value, FieldError>,
+    /// Adds the struct's OpenAPI schema to the generator and returns the schema's name.
+    pub schema: fn(&mut SchemaGenerator) -> Option<String>,
+}
+
+impl TypedCodec {
+    /// The codec of a kind without a typed struct. It accepts any object and has no schema.
+    pub const NONE: TypedCodec = TypedCodec { round_trip: |value| Ok(value.clone()), schema: |_| None };
+
+    /// Creates the codec for the `k8s-openapi` struct `T`.
+    pub const fn of<T: DeserializeOwned + Serialize + JsonSchema>() -> Self {
+        Self { round_trip: round_trip_through::<T>, schema: register_schema::<T> }
+    }
+}
+
+fn register_schema<T: JsonSchema>(generator: &mut SchemaGenerator) -> Option<String> {
+    generator.subschema_for::<T>();
+    Some(T::schema_name().into_owned())
+}
+
+/// Deserializes a value into `T` and serializes it again. The error has the path of the value that does not fit.
+fn round_trip_through<T: DeserializeOwned + Serialize>(value: &Value) -> Result<Value, FieldError> {
+    // Tracking the path costs more than decoding, so it is done in a second pass and only after a failure.
+    let object = T::deserialize(LenientDeserializer(value)).or_else(|_| {
+        serde_path_to_error::deserialize(LenientDeserializer(value)).map_err(|error| {
+            let path = error.path().to_string();
+            let path = if path == "." { String::new() } else { path };
+            FieldError::new(path, FieldErrorType::TypeInvalid, error.inner().to_string())
+        })
+    })?;
+    serde_json::to_value(object).map_err(|error| FieldError::new("", FieldErrorType::TypeInvalid, error.to_string()))
+}
+
+/// Implements [`Kind::decode`](crate::Kind::decode) for one version of a kind.
+pub(super) fn decode(
+    object: &mut Value,
+    api_version: &str,
+    kind: &str,
+    typed: TypedCodec,
+) -> Result<Vec<String>, FieldError> {
+    if !object.is_object() {
+        return Err(FieldError::new("", FieldErrorType::TypeInvalid, "must be an object"));
+    }
+    if size::count_list_objects(object) > MAX_DECODED_LIST_OBJECTS {
+        return Err(too_many_list_objects());
+    }
+    meta::set(object, &["apiVersion"], api_version.into());
+    meta::set(object, &["kind"], kind.into());
+    let known = (typed.round_trip)(object).map_err(|mut error| {
+        let place = if error.field.is_empty() { String::new() } else { format!("{}: ", error.field) };
+        error.message = decode_error_message(api_version, kind, &format!("{place}{}", error.message));
+        error
+    })?;
+    let mut unknown = Vec::new();
+    prune(object, &known, &mut String::new(), &mut unknown);
+    Ok(unknown)
+}
+
+/// Rejects an object with too many list items, unless `old` had at least as many.
+pub(super) fn check_list_objects(new: &Value, old: Option<&Value>) -> Option<FieldError> {
+    let count = size::count_list_objects(new);
+    (count > MAX_LIST_OBJECTS && count > old.map_or(0, size::count_list_objects)).then(too_many_list_objects)
+}
+
+fn too_many_list_objects() -> FieldError {
+    let message = format!("all lists together must have at most {MAX_LIST_OBJECTS} items that are objects");
+    FieldError::new("", FieldErrorType::TooMany, message)
+}
+
+/// Formats Kubernetes' error message for an object that cannot be decoded as its kind. It names the version without the
+/// group.
+pub fn decode_error_message(api_version: &str, kind: &str, why: &str) -> String {
+    let version = api_version.rsplit('/').next().unwrap_or("");
+    format!("{kind} in version {version:?} cannot be handled as a {kind}: {why}")
+}
+
+/// Removes from `input` the fields that `known` lacks and adds their paths to `unknown`. Scalars are taken from
+/// `known`. Null fields are removed, except in maps of strings or quantities, where null becomes the zero value.
+fn prune(input: &mut Value, known: &Value, path: &mut String, unknown: &mut Vec<String>) {
+    // One buffer serves all paths: a copy for each value would cost a long key once per value below it.
+    let length = path.len();
+    match (input, known) {
+        (Value::Object(input), Value::Object(known)) => input.retain(|key, value| match known.get(key) {
+            Some(known) if value.is_null() => {
+                let is_zero_value = matches!(known.as_str(), Some("" | "0"));
+                if is_zero_value {
+                    *value = known.clone();
+                }
+                is_zero_value
+            }
+            Some(known) => {
+                path.extend([if length == 0 { "" } else { "." }, key.as_str()]);
+                prune(value, known, path, unknown);
+                path.truncate(length);
+                true
+            }
+            None => {
+                if !value.is_null() {
+                    unknown.push(child_path(path, key));
+                }
+                false
+            }
+        }),
+        (Value::Array(input), Value::Array(known)) if input.len() == known.len() => {
+            for (i, (value, known)) in input.iter_mut().zip(known).enumerate() {
+                path.push_str(&format!("[{i}]"));
+                prune(value, known, path, unknown);
+                path.truncate(length);
+            }
+        }
+        (input, known) => *input = known.clone(),
+    }
+}
+
+fn child_path(path: &str, key: &str) -> String {
+    if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") }
+}

@@ -1,0 +1,199 @@
+//! OpenAPI v3 schemas of the served kinds. Fields, types and descriptions come from the typed structs; merge behaviour
+//! comes from the tables that strategic merge and server-side apply use.
+//!
+//! OpenAPI paths and operations are not here. **Invariant:** the published merge behaviour of a list is the one this
+//! server implements.
+
+pub(crate) mod enums;
+
+use std::collections::BTreeSet;
+
+use schemars::SchemaGenerator;
+use schemars::generate::SchemaSettings;
+use serde_json::{Map, Value, json};
+
+use crate::apply::{ApplySchemaType, ListType};
+use crate::{Kind, ReviewKind, ServedVersion, meta, patch};
+
+/// List fields whose patch strategy includes `retainKeys`.
+const RETAIN_KEYS_FIELDS: &[&str] = &["volumes"];
+
+/// An API type for which an OpenAPI schema is published.
+#[derive(Clone, Copy, Debug)]
+pub enum OpenApiType {
+    /// A stored kind in its storage version.
+    Kind(&'static Kind),
+    /// An additional served version of a stored kind.
+    View(&'static ServedVersion),
+    /// A request-only kind that is never stored, such as TokenReview.
+    Review(&'static ReviewKind),
+}
+
+impl OpenApiType {
+    /// Returns the API group, version and kind.
+    pub fn gvk(self) -> (&'static str, &'static str, &'static str) {
+        match self {
+            OpenApiType::Kind(kind) => (kind.group, kind.version, kind.kind),
+            OpenApiType::View(view) => (view.group, view.version, view.kind),
+            OpenApiType::Review(review) => (review.group, review.version, review.kind),
+        }
+    }
+
+    fn define(self, generator: &mut SchemaGenerator) -> Option<String> {
+        match self {
+            OpenApiType::Kind(kind) => kind.register_schema(generator),
+            OpenApiType::View(view) => view.register_schema(generator),
+            OpenApiType::Review(review) => review.register_schema(generator),
+        }
+    }
+
+    /// Returns the server-side apply and strategic merge schemas. Types that are not stored get only those of
+    /// `metadata`.
+    fn merge_schemas(self) -> (ApplySchemaType<'static>, &'static patch::PatchSchema) {
+        match self {
+            OpenApiType::Kind(kind) => (ApplySchemaType::for_kind(kind), kind.patch_schema()),
+            OpenApiType::View(_) | OpenApiType::Review(_) => (ApplySchemaType::object(), &patch::OBJECT),
+        }
+    }
+}
+
+/// Returns the OpenAPI schemas of the given types and of all types they refer to, keyed by names like
+/// `io.k8s.api.apps.v1.Deployment`.
+pub fn schemas(all: impl IntoIterator<Item = OpenApiType>) -> Map<String, Value> {
+    let mut generator = SchemaSettings::openapi3().into_generator();
+    let named: Vec<(OpenApiType, String)> =
+        all.into_iter().filter_map(|of| Some((of, of.define(&mut generator)?))).collect();
+    let mut definitions = generator.take_definitions(true);
+    for (of, name) in named {
+        let mut done = BTreeSet::new();
+        let (merging, lists) = of.merge_schemas();
+        annotate(&mut definitions, &name, merging, lists, &mut done);
+        if let Some(schema) = definitions.get_mut(&name) {
+            let (group, version, kind) = of.gvk();
+            let gvk = json!([{ "group": group, "version": version, "kind": kind }]);
+            meta::set(schema, &["x-kubernetes-group-version-kind"], gvk);
+            // The structs always have `metadata`, but a client need not send it.
+            meta::remove(schema, &["required"]);
+        }
+    }
+    for (name, schema) in &mut definitions {
+        for (member, values) in enums::enum_fields(name) {
+            meta::set(schema, &["properties", member, "enum"], json!(values));
+        }
+    }
+    definitions
+}
+
+/// Adds the `x-kubernetes-*` merge extensions to an OpenAPI definition and to the definitions it refers to.
+fn annotate(
+    definitions: &mut Map<String, Value>,
+    name: &str,
+    of: ApplySchemaType<'_>,
+    lists: &'static patch::PatchSchema,
+    done: &mut BTreeSet<String>,
+) {
+    // A definition has the same merge behaviour wherever it is referenced, so it is visited once.
+    if !done.insert(name.to_owned()) {
+        return;
+    }
+    let mut children = Vec::new();
+    let properties = definitions.get_mut(name).and_then(|schema| schema.get_mut("properties"));
+    for (member, schema) in properties.and_then(Value::as_object_mut).into_iter().flatten() {
+        let (of, merges) = (of.field_type(member), lists.list_merge_key(member));
+        if schema["type"] == "array" {
+            let kind = match of.list_type() {
+                ListType::Atomic => "atomic",
+                ListType::Set => "set",
+                ListType::Map(keys) => {
+                    schema["x-kubernetes-list-map-keys"] = json!(keys);
+                    "map"
+                }
+            };
+            schema["x-kubernetes-list-type"] = kind.into();
+            if let Some(key) = merges {
+                let strategy = if RETAIN_KEYS_FIELDS.contains(&member.as_str()) { "merge,retainKeys" } else { "merge" };
+                schema["x-kubernetes-patch-strategy"] = strategy.into();
+                if let Some(key) = key {
+                    schema["x-kubernetes-patch-merge-key"] = key.into();
+                }
+            }
+        } else if of.is_atomic() {
+            schema["x-kubernetes-map-type"] = "atomic".into();
+        }
+        let items = schema["type"] == "array";
+        if let Some(name) = reference(if items { &schema["items"] } else { schema }) {
+            let of = if items { of.items().map_or(ApplySchemaType::deduced(), |items| items.item_type) } else { of };
+            children.push((name, of, lists.child(member)));
+        }
+    }
+    for (name, of, lists) in children {
+        annotate(definitions, &name, of, lists, done);
+    }
+}
+
+/// Returns the name of the definition that a schema refers to with `$ref`.
+fn reference(schema: &Value) -> Option<String> {
+    let wrapped = schema.pointer("/allOf/0/$ref").or_else(|| schema.get("$ref"));
+    wrapped?.as_str()?.rsplit('/').next().map(str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Kinds;
+
+    #[test]
+    fn every_kind_is_described() {
+        let kinds = Kinds::builtin();
+        let all: Vec<OpenApiType> = kinds
+            .all()
+            .map(OpenApiType::Kind)
+            .chain(kinds.served_versions().map(OpenApiType::View))
+            .chain(kinds.reviews().map(OpenApiType::Review))
+            .chain([OpenApiType::Review(&crate::kinds::reviews::TOKEN_REQUEST)])
+            .collect();
+        let schemas = schemas(all.iter().copied());
+        for of in all {
+            let (group, version, kind) = of.gvk();
+            let gvk = json!([{ "group": group, "version": version, "kind": kind }]);
+            let found = schemas.values().find(|schema| schema["x-kubernetes-group-version-kind"] == gvk);
+            let schema = found.unwrap_or_else(|| panic!("{of:?} has a schema"));
+            assert!(schema["description"].as_str().is_some_and(|text| !text.is_empty()), "{of:?}");
+            assert!(schema["properties"]["metadata"].is_object(), "{of:?}");
+        }
+        let text = Value::Object(schemas.clone()).to_string();
+        for name in text.split("#/components/schemas/").skip(1).filter_map(|rest| rest.split('"').next()) {
+            assert!(schemas.contains_key(name), "{name} is referred to");
+        }
+    }
+
+    #[test]
+    fn lists_are_described_as_they_merge() {
+        let schemas = schemas(Kinds::builtin().all().map(OpenApiType::Kind));
+        for (gvk, member, list, keys, strategy, merge_key) in [
+            ("core.v1.PodSpec", "containers", "map", json!(["name"]), json!("merge"), json!("name")),
+            ("core.v1.PodSpec", "volumes", "map", json!(["name"]), json!("merge,retainKeys"), json!("name")),
+            ("core.v1.PodSpec", "tolerations", "atomic", json!(null), json!(null), json!(null)),
+            (
+                "core.v1.Container",
+                "ports",
+                "map",
+                json!(["containerPort", "protocol"]),
+                json!("merge"),
+                json!("containerPort"),
+            ),
+            ("core.v1.ServiceSpec", "ports", "map", json!(["port", "protocol"]), json!("merge"), json!("port")),
+        ] {
+            let field = &schemas[&format!("io.k8s.api.{gvk}")]["properties"][member];
+            assert_eq!(field["x-kubernetes-list-type"], list, "{gvk}.{member}: {field}");
+            assert_eq!(field["x-kubernetes-list-map-keys"], keys, "{gvk}.{member}");
+            assert_eq!(field["x-kubernetes-patch-strategy"], strategy, "{gvk}.{member}");
+            assert_eq!(field["x-kubernetes-patch-merge-key"], merge_key, "{gvk}.{member}");
+        }
+        let finalizers = &schemas["io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"]["properties"]["finalizers"];
+        assert_eq!(finalizers["x-kubernetes-list-type"], "set");
+        assert_eq!(finalizers["x-kubernetes-patch-strategy"], "merge");
+        let selector = &schemas["io.k8s.api.core.v1.ServiceSpec"]["properties"]["selector"];
+        assert_eq!(selector["x-kubernetes-map-type"], "atomic");
+    }
+}

@@ -1,0 +1,161 @@
+#[cfg(test)]
+mod forwarding;
+use rand::{Rng as _, SeedableRng as _};
+use rpc::pb::{self, feed_item::Item};
+
+use super::*;
+use crate::bench::{dns_query, service, slice};
+use crate::problems::ProblemReporter;
+
+fn view(forwardings: Vec<pb::Forwarding>) -> NetworkState {
+    let mut view = NetworkState::default();
+    let cluster = pb::ClusterNetwork {
+        pods: "10.244.0.0/16".into(),
+        services: "10.96.0.0/16".into(),
+        forwardings,
+        ..Default::default()
+    };
+    view.set("cluster", Some(Item::Cluster(cluster)));
+    let alias = |name: &str| pb::Service { external_name: name.into(), ..Default::default() };
+    let headless = pb::Service { cluster_ips: Vec::new(), ..service("") };
+    for (name, service) in [
+        ("web", service("10.96.0.5")),
+        ("six", service("fd00::5")),
+        ("db", headless.clone()),
+        ("many", headless),
+        ("alias", alias("web.a.svc.cluster.local")),
+        ("circle", alias("circle.a.svc.cluster.local")),
+        ("outer", alias("mail.corp")),
+    ] {
+        view.set(&format!("service/a/{name}"), Some(Item::Service(service)));
+    }
+    let mut pods = slice((2..5).map(|last| format!("10.244.0.{last}")));
+    (pods.endpoints[0].hostname, pods.endpoints[2].ready) = ("db-0".into(), false);
+    view.set("slice/a/db/1", Some(Item::Slice(pods)));
+    view.set("slice/a/many/1", Some(Item::Slice(slice((1..=200).map(|last| format!("10.244.1.{last}"))))));
+    view
+}
+
+/// Encodes a DNS query. `~` in `name` stands for the test namespace's domain.
+fn encode_query(name: &str, kind: RecordType) -> Vec<u8> {
+    dns_query(&name.replace('~', ".a.svc.cluster.local."), kind).expect("a question")
+}
+
+fn summarize_response(bytes: &[u8]) -> String {
+    let answer = Message::from_vec(bytes).expect("an answer");
+    let mut records =
+        Vec::from_iter(answer.answers.iter().map(|one| one.data.to_string().replace(".a.svc.cluster.local.", "~")));
+    records.sort();
+    match answer.metadata.response_code {
+        ResponseCode::NoError => records.join(", "),
+        code => format!("{code:?}"),
+    }
+}
+
+#[test]
+fn records_follow_the_kubernetes_dns_specification() {
+    use RecordType::*;
+    let view = view(Vec::new());
+    for (name, kind, expected) in [
+        ("WeB~", A, "10.96.0.5"),
+        ("web~", AAAA, ""),
+        ("six~", AAAA, "fd00::5"),
+        ("we~", A, "NXDomain"),
+        ("db~", A, "10.244.0.2, 10.244.0.3"),
+        ("db-0.db~", A, "10.244.0.2"),
+        ("10-244-0-4.db~", A, "NXDomain"),
+        ("_http._tcp.web~", SRV, "0 100 80 web~"),
+        ("_http._udp.web~", SRV, "NXDomain"),
+        ("_http._tcp.db~", SRV, "0 100 8080 10-244-0-3.db~, 0 100 8080 db-0.db~"),
+        ("alias~", A, "10.96.0.5, web~"),
+        ("outer~", CNAME, "mail.corp."),
+        ("circle~", A, "ServFail"),
+        ("10-244-7-7.a.pod.cluster.local.", A, "10.244.7.7"),
+        ("5.0.96.10.in-addr.arpa.", PTR, "web~"),
+        ("2.0.244.10.in-addr.arpa.", PTR, "db-0.db~"),
+        ("9.9.244.10.in-addr.arpa.", PTR, "NXDomain"),
+        ("cluster.local.", AXFR, "Refused"),
+    ] {
+        assert_eq!(
+            summarize_response(
+                &PendingDnsResponse::for_query(&view, &encode_query(name, kind)).expect("answered").into_datagram()
+            ),
+            expected,
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn corrupt_queries_get_a_valid_response_or_none() {
+    let (view, mut random) = (view(Vec::new()), rand::rngs::StdRng::seed_from_u64(1));
+    assert_eq!(
+        summarize_response(
+            &PendingDnsResponse::for_query(&view, &encode_query("web~", RecordType::A)[..20])
+                .expect("answered")
+                .into_datagram()
+        ),
+        "FormErr"
+    );
+    for name in ["_http._tcp.db~", "2.0.244.10.in-addr.arpa."].repeat(5000) {
+        let mut bytes = encode_query(name, RecordType::ANY);
+        let at = random.random_range(0..bytes.len());
+        bytes[at] = random.random();
+        if let Some(answer) = PendingDnsResponse::for_query(&view, &bytes).map(PendingDnsResponse::into_datagram) {
+            summarize_response(&answer);
+            assert!(PendingDnsResponse::for_query(&view, &answer).is_none(), "an answer is never answered");
+        }
+    }
+}
+
+#[tokio::test]
+async fn external_names_are_cached_loops_are_reported_and_large_responses_use_tcp() {
+    let [server, stub, client] = [(); 3].map(|()| crate::sockets::udp(([127, 0, 0, 1], 0).into()).expect("a socket"));
+    let tcp = TcpListener::bind("127.0.0.1:0").await.expect("a socket");
+    let to = |domain: &str, at: &UdpSocket| pb::Forwarding {
+        domain: domain.into(),
+        servers: vec![at.local_addr().expect("bound").to_string()],
+    };
+    let (problems, mut reported) = ProblemReporter::new();
+    let shared = ProxyContext::new(
+        Arc::default(),
+        view(vec![to(".", &server), to("corp.", &stub)]),
+        problems,
+        Default::default(),
+    );
+    client.connect(server.local_addr().expect("bound")).await.expect("connected");
+    let stream = TcpStream::connect(tcp.local_addr().expect("bound")).await.expect("connected");
+    tokio::spawn(run(shared, server, tcp));
+    // The stub server responds only once, so the second lookup must come from the cache.
+    tokio::spawn(async move {
+        let mut bytes = [0; 512];
+        let (length, from) = stub.recv_from(&mut bytes).await.expect("asked");
+        let mut answer = Message::from_vec(&bytes[..length]).expect("a question").into_response();
+        answer.add_answer(Record::from_rdata(
+            answer.queries[0].name().clone(),
+            60,
+            std::net::IpAddr::from([192, 0, 2, 1]).into(),
+        ));
+        stub.send_to(&answer.to_vec().expect("written"), from).await.expect("sent");
+    });
+    let exchange = async |name| {
+        let mut bytes = Vec::with_capacity(4096);
+        client.send(&encode_query(name, RecordType::A)).await.expect("sent");
+        tokio::time::timeout(Duration::from_secs(60), client.recv_buf(&mut bytes))
+            .await
+            .expect("in time")
+            .expect("answered");
+        bytes
+    };
+    let short = exchange("many~").await;
+    assert!(short.len() <= 512 && Message::from_vec(&short).expect("an answer").metadata.truncation);
+    let mut frames = LengthDelimitedCodec::builder().length_field_length(2).new_framed(stream);
+    frames.send(bytes::Bytes::from(encode_query("many~", RecordType::A))).await.expect("sent");
+    assert_eq!(summarize_response(&frames.next().await.expect("open").expect("a frame")).split(',').count(), 200);
+
+    assert_eq!(summarize_response(&exchange("mail.corp.").await), "192.0.2.1");
+    assert_eq!(summarize_response(&exchange("outer~").await), "192.0.2.1, mail.corp.");
+    assert_eq!(summarize_response(&exchange("round.about.").await), "ServFail");
+    let problem = tokio::time::timeout(Duration::from_secs(60), reported.recv()).await.expect("in time");
+    assert_eq!(problem.expect("a problem is reported").reason, "DNSLoop");
+}

@@ -1,0 +1,328 @@
+//! Keeps the kernel's nftables table equal to the rules that `tables` computes, after every change of the network state
+//! and after another program modifies the table.
+//!
+//! **Invariant:** the kubelet is notified that NetworkPolicies are enforced only after the kernel has accepted them.
+
+pub(crate) mod quarantine;
+pub(crate) mod stale_flows;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rpc::link::{EnforcedPolicies, LocalPods};
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use crate::Error;
+use crate::feed::network_state::NetworkState;
+use crate::floating::FloatingIpState;
+use crate::kernel::conntrack;
+use crate::kernel::netfilter::{self, NftablesMonitor};
+use crate::kernel::{self, nft::NftRunner};
+use crate::ports::NodePortTracker;
+use crate::run::{ProxyContext, blocking, publish};
+use crate::sync::stale_flows::PendingConntrackCleanup;
+use crate::tables::services::OccupiedFrontends;
+use crate::tables::{DataplanePorts, NftablesRuleSet, NodeNetworkConfig, RuleInputs, dns_fallback, table_name};
+
+/// Delay after a failed sync, between checks of ports that are in use, and between repairs, so that the proxy does not
+/// race with a program that keeps undoing them.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two checks of the kernel's settings, which `sysctl --system` may reset.
+const SYSCTL_INTERVAL: Duration = Duration::from_secs(2);
+/// The least time between two repairs that are made only because notifications were lost.
+const MIN_RESYNC_INTERVAL: Duration = Duration::from_secs(30);
+/// Minimum pause after a conntrack cleanup, which reads the whole table. The pause is also at least ten times as long
+/// as the cleanup took.
+const MIN_CLEANUP_PAUSE: Duration = Duration::from_millis(250);
+/// No rule changes during a cleanup, while a terminating pod drains for only a second. A cleanup that is not urgent therefore waits
+/// until the rules have been unchanged for this long, but at most for [`MAX_CLEANUP_DELAY`].
+const CLEANUP_QUIET_PERIOD: Duration = Duration::from_secs(5);
+const MAX_CLEANUP_DELAY: Duration = Duration::from_secs(60);
+/// The rules of a namespace that `nft` has rejected are tried again after this time.
+const QUARANTINE_PERIOD: Duration = Duration::from_secs(60);
+/// Maximum number of Services, and of NetworkPolicies, in a quarantined namespace that get an Event.
+const MAX_NOTIFIED_OBJECTS: usize = 4;
+
+/// Applies the node's nftables rules and deletes the conntrack entries that they make stale, like kube-proxy's
+/// `syncProxyRules` loop.
+pub struct NftablesSyncer {
+    shared: Arc<ProxyContext>,
+    network: NodeNetworkConfig,
+    dataplane_ports: DataplanePorts,
+    nft: NftRunner,
+    /// The rules as last applied; `None` when the kernel's table may differ and must be replaced.
+    rules: Option<NftablesRuleSet>,
+    ports: NodePortTracker,
+    floating: watch::Receiver<FloatingIpState>,
+    table_modified: Arc<Notify>,
+    cleanup: PendingConntrackCleanup,
+    cleanup_from: Instant,
+    /// The start of the step that recorded the oldest change in `cleanup`.
+    pending_since: Instant,
+    /// The start of the last step that changed the rules.
+    changed_at: Instant,
+    /// The pods, and the value of `Link::published_sandboxes`, whose changes `cleanup` has recorded.
+    recorded: (LocalPods, u64),
+    /// The namespaces whose rules `nft` has rejected. Their Services are not served and their policies allow nothing.
+    quarantined: BTreeSet<String>,
+    quarantine_ends: Instant,
+}
+
+impl NftablesSyncer {
+    /// Creates a syncer whose first step replaces the whole table.
+    pub fn new(
+        shared: Arc<ProxyContext>,
+        network: &NodeNetworkConfig,
+        dataplane_ports: DataplanePorts,
+        nft: NftRunner,
+    ) -> Self {
+        let (ports, floating) =
+            (NodePortTracker::new(shared.clone(), network.node.clone()), shared.floating.subscribe());
+        let (table_modified, cleanup, recorded) = Default::default();
+        let now = Instant::now();
+        Self {
+            shared,
+            network: network.clone(),
+            dataplane_ports,
+            nft,
+            rules: None,
+            ports,
+            floating,
+            table_modified,
+            cleanup,
+            cleanup_from: now,
+            pending_since: now,
+            changed_at: now,
+            recorded,
+            quarantined: BTreeSet::new(),
+            quarantine_ends: now,
+        }
+    }
+
+    /// Syncs the rules after every change, forever. Failures are reported and retried.
+    pub async fn run(mut self) {
+        let (mut views, mut pods) = (self.shared.view.subscribe(), self.shared.link.pods.subscribe());
+        let mut repair_from = Instant::now();
+        let mut claims = self.shared.link.port_claims.subscribe();
+        let mut published = self.shared.link.published_sandboxes.subscribe();
+        blocking(conntrack::raise_limits).await;
+        loop {
+            if let Err(error) = self.step().await {
+                self.shared.problems.report("", "RulesNotApplied", error);
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+            if !self.cleanup.is_empty() && self.cleanup_due() <= Instant::now() {
+                self.clean_conntrack().await;
+            }
+            let cleanup_due = self.cleanup_due();
+            tokio::select! {
+                biased;
+                () = async { tokio::time::sleep_until(repair_from).await; self.table_modified.notified().await } => {
+                    self.shared.problems.report("", "RulesRepaired", "another program changed hactl's nftables table; it is written anew");
+                    metrics::counter!("hactl_proxy_repairs_total").increment(1);
+                    (self.rules, repair_from) = (None, Instant::now() + RETRY_INTERVAL);
+                }
+                () = tokio::time::sleep_until(self.quarantine_ends), if !self.quarantined.is_empty() => {
+                    (self.rules, self.quarantined) = (None, BTreeSet::new());
+                }
+                () = std::future::ready(()), if self.rules.as_ref().is_some_and(NftablesRuleSet::has_deferred) => {}
+                _ = views.changed() => {}
+                _ = pods.changed() => {}
+                _ = claims.changed() => {}
+                _ = published.changed() => {}
+                () = tokio::time::sleep_until(cleanup_due), if !self.cleanup.is_empty() => {}
+                Ok(()) = self.floating.changed() => {}
+                () = tokio::time::sleep(RETRY_INTERVAL), if self.ports.needs_recheck() => {}
+            }
+        }
+    }
+
+    /// Applies one transaction. If a whole table is rejected, it is applied without the namespaces that are at fault.
+    ///
+    /// # Errors
+    /// When `nft` fails for another reason, or rejects an incremental transaction. The next call replaces the table.
+    pub async fn step(&mut self) -> Result<(), Error> {
+        let is_whole = self.rules.is_none();
+        let error = match self.apply().await {
+            Err(error) if is_whole => error,
+            other => return other,
+        };
+        let (view, pods) = (self.shared.view.borrow().clone(), self.shared.link.pods.borrow().clone());
+        let inputs = RuleInputs { view, pods, taken: OccupiedFrontends::default() };
+        let rejected =
+            crate::sync::quarantine::rejected_namespaces(&self.nft, &self.network, self.dataplane_ports, &inputs).await;
+        if rejected.is_subset(&self.quarantined) {
+            return Err(error);
+        }
+        tracing::error!(%error, namespaces = ?rejected, "nft rejects the rules of some namespaces");
+        for namespace in &rejected {
+            let prefix = format!("{namespace}/");
+            let policies = inputs.view.policies(&prefix).map(|(name, _)| format!("policy/{name}"));
+            let services = inputs.view.services(&prefix).map(|(name, _)| format!("service/{name}"));
+            for about in policies.take(MAX_NOTIFIED_OBJECTS).chain(services.take(MAX_NOTIFIED_OBJECTS)) {
+                let message = "nft rejects a rule of this namespace; its Services are not served and its policies \
+                               allow nothing";
+                self.shared.problems.report(&about, "InternalError", message);
+            }
+        }
+        (self.quarantined, self.quarantine_ends) = (rejected, Instant::now() + QUARANTINE_PERIOD);
+        self.apply().await
+    }
+
+    async fn apply(&mut self) -> Result<(), Error> {
+        let started = Instant::now();
+        let (view, pods) = (self.shared.view.borrow().clone(), self.shared.link.pods.borrow().clone());
+        let enforced = EnforcedPolicies { revision: view.position.revision, pods: pods.clone() };
+        if self.cleanup.is_empty() {
+            self.pending_since = started;
+        }
+        self.record_pods(&pods);
+        let addresses = self.floating.borrow().rejected.keys().map(|address| IpAddr::V4(*address)).collect();
+        let inputs =
+            RuleInputs { taken: OccupiedFrontends { ports: self.ports.reconcile(&view), addresses }, view, pods };
+        let table = table_name(&self.network.bridge);
+        let mut rules = match self.rules.take() {
+            Some(rules) => rules,
+            None => {
+                let mut rules = NftablesRuleSet::new(self.network.clone(), self.dataplane_ports);
+                rules.quarantined.clone_from(&self.quarantined);
+                self.cleanup.complete = true;
+                let probe = self.nft.run(&dns_fallback::zone_probe(&table)).await;
+                rules.conntrack_zones = probe.inspect_err(|error| tracing::info!(%error, "no conntrack zones")).is_ok();
+                rules
+            }
+        };
+        let (frontends, transaction, rules) = blocking(move || {
+            let frontends = rules.update(&inputs);
+            (frontends, transaction_keeping_affinity(&mut rules, &table), rules)
+        })
+        .await;
+        self.cleanup.add_frontends(frontends);
+        self.nft.run(&transaction).await?;
+        for (about, (reason, why)) in std::mem::take(&mut self.rules.insert(rules).problems) {
+            self.shared.problems.report(&about, reason, why);
+        }
+        // Later, the connections of the address's new owner would be deleted too.
+        if self.cleanup.has_reused_address(&enforced.pods) {
+            self.clean_conntrack().await;
+        }
+        publish(&self.shared.link.enforced, enforced);
+        if !transaction.is_empty() {
+            self.changed_at = started;
+            metrics::histogram!("hactl_proxy_sync_seconds").record(started.elapsed().as_secs_f64());
+        }
+        Ok(())
+    }
+
+    /// Returns the time from which the pending cleanup may run.
+    fn cleanup_due(&self) -> Instant {
+        if self.cleanup.is_urgent() {
+            return self.cleanup_from;
+        }
+        let quiet_at = self.changed_at.max(self.pending_since) + CLEANUP_QUIET_PERIOD;
+        self.cleanup_from.max(quiet_at.min(self.pending_since + MAX_CLEANUP_DELAY))
+    }
+
+    fn record_pods(&mut self, pods: &LocalPods) {
+        let published = *self.shared.link.published_sandboxes.borrow();
+        let (old_pods, old_published) = std::mem::replace(&mut self.recorded, (pods.clone(), published));
+        self.cleanup.add_pods(&old_pods, pods);
+        if published != old_published || self.rules.is_none() {
+            self.cleanup.add_host_ports(pods);
+        }
+    }
+
+    /// Deletes stale conntrack entries. The kernel must have the current rules.
+    async fn clean_conntrack(&mut self) {
+        let (pending, started) = (std::mem::take(&mut self.cleanup), Instant::now());
+        let (network, view) = (self.network.clone(), self.shared.view.borrow().clone());
+        let (result, mut pending) = blocking(move || (delete_stale_flows(&pending, &network, &view), pending)).await;
+        self.cleanup_from = Instant::now() + MIN_CLEANUP_PAUSE.max(10 * started.elapsed());
+        match result {
+            Ok(deleted) => tracing::debug!(deleted, "deleted stale conntrack entries"),
+            Err(error) => {
+                let message = format!("failed to delete stale conntrack entries: {error}");
+                self.shared.problems.report("", "RulesNotApplied", message);
+                pending.forget_released_addresses();
+                (self.cleanup, self.cleanup_from) = (pending, Instant::now() + RETRY_INTERVAL);
+            }
+        }
+    }
+
+    /// Returns a task that detects changes by other programs to the nftables table, the host firewall and sysctls, and
+    /// triggers their repair.
+    pub fn watch_for_external_changes(&self, mut monitor: NftablesMonitor) -> impl Future<Output = ()> + use<> {
+        let (shared, nft, table_modified, table) =
+            (self.shared.clone(), self.nft.clone(), self.table_modified.clone(), table_name(&self.network.bridge));
+        let network = self.network.clone();
+        async move {
+            let firewall_changed = Notify::new();
+            let listen = async {
+                // Our own large transaction may have overflowed the notification buffer.
+                let mut next_resync = Instant::now() + MIN_RESYNC_INTERVAL;
+                loop {
+                    match monitor.next().await {
+                        Ok(changes) => changes.for_each(|(changed, by)| match changed {
+                            foreign if !foreign.starts_with(b"hactl-") => firewall_changed.notify_one(),
+                            ours if ours == table.as_bytes() && !nft.is_own_process(by) => table_modified.notify_one(),
+                            _ => {}
+                        }),
+                        Err(_) if next_resync <= Instant::now() => {
+                            next_resync = Instant::now() + MIN_RESYNC_INTERVAL;
+                            table_modified.notify_one();
+                            firewall_changed.notify_one();
+                        }
+                        Err(_) => firewall_changed.notify_one(),
+                    }
+                }
+            };
+            let sysctls = async {
+                let tunnel = kernel::links::tunnel_name(&network.prefix);
+                loop {
+                    let mut result = kernel::prepare().await;
+                    for interface in [&network.bridge, &tunnel] {
+                        result = result.and(kernel::enable_forwarding(interface).await);
+                    }
+                    if let Err(error) = result {
+                        shared.problems.report("", "RulesNotApplied", error);
+                    }
+                    tokio::time::sleep(SYSCTL_INTERVAL).await;
+                }
+            };
+            tokio::join!(listen, sysctls, crate::firewall::run(&network, &firewall_changed, &shared.link.problems));
+        }
+    }
+}
+
+/// Returns the next transaction. One that replaces the whole table, as the first after a restart does, carries over which
+/// client sticks to which endpoint (`sessionAffinity: ClientIP`). Blocks.
+pub fn transaction_keeping_affinity(rules: &mut NftablesRuleSet, table: &str) -> String {
+    let mut restore = String::new();
+    for set in rules.replaced_affinity_sets() {
+        match netfilter::addresses(table, &set) {
+            Ok(clients) if clients.is_empty() => {}
+            Ok(clients) => {
+                let clients = Vec::from_iter(clients.iter().map(ToString::to_string)).join(", ");
+                restore += &format!("add element ip {table} {set} {{ {clients} }}\n");
+            }
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(error) => tracing::warn!(%error, set, "failed to read the session affinity of an endpoint"),
+        }
+    }
+    rules.transaction() + &restore
+}
+
+/// Deletes the conntrack entries that the pending changes have made stale, and returns their number. Blocks.
+fn delete_stale_flows(
+    pending: &PendingConntrackCleanup,
+    network: &NodeNetworkConfig,
+    view: &NetworkState,
+) -> std::io::Result<usize> {
+    let local = nix::ifaddrs::getifaddrs()?.filter_map(|one| Some(IpAddr::V4(one.address?.as_sockaddr_in()?.ip())));
+    let local = BTreeSet::from_iter(local);
+    conntrack::delete_flows(pending.matcher(network, view, &local))
+}

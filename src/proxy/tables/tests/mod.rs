@@ -1,0 +1,247 @@
+//! Tests of the computed rules, and that the kernel accepts them. `tests/e2e/network` tests where packets really go.
+
+#[cfg(test)]
+mod limits;
+
+use std::sync::Arc;
+
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rpc::pb::{self, feed_item::Item};
+
+use super::*;
+use crate::bench::{isolated, service, slice, test_network_config};
+use crate::kernel::nft;
+
+#[test]
+fn backends_are_chosen_as_kube_proxy_does() {
+    type ServiceMutation = fn(&mut pb::Service);
+    // Each case has the states (ready, draining or neither) of the endpoints on this node, in its zone and elsewhere,
+    // then the expected backends of the ClusterIP and of the NodePort.
+    let cases: [(ServiceMutation, &str, &str, &str); 8] = [
+        (|_| {}, "rd-", "0", "0"),
+        (|_| {}, "dd-", "01", "01"),
+        (|service| service.internal_local = true, "-rr", "", "12"),
+        (|service| service.external_local = true, "drr", "12", "0"),
+        (|service| service.distribution = "PreferClose".into(), "rrr", "01", "01"),
+        (|service| service.distribution = "PreferSameNode".into(), "rrr", "0", "0"),
+        (|service| service.distribution = "PreferSameNode".into(), "-rr", "1", "1"),
+        (|service| service.distribution = "PreferSameNode".into(), "--r", "2", "2"),
+    ];
+    for (change, states, inside, outside) in cases {
+        let (mut inputs, mut web) = (RuleInputs::default(), service("10.96.0.5"));
+        web.ports[0].node_port = 30000;
+        change(&mut web);
+        let mut slice = slice((0..3).map(|last| format!("10.244.1.{last}")));
+        for ((endpoint, state), (node, zone)) in
+            slice.endpoints.iter_mut().zip(states.chars()).zip([("here", "a"), ("near", "a"), ("far", "b")])
+        {
+            (endpoint.ready, endpoint.draining, endpoint.node) = (state == 'r', state == 'd', node.into());
+            inputs.view.set(
+                &format!("node/{node}"),
+                Some(Item::Node(pb::NodeNetwork { zone: zone.into(), ..Default::default() })),
+            );
+        }
+        inputs.view.set("service/a/web", Some(Item::Service(web)));
+        inputs.view.set("slice/a/web/1", Some(Item::Slice(slice)));
+        let all = services::frontends(&test_network_config(), DataplanePorts::default(), &inputs, "a/web");
+        let chosen =
+            [0, 1].map(|at| String::from_iter(all[at].backends.iter().filter_map(|one| one.ip().to_string().pop())));
+        assert_eq!(chosen, [inside, outside], "{states}");
+    }
+}
+
+/// Makes one random change to a small set of objects that share addresses and groups.
+fn change(inputs: &mut RuleInputs, random: &mut StdRng, begin: &str) {
+    let [name, few, more] = [(); 3].map(|()| random.random_range(1..4_u32));
+    let mut maybe = |text: String| Vec::from_iter(random.random_bool(0.5).then_some(text));
+    let range = |bits: u32| format!("{begin}0/{}", if begin.contains(':') { 128 } else { 32 } - bits);
+    let (outer, ranges) = (maybe(format!("{begin}9")), [maybe(range(2)), maybe(range(3))].concat());
+    let ports = vec![pb::Port { protocol: name as i32 - 1, port: 80, node_port: 30000 + name, ..Default::default() }];
+    let (key, item) = match random.random_range(0..5) {
+        0 => {
+            let plain = pb::Service {
+                ports,
+                affinity_s: few - 1,
+                external_local: more == 1,
+                ..service(&format!("{begin}{name}"))
+            };
+            let web = pb::Service { balanced_ips: outer.clone(), floating_ips: outer, source_ranges: ranges, ..plain };
+            (format!("service/a/{name}"), Item::Service(web))
+        }
+        1 => (
+            format!("slice/a/{name}/1"),
+            Item::Slice(pb::Slice { ports, ..slice((few..few + more).map(|last| format!("{begin}{last}"))) }),
+        ),
+        2 => {
+            let port = pb::PolicyPort {
+                protocol: few as i32 - 1,
+                first: 53,
+                last: 52 + more,
+                group: (few == more).then_some(9),
+            };
+            let blocks = vec![pb::Block { range: range(4), except: ranges }];
+            let rule = pb::PolicyRule {
+                anyone: few == 1,
+                groups: vec![more.into()],
+                blocks,
+                ingress: true,
+                ports: vec![port],
+            };
+            let rules = Some(pb::PolicyRules { rules: vec![rule] });
+            (
+                format!("policy/a/{name}"),
+                Item::Policy(pb::Policy { selector: format!("app!={few}"), ingress: rules.clone(), egress: rules }),
+            )
+        }
+        3 => {
+            let groups = vec![pb::InGroup { group: more.into(), port: 0 }, pb::InGroup { group: 9, port: 80 }];
+            (format!("pod/a/{name}"), Item::Pod(pb::PolicyPeer { addresses: vec![format!("{begin}{few}")], groups }))
+        }
+        _ => {
+            let (labels, address) =
+                ([("app".into(), few.to_string())].into(), format!("{begin}{name}").parse().expect("an address"));
+            let port = rpc::link::HostPortMapping {
+                protocol: "tcp".into(),
+                address: random.random::<bool>().then_some(address),
+                host: 8000,
+                container: 80,
+                is_bound: random.random(),
+            };
+            let pod = rpc::link::LocalPod { namespace: "a".into(), labels, address, host_ports: vec![port] };
+            inputs.pods.insert(name.to_string(), Arc::new(pod));
+            return;
+        }
+    };
+    inputs.view.set(&key, random.random_ratio(3, 4).then_some(item));
+}
+
+/// Lists the kernel's rule set as one string per chain or set, with the elements sorted.
+async fn listed() -> BTreeSet<String> {
+    let text = nft::NftRunner::default().run("list ruleset").await.expect("listed");
+    let objects = text.split_once('\n').expect("a table").1.split("\n\t}\n").map(|object| {
+        let (head, elements) = object.trim().split_once("elements = {").unwrap_or((object.trim(), ""));
+        format!("{head}{:?}", BTreeSet::from_iter(elements.split([',', '}']).map(str::trim)))
+    });
+    objects.collect()
+}
+
+#[test]
+fn incremental_transactions_yield_the_same_table_as_a_full_one_for_ipv4_and_ipv6() {
+    let [subnet, pods, services] =
+        ["fd01::/120", "fd01::/64", "fd02::/112"].map(|range| range.parse().expect("a range"));
+    for (network, begin) in [
+        (test_network_config(), "192.0.2."),
+        (
+            NodeNetworkConfig { subnet, pods, services, mode: PodNetworkMode::WireGuard, ..test_network_config() },
+            "2001:db8::",
+        ),
+    ] {
+        let ran = isolated(async move || {
+            let (mut inputs, mut random, nft) =
+                (RuleInputs::default(), StdRng::seed_from_u64(7), nft::NftRunner::default());
+            let mut rules = NftablesRuleSet::new(network.clone(), DataplanePorts::default());
+            for step in 1..=120 {
+                change(&mut inputs, &mut random, begin);
+                rules.update(&inputs);
+                nft.run(&rules.transaction()).await?;
+                rules.update(&inputs);
+                assert_eq!(rules.transaction(), "");
+                if step % 20 == 0 {
+                    let (stepwise, mut anew) =
+                        (listed().await, NftablesRuleSet::new(network.clone(), DataplanePorts::default()));
+                    anew.update(&inputs);
+                    nft.run(&anew.transaction()).await?;
+                    assert_eq!(Vec::from_iter(stepwise.symmetric_difference(&listed().await)), [""; 0]);
+                }
+            }
+            Ok(())
+        });
+        ran.unwrap_or_else(|error| panic!("{error}"));
+    }
+}
+
+#[test]
+fn replacing_the_table_keeps_session_affinity() {
+    let ran = isolated(async || {
+        let (mut inputs, nft, table) =
+            (RuleInputs::default(), nft::NftRunner::default(), table_name(&test_network_config().bridge));
+        inputs.view.set("service/a/web", Some(Item::Service(pb::Service { affinity_s: 600, ..service("10.96.0.5") })));
+        inputs.view.set("slice/a/web/1", Some(Item::Slice(slice(["10.244.1.2".to_owned()].into_iter()))));
+        let restart = async || {
+            let mut rules = NftablesRuleSet::new(test_network_config(), DataplanePorts::default());
+            rules.update(&inputs);
+            let sets = rules.replaced_affinity_sets();
+            nft.run(&crate::sync::transaction_keeping_affinity(&mut rules, &table)).await.map(|_| sets)
+        };
+        let set = restart().await?.pop_first().ok_or("no affinity set")?;
+        nft.run(&format!("add element ip {table} {set} {{ 192.0.2.7 }}")).await?;
+        restart().await?;
+        Ok(nft.run(&format!("list set ip {table} {set}")).await?)
+    });
+    let listed = ran.unwrap_or_else(|error| panic!("{error}"));
+    assert!(listed.contains("192.0.2.7"), "{listed}");
+}
+
+#[test]
+fn dns_queries_go_to_another_node_once_the_local_server_is_dead() {
+    use std::net::UdpSocket;
+    // The other node's machine, where its server listens, and whether it has a table in this kernel.
+    for (machine, server, same_machine) in
+        [("192.0.2.2", "10.244.1.1:53", false), ("192.0.2.1", "10.244.1.1:5302", true)]
+    {
+        let ran = isolated(async move || {
+            let setup = "ip link set lo up; ip address add 10.244.0.1/32 dev lo; ip address add 10.244.1.1/32 dev lo
+                         ip route add 10.96.0.0/12 dev lo src 10.244.0.1";
+            assert!(std::process::Command::new("sh").args(["-ec", setup]).status()?.success());
+            let (mut inputs, nft) = (RuleInputs::default(), nft::NftRunner::default());
+            for (name, address, subnet) in [("here", "192.0.2.1", "10.244.0.0/24"), ("a", machine, "10.244.1.0/24")] {
+                let (address, subnet) = (address.into(), subnet.into());
+                let node = pb::NodeNetwork { address, subnet, ready: true, ..Default::default() };
+                inputs.view.set(&format!("node/{name}"), Some(Item::Node(node)));
+            }
+            let ports = vec![pb::Port { protocol: Protocol::Udp.into(), port: 53, ..Default::default() }];
+            let dns = pb::Service { ports, builtin: pb::Builtin::Dns.into(), ..service("10.96.0.10") };
+            let key = format!("service/{}", dns_fallback::DNS_SERVICE);
+            inputs.view.set(&key, Some(Item::Service(dns.clone())));
+            let new_rules = |network: NodeNetworkConfig, dns_udp: u16| {
+                let mut rules =
+                    NftablesRuleSet::new(network, DataplanePorts { dns_udp, dns_tcp: dns_udp, ..Default::default() });
+                rules.conntrack_zones = true;
+                rules.update(&inputs);
+                rules
+            };
+            nft.run(&dns_fallback::zone_probe(&table_name(&test_network_config().bridge))).await?;
+            if same_machine {
+                let other = NodeNetworkConfig {
+                    node: "a".into(),
+                    bridge: "hbenchn1".into(),
+                    subnet: "10.244.1.0/24".parse()?,
+                    ..test_network_config()
+                };
+                nft.run(&new_rules(other, 5302).transaction()).await?;
+            }
+            // Among chains of one priority, the last one added comes first.
+            let mut rules = new_rules(test_network_config(), 5301);
+            nft.run(&rules.transaction()).await?;
+
+            // Use one source port for all attempts, as musl does.
+            let client = UdpSocket::bind("0.0.0.0:0")?;
+            let (local, remote) = (UdpSocket::bind("10.244.0.1:5301")?, UdpSocket::bind(server)?);
+            let arrives = |server: &UdpSocket| -> std::io::Result<bool> {
+                server.set_read_timeout(Some(std::time::Duration::from_secs(1)))?;
+                client.send_to(b"query", "10.96.0.10:53")?;
+                Ok(server.recv(&mut [0; 8]).is_ok())
+            };
+            assert!(arrives(&local)?, "a live server gets the queries");
+            drop(local);
+            assert!(arrives(&remote)? || arrives(&remote)?, "the retry reaches {server}");
+
+            inputs.view.set(&key, Some(Item::Service(pb::Service { builtin: pb::Builtin::None.into(), ..dns })));
+            rules.update(&inputs);
+            nft.run(&rules.transaction()).await?;
+            Ok(nft.run(&format!("list table ip {}", table_name(&test_network_config().bridge))).await?)
+        });
+        let listed = ran.unwrap_or_else(|error| panic!("{error}"));
+        assert!(!listed.contains("dns-"), "with a selector there is no fallback: {listed}");
+    }
+}

@@ -1,0 +1,234 @@
+//! The storage encoding of the state, as rows of one ordered byte map.
+//!
+//! ```text
+//!   10                                              meta: revision, compaction, version, last applied entry, hash
+//!   11 group 00 resource 00 namespace 00 name 00 r  the version of that key at revision r, or its deletion
+//!   12 n                                            outcome number n in the table of outcomes
+//! ```
+//! Outcomes that were evicted from the table may still be stored; they have the lowest numbers.
+//!
+//! Numbers in keys are 8 bytes, big-endian. A value is the [`FORMAT`] byte followed by an append-only prost message. An
+//! object's rows are its current version and the versions that history needs: an event is the row at its revision, and
+//! its old version is the preceding row. Nothing is written twice, and a restore needs only one ordered scan.
+//!
+//! The storage layer must write the rows of all commands of a log entry and one meta row in one atomic batch, so that
+//! the stored state always corresponds to a whole entry. This crate does no I/O.
+
+pub(crate) mod export;
+pub(crate) mod restore;
+
+use bytes::Bytes;
+use prost::{Message, encoding};
+
+use crate::{AppliedCommand, ChangeEvent, CommandOutcome, Key, Record, RecordHeader, Revision, State};
+
+/// Format version, which is the first byte of every stored value.
+pub const FORMAT: u8 = 1;
+
+/// Inclusive lower bound of the keys that hold state rows. The storage layer may use keys outside `START..END`.
+pub const START: &[u8] = &[0x10];
+/// Exclusive upper bound of the keys that hold state rows.
+pub const END: &[u8] = &[0x20];
+
+pub(crate) const META: u8 = 0x10;
+pub(crate) const OBJECT: u8 = 0x11;
+pub(crate) const OUTCOME: u8 = 0x12;
+
+/// One write to the key-value store that persists the state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RowWrite {
+    /// Stores a value (second field) under a key (first field).
+    Put(Vec<u8>, Vec<u8>),
+    /// Deletes the row with this key.
+    Delete(Vec<u8>),
+}
+
+/// Passes the row writes of one applied command to `visit`. The caller must also write [`meta`] after the last command
+/// of each log entry.
+pub fn rows(applied: &AppliedCommand, visit: &mut impl FnMut(RowWrite)) {
+    for event in &applied.events {
+        visit(version_row(&event.key, event.revision, event.new.as_deref()));
+    }
+    for event in &applied.compacted_events {
+        if let Some(old) = &event.old {
+            visit(RowWrite::Delete(object_key(&event.key, old.revision)));
+        }
+        if event.new.is_none() {
+            visit(RowWrite::Delete(object_key(&event.key, event.revision)));
+        }
+    }
+    if let Some(row) = &applied.recorded_outcome {
+        visit(outcome_row(row.number, row.proposal, &applied.outcome));
+        if let Some(evicted) = row.evicted {
+            visit(RowWrite::Delete(outcome_key(evicted)));
+        }
+    }
+}
+
+/// Encodes the meta row, which changes with every log entry.
+pub fn meta(state: &State) -> RowWrite {
+    let meta = StoredMeta {
+        revision: state.revision,
+        compacted: state.compacted,
+        version: state.version,
+        applied_term: state.applied.term,
+        applied_index: state.applied.index,
+        proposals_next: state.proposals_next,
+        hash: Bytes::copy_from_slice(&state.hash.to_be_bytes()),
+        quota: state.quota,
+    };
+    RowWrite::Put(vec![META], value(&meta))
+}
+
+/// Returns all rows of a state in key order. They equal the result of applying the row writes of every command so far.
+pub fn dump(state: &State) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let mut all = vec![meta(state)];
+    let before = |event: &&ChangeEvent| event.old.as_ref().is_some_and(|old| old.revision <= state.compacted);
+    for event in state.events.values().map(AsRef::as_ref) {
+        all.push(version_row(&event.key, event.revision, event.new.as_deref()));
+        if let Some(old) = Some(event).filter(before).and_then(|event| event.old.as_deref()) {
+            all.push(version_row(&event.key, old.revision, Some(old)));
+        }
+    }
+    for (key, record) in state.objects.iter().filter(|(_, record)| record.revision <= state.compacted) {
+        all.push(version_row(key, record.revision, Some(record)));
+    }
+    for (number, (proposal, outcome)) in &state.outcomes {
+        all.push(outcome_row(*number, *proposal, outcome));
+    }
+    let mut rows: Vec<_> = all
+        .into_iter()
+        .filter_map(|row| match row {
+            RowWrite::Put(key, value) => Some((key, value)),
+            RowWrite::Delete(_) => None,
+        })
+        .collect();
+    rows.sort();
+    rows
+}
+
+/// The value of the meta row: the store-wide counters and the state hash.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct StoredMeta {
+    /// Current revision of the store.
+    #[prost(uint64, tag = "1")]
+    pub revision: Revision,
+    /// Revision up to which history has been compacted.
+    #[prost(uint64, tag = "2")]
+    pub compacted: Revision,
+    /// State version, which selects the apply rules.
+    #[prost(uint32, tag = "3")]
+    pub version: u32,
+    /// Raft term of the last applied log entry.
+    #[prost(uint64, tag = "4")]
+    pub applied_term: u64,
+    /// Raft index of the last applied log entry.
+    #[prost(uint64, tag = "5")]
+    pub applied_index: u64,
+    /// Sequence number that the next recorded outcome gets.
+    #[prost(uint64, tag = "6")]
+    pub proposals_next: u64,
+    /// Hash of the state that the stored rows represent: 16 bytes, big-endian.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub hash: Bytes,
+    /// Byte quota of the store; 0 means unlimited.
+    #[prost(uint64, tag = "8")]
+    pub quota: u64,
+}
+
+/// The stored value of one version of an object. The object's key and revision are in the row key.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct StoredObjectVersion {
+    /// The object's record header, or `None` if this revision deleted the object.
+    #[prost(message, optional, tag = "1")]
+    pub header: Option<RecordHeader>,
+    /// The object's JSON without `resourceVersion` and `managedFields`.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub body: Bytes,
+    /// Byte offset in `body` at which the `resourceVersion` value is inserted.
+    #[prost(uint32, tag = "3")]
+    pub split: u32,
+    /// JSON array of the object's `metadata.managedFields`; empty if there are none.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub managed_fields: Bytes,
+    /// Revision at which the object was created.
+    #[prost(uint64, tag = "5")]
+    pub created: Revision,
+}
+
+/// The stored value of one entry in the table of outcomes.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct StoredOutcome {
+    /// The proposal ID: 16 bytes, big-endian.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub id: Bytes,
+    /// Outcome that the proposal had when it was applied.
+    #[prost(message, required, tag = "2")]
+    pub outcome: CommandOutcome,
+}
+
+/// Encodes one object version in the format of `StoredObjectVersion`, without cloning the record's fields.
+pub(crate) fn version_row(key: &Key, revision: Revision, record: Option<&Record>) -> RowWrite {
+    let Some(record) = record else { return RowWrite::Put(object_key(key, revision), vec![FORMAT]) };
+    let Record { header, body, split, managed_fields, created, .. } = record;
+    let mut out = Vec::with_capacity(32 + header.encoded_len() + body.len() + managed_fields.len());
+    out.push(FORMAT);
+    encoding::message::encode(1, header, &mut out);
+    if !body.is_empty() {
+        encoding::bytes::encode(2, body, &mut out);
+    }
+    if *split != 0 {
+        encoding::uint32::encode(3, split, &mut out);
+    }
+    if !managed_fields.is_empty() {
+        encoding::bytes::encode(4, managed_fields, &mut out);
+    }
+    if *created != 0 {
+        encoding::uint64::encode(5, created, &mut out);
+    }
+    RowWrite::Put(object_key(key, revision), out)
+}
+
+pub(crate) fn outcome_row(number: u64, proposal: u128, outcome: &CommandOutcome) -> RowWrite {
+    let id = Bytes::copy_from_slice(&proposal.to_be_bytes());
+    RowWrite::Put(outcome_key(number), value(&StoredOutcome { id, outcome: outcome.clone() }))
+}
+
+fn value(message: &impl Message) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(1 + message.encoded_len());
+    bytes.push(FORMAT);
+    message.encode_raw(&mut bytes);
+    bytes
+}
+
+fn object_key(key: &Key, revision: Revision) -> Vec<u8> {
+    let parts = [&key.group, &key.resource, &key.namespace, &key.name];
+    let mut bytes = Vec::with_capacity(1 + parts.iter().map(|part| part.len() + 1).sum::<usize>() + 8);
+    bytes.push(OBJECT);
+    for part in parts {
+        bytes.extend_from_slice(part.as_bytes());
+        bytes.push(0);
+    }
+    bytes.extend_from_slice(&revision.to_be_bytes());
+    bytes
+}
+
+/// Inclusive lower bound of the keys of outcome rows.
+pub const FIRST_OUTCOME: &[u8] = &[OUTCOME];
+
+/// Returns the row key of the oldest outcome that the state retains, or `None` if no outcome has been evicted yet.
+pub fn first_outcome(state: &State) -> Option<Vec<u8>> {
+    let (first, _) = state.outcomes.get_min()?;
+    (*first > 0).then(|| outcome_key(*first))
+}
+
+/// Returns whether a row key belongs to the table of outcomes.
+pub fn is_outcome(key: &[u8]) -> bool {
+    key.first() == Some(&OUTCOME)
+}
+
+fn outcome_key(number: u64) -> Vec<u8> {
+    let mut bytes = vec![OUTCOME];
+    bytes.extend_from_slice(&number.to_be_bytes());
+    bytes
+}

@@ -1,0 +1,5 @@
+//! Tests of applications: workload controllers, autoscaling and typical manifests.
+
+pub(crate) mod deployment;
+pub(crate) mod samples;
+pub(crate) mod workloads;

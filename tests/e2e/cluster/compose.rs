@@ -1,0 +1,53 @@
+//! Tests `docker-compose.yml` on a simulated machine, where two nodes share one Docker Engine as in `hactl local`.
+
+use std::collections::BTreeSet;
+
+use crate::fixtures::machine::{TestLan, TestMachine};
+use crate::support::{HACTL, eventually, run};
+
+#[test]
+fn compose_starts_a_cluster_whose_services_outlive_a_node() {
+    let lan = TestLan::new();
+    let machine = TestMachine::new(&lan, "c", 2);
+    let (engine, data) = (machine.docker_host(), machine.data_dir().display().to_string());
+    let sh = |script: &str| {
+        let begin = format!(
+            "cd {}; export DOCKER_HOST={engine} HACTL_SOCKET={} HACTL_NODES={data}
+             compose='docker compose'; $compose version >/dev/null 2>&1 || compose=docker-compose
+             hactl() {{ $compose exec -T master-1 hactl \"$@\"; }}",
+            env!("CARGO_MANIFEST_DIR"),
+            engine.trim_start_matches("unix://"),
+        );
+        run("sh", &["-ec", &format!("{begin}\n{script}")])
+    };
+    sh(&format!(
+        "mkdir {data}; mount --bind --make-shared {data} {data}; sh deploy/image {HACTL} | docker import - hactl; $compose up -d"
+    ));
+    eventually("all have joined", || {
+        let output = sh("hactl cluster status 2>&1 || true; hactl get nodes 2>&1 || true");
+        if output.matches("follower").count() == 2
+            && output.matches("<none>").count() == 2
+            && output.contains("Nothing is wrong")
+        {
+            return Ok(());
+        }
+        Err(output + &sh("$compose logs --tail 5"))
+    });
+    let address = sh("hactl apply -f - <deploy/sample.yaml >&2; hactl get service sample | awk 'END { print $3 }'");
+    let all_four_answer = || {
+        let pages: Option<BTreeSet<_>> = (0..30).map(|_| machine.fetch(&format!("http://{address}"))).collect();
+        pages.filter(|pages| pages.len() == 4).ok_or("not all")
+    };
+    let before = eventually("the Service answers", all_four_answer);
+    sh("$compose kill node-2");
+    eventually("the node is not Ready", || {
+        sh("hactl get node node-2").contains("NotReady").then_some(()).ok_or("Ready")
+    });
+    assert_eq!(eventually("its pods still answer", all_four_answer), before);
+    sh(r#"for pod in $(hactl get pods -o wide | awk '/ node-2 / { print $1 }'); do
+            docker rm -f $(docker ps -q --filter "label=hactl.io/pod-name=$pod")
+          done"#);
+    eventually("new pods answer", || {
+        all_four_answer().and_then(|now| if now == before { Err("the old") } else { Ok(()) })
+    });
+}

@@ -1,0 +1,9 @@
+//! Tests of whole clusters: installation, joining, certificates, failures and disaster recovery.
+
+pub(crate) mod certificates;
+pub(crate) mod compose;
+pub(crate) mod disaster_recovery;
+pub(crate) mod failures;
+pub(crate) mod hosts;
+pub(crate) mod multi_machine;
+pub(crate) mod preflight;

@@ -1,0 +1,69 @@
+//! Tests of PersistentVolumeClaims whose data outlives pods: on a local directory of one node, and on a Docker volume
+//! driver.
+
+use std::os::unix::fs::{MetadataExt, symlink};
+
+use serde_json::{Value, json};
+
+use crate::fixtures::pods::{IDLE, KubectlRunner, pod};
+use crate::support::tools::ToolsImage;
+use crate::support::{LocalTestCluster, run};
+
+fn volume_and_claim(name: &str, mut spec: Value) -> [Value; 2] {
+    (spec["capacity"], spec["accessModes"]) = (json!({"storage": "1Gi"}), json!(["ReadWriteOnce"]));
+    spec["storageClassName"] = json!(name);
+    let wanted = json!({"storageClassName": name, "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    [("PersistentVolume", spec), ("PersistentVolumeClaim", wanted)]
+        .map(|(kind, spec)| json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec}))
+}
+
+fn pod_with_claim(name: &str, claim: &str, read_only: bool) -> Value {
+    let mounts =
+        json!([{"name": "data", "mountPath": "/data"}, {"name": "data", "mountPath": "/part", "subPath": "part"}]);
+    let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": claim, "readOnly": read_only}}]);
+    let spec = json!({"volumes": volumes, "securityContext": {"runAsUser": 1000, "fsGroup": 2000}});
+    pod(name, IDLE, json!({"volumeMounts": mounts}), spec)
+}
+
+#[test]
+fn data_in_a_claim_outlives_its_pod() {
+    let _tools = ToolsImage::load();
+    let local = LocalTestCluster::up_with_long_grace(1, 2);
+    let kubectl = KubectlRunner(local.kubeconfig());
+    let [disk, device, outside] = ["disk", "device", "outside"].map(|name| local.dir().join(name));
+    [&disk, &device, &outside].iter().for_each(|dir| std::fs::create_dir(dir).expect("a directory"));
+    symlink(&outside, disk.join("link")).expect("a link");
+    let handle = format!("hactl-test-{}", std::process::id());
+    let term = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["node-2"]}]});
+    let options = json!({"driver": "local", "type": "none", "o": "bind", "device": device});
+    for (claim, dir, source) in [
+        ("disk", &disk, json!({"local": {"path": disk}, "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}})),
+        (
+            "driver",
+            &device,
+            json!({"csi": {"driver": "docker.hactl.io", "volumeHandle": handle, "volumeAttributes": options}}),
+        ),
+    ] {
+        kubectl.create(&[pod_with_claim("writer", claim, false)]);
+        kubectl.wait_for_output("describe pod writer", &format!("persistentvolumeclaim {claim:?} not found"));
+        kubectl.create(&volume_and_claim(claim, source));
+        kubectl.sh("writer", "echo kept > /part/file");
+        assert_eq!(kubectl.get("pod/writer", r"{.metadata.annotations.hactl\.io/at-most-once}"), "", "not fenced");
+        let node = kubectl.get("pod/writer", "{.spec.nodeName}");
+        assert!(claim != "disk" || node == "node-2", "where its volume is");
+        let mut intruder = pod_with_claim("intruder", claim, false);
+        intruder["spec"]["nodeName"] = json!(if node == "node-1" { "node-2" } else { "node-1" });
+        assert!(kubectl.try_create(&[intruder]).expect_err("refused").contains("is used by pod writer"));
+        kubectl.run("delete pod writer", &[]);
+
+        kubectl.create(&[pod_with_claim("reader", claim, true)]);
+        assert_eq!(kubectl.sh("reader", "cat /data/part/file; echo > /data/new || echo refused"), "kept\nrefused");
+        kubectl.run("delete pvc --wait=false", &[claim]);
+        kubectl.wait_for_output(&format!("get pvc {claim}"), "Terminating");
+        kubectl.run("delete pod reader", &[]);
+        kubectl.wait_for(&format!("pv/{claim}"), "{.status.phase}", "Released");
+        assert_eq!(dir.join("part/file").metadata().expect("the data stays").gid(), 2000);
+    }
+    assert_ne!(outside.metadata().expect("a directory").gid(), 2000, "no link is followed");
+    run("docker", &["volume", "rm", &handle]);
+}

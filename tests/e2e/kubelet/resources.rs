@@ -1,0 +1,113 @@
+//! Tests of pod resources: in-place resize, reservations, extended resources, ephemeral storage, and the eviction order
+//! under node pressure.
+
+use serde_json::{Value, json};
+
+use crate::fixtures::pods::{IDLE, KubectlRunner, READY, pod};
+use crate::support::tools::ToolsImage;
+use crate::support::{LocalTestCluster, run};
+
+fn limited(name: &str, script: &str, limits: Value, spec: Value) -> Value {
+    pod(name, script, json!({"resources": {"limits": limits}}), spec)
+}
+
+/// Resizes a pod with `kubectl replace --raw`, because `kubectl patch` does not know the subresource before 1.32.
+fn resize(local: &LocalTestCluster, kubectl: &KubectlRunner, name: &str, cpu: &str, memory: &str) {
+    let mut pod: Value = serde_json::from_str(&kubectl.run("get pod -o json", &[name])).expect("a pod");
+    let amounts = json!({"cpu": cpu, "memory": memory});
+    pod["spec"]["containers"][0]["resources"] = json!({"requests": amounts, "limits": amounts});
+    pod["metadata"]["resourceVersion"] = Value::Null;
+    let file = local.dir().join("resized.json");
+    std::fs::write(&file, pod.to_string()).expect("written");
+    kubectl.run(
+        &format!("replace --raw /api/v1/namespaces/default/pods/{name}/resize -f"),
+        &[file.to_str().expect("a path")],
+    );
+}
+
+#[test]
+fn pods_are_limited_to_allocatable_resources_and_resized_in_place() {
+    let _tools = ToolsImage::load();
+    let local =
+        LocalTestCluster::up_with(1, 1, &["--node-silence", "30s", "--node-cpu", "1500m", "--reserved-cpu", "500m"]);
+    let kubectl = KubectlRunner(local.kubeconfig());
+    kubectl.wait_for("node/node-1", "{.status.capacity.cpu} {.status.allocatable.cpu}", "1500m 1");
+    let small = json!({"cpu": "300m", "memory": "32Mi"});
+    let mut other = limited("other", IDLE, small.clone(), json!({"restartPolicy": "OnFailure"}));
+    other["spec"]["containers"][0]["resizePolicy"] =
+        json!([{"resourceName": "memory", "restartPolicy": "RestartContainer"}]);
+    let writes = format!("perl -e 'print 1 x 3e6' > /tmp/file; {IDLE}");
+    kubectl.create(&[
+        limited("grows", IDLE, small, json!({})),
+        other,
+        limited("greedy", IDLE, json!({"cpu": "1100m"}), json!({"nodeName": "node-1"})),
+        limited("writes", &writes, json!({"ephemeral-storage": "1Mi"}), json!({})),
+        limited("dongle", IDLE, json!({"example.com/dongle": 1}), json!({})),
+    ]);
+    kubectl.wait_for("pod/greedy", "{.status.phase} {.status.reason}", "Failed OutOfcpu");
+    let has =
+        "{.status.containerStatuses[0].resources.limits['cpu','memory']} {.status.containerStatuses[0].restartCount}";
+    let pending = "{.status.conditions[?(@.type=='PodResizePending')].reason}";
+    kubectl.wait_for("pod/grows", has, "300m 32Mi 0");
+    kubectl.wait_for("pod/other", has, "300m 32Mi 0");
+    resize(&local, &kubectl, "grows", "500m", "64Mi");
+    resize(&local, &kubectl, "other", "300m", "64Mi");
+    kubectl.wait_for("pod/grows", has, "500m 64Mi 0");
+    kubectl.wait_for("pod/other", has, "300m 64Mi 1");
+    let kernel = "cd /sys/fs/cgroup; cat memory.max cpu.max || cat memory/memory.limit_in_bytes cpu/cpu.cfs_quota_us";
+    assert!(kubectl.sh("grows", kernel).starts_with("67108864\n50000"));
+    resize(&local, &kubectl, "grows", "2", "64Mi");
+    kubectl.wait_for("pod/grows", pending, "Infeasible");
+    resize(&local, &kubectl, "grows", "900m", "64Mi");
+    kubectl.wait_for("pod/grows", pending, "Deferred");
+
+    kubectl.wait_for_output("describe pod dongle", "Insufficient example.com/dongle");
+    kubectl
+        .run("patch node node-1 --subresource=status -p", &[r#"{"status":{"capacity":{"example.com/dongle":"1"}}}"#]);
+    kubectl.wait_for("pod/dongle", READY, "True");
+    local.ok(&["local", "kill", "node-1"]);
+    local.ok(&["local", "start", "node-1"]);
+    kubectl.wait_for("node/node-1", r"{.status.allocatable.example\.com/dongle}", "1");
+    assert_eq!(kubectl.get("pod/grows", has), "500m 64Mi 0");
+    kubectl.run("delete pod other", &[]);
+    kubectl.wait_for("pod/grows", &format!("{has}{pending} {{.status.observedGeneration}}"), "900m 64Mi 0 4");
+    kubectl.wait_for_output("describe pod writes", "exceeds the total limit of containers 1Mi");
+}
+
+#[test]
+fn a_node_under_pressure_evicts_pods_in_order() {
+    let _tools = ToolsImage::load();
+    // No machine can meet these thresholds.
+    for (setting, value, taint, order) in [
+        ("pressure-memory", "1000000GiB", "memory-pressure", "effort\nforks\n"),
+        ("pressure-pids", "100%", "pid-pressure", "forks\neffort\n"),
+    ] {
+        let local = LocalTestCluster::up_with_long_grace(1, 1);
+        let kubectl = KubectlRunner(local.kubeconfig());
+        let forks = format!("for _ in 1 2 3 4; do sleep 1000 & done; {IDLE}");
+        kubectl.create(&[
+            pod("effort", IDLE, json!({}), json!({})),
+            limited("forks", &forks, json!({"cpu": "200m", "memory": "64Mi"}), json!({})),
+            pod("critical", IDLE, json!({}), json!({"priorityClassName": "system-node-critical"})),
+        ]);
+        assert_eq!(["effort", "forks"].map(|pod| kubectl.sh(pod, "cat /proc/1/oom_score_adj")), ["1000", "0"]);
+        local.ok(&["local", "kill", "node-1"]);
+        let variable = format!("HACTL_{}={value}", setting.to_uppercase().replace('-', "_"));
+        run(
+            "env",
+            &[
+                &variable,
+                crate::support::HACTL,
+                "local",
+                "start",
+                "node-1",
+                "--dir",
+                local.dir().to_str().expect("a path"),
+            ],
+        );
+        kubectl.wait_for_output("describe node node-1", &format!("node.kubernetes.io/{taint}:NoSchedule"));
+        let evicted = "events --field-selector=reason=Evicted --sort-by=.firstTimestamp";
+        kubectl.wait_for(evicted, r#"{range .items[*]}{.involvedObject.name}{"\n"}{end}"#, order);
+        kubectl.wait_for("pods", "{.items[*].status.phase}", "Running Failed Failed");
+    }
+}

@@ -1,0 +1,113 @@
+//! Tests that a pod's ServiceAccount token authenticates it for as long as the pod exists.
+
+use std::path::Path;
+use std::process::{Command, Output};
+
+use crate::support::{LocalTestCluster, eventually, kubectl_default, kubectls, run, text};
+
+/// An image that holds only the host's `cat`, which waits forever for its input.
+const IMAGE: &str = "hactl.test/cat:1";
+const TOKEN_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const OBJECTS: &str = r#"---
+{"apiVersion":"v1","kind":"ServiceAccount","metadata":{"name":"app"}}
+---
+{"apiVersion":"rbac.authorization.k8s.io/v1","kind":"RoleBinding","metadata":{"name":"app"},
+ "roleRef":{"apiGroup":"rbac.authorization.k8s.io","kind":"ClusterRole","name":"view"},
+ "subjects":[{"kind":"ServiceAccount","name":"app","namespace":"default"}]}
+---
+{"apiVersion":"v1","kind":"Pod","metadata":{"name":"reader"},"spec":{"serviceAccountName":"app","terminationGracePeriodSeconds":0,
+ "containers":[{"name":"cat","image":"hactl.test/cat:1","imagePullPolicy":"IfNotPresent","stdin":true,"command":["/usr/bin/cat"]}]}}
+"#;
+
+struct CatImage;
+
+impl CatImage {
+    fn load() -> Self {
+        let script = format!("tar -ch /usr/bin/cat $(ldd /usr/bin/cat | grep -o '/[^ ]*') | docker import - {IMAGE}");
+        run("sh", &["-c", &script]);
+        Self
+    }
+}
+
+impl Drop for CatImage {
+    fn drop(&mut self) {
+        let _ = Command::new("docker").args(["rmi", "-f", IMAGE]).output();
+    }
+}
+
+/// The ServiceAccount token and CA certificate that a process finds in its pod.
+struct InClusterCredentials {
+    dir: tempfile::TempDir,
+    token: String,
+}
+
+impl InClusterCredentials {
+    fn in_pod(local: &LocalTestCluster) -> Self {
+        let dir = tempfile::tempdir().expect("a directory");
+        let read = |file: &str| local.kubectl(&["exec", "reader", "--", "/usr/bin/cat", file]);
+        std::fs::write(dir.path().join("ca.crt"), read(&format!("{TOKEN_DIR}/ca.crt"))).expect("written");
+        assert_eq!(read(&format!("{TOKEN_DIR}/namespace")), "default");
+        let variables = read("/proc/1/environ");
+        assert!(variables.split('\0').any(|one| one.starts_with("KUBERNETES_SERVICE_HOST=10.")), "{variables}");
+        Self { dir, token: read(&format!("{TOKEN_DIR}/token")) }
+    }
+
+    /// Runs kubectl against one master with only these credentials.
+    fn run_kubectl(&self, kubectl: &Path, address: &str, arguments: &[&str]) -> Output {
+        let mut command = Command::new(kubectl);
+        command.env("KUBECONFIG", self.dir.path().join("none")).env("HOME", self.dir.path());
+        command.arg(format!("--server=https://{address}")).arg("--tls-server-name=kubernetes");
+        command.arg(format!("--certificate-authority={}", self.dir.path().join("ca.crt").display()));
+        command.arg(format!("--token={}", self.token)).args(arguments).output().expect("run kubectl")
+    }
+}
+
+#[test]
+fn a_service_account_token_is_valid_until_its_pod_is_deleted() {
+    let _image = CatImage::load();
+    let local = LocalTestCluster::up_with_long_grace(3, 1);
+    let file = local.dir().join("objects.yaml");
+    std::fs::write(&file, OBJECTS).expect("written");
+    local.kubectl(&["apply", "-f", file.to_str().expect("a path")]);
+    local.kubectl(&["wait", "--for=condition=Ready", "pod/reader", "--timeout=180s"]);
+    let program = InClusterCredentials::in_pod(&local);
+
+    for kubectl in kubectls() {
+        for master in local.masters() {
+            let who = program.run_kubectl(&kubectl, &local.address(&master), &["auth", "whoami"]);
+            let output = text(&who.stdout);
+            assert!(
+                output.contains("system:serviceaccount:default:app") && output.contains("reader"),
+                "{output}{who:?}"
+            );
+        }
+        let address = local.address(&local.leader());
+        let pods = program.run_kubectl(&kubectl, &address, &["get", "pods"]);
+        assert!(text(&pods.stdout).contains("reader"), "{pods:?}");
+        let secrets = program.run_kubectl(&kubectl, &address, &["get", "secrets"]);
+        assert!(text(&secrets.stderr).contains("Forbidden"), "{secrets:?}");
+    }
+
+    // The leader dies. Another master accepts the token, and a rotated key signs the tokens of new pods.
+    let leader = local.leader();
+    local.ok(&["local", "kill", &leader]);
+    let other = local.masters().into_iter().find(|master| *master != leader).expect("another master");
+    let (kubectl, address) = (kubectl_default(), local.address(&other));
+    eventually("another master knows the pod", || {
+        let pods = program.run_kubectl(&kubectl, &address, &["get", "pods"]);
+        if text(&pods.stdout).contains("reader") { Ok(()) } else { Err(text(&pods.stderr)) }
+    });
+    local.ok(&["cluster", "secrets", "rotate-token-key"]);
+    assert!(
+        program.run_kubectl(&kubectl, &address, &["get", "pods"]).status.success(),
+        "the former key's tokens count"
+    );
+
+    local.kubectl(&["delete", "pod", "reader"]);
+    let refused = program.run_kubectl(&kubectl, &address, &["get", "pods"]);
+    assert!(text(&refused.stderr).contains("Unauthorized"), "the pod is gone: {refused:?}");
+    local.kubectl(&["apply", "-f", file.to_str().expect("a path")]);
+    local.kubectl(&["wait", "--for=condition=Ready", "pod/reader", "--timeout=180s"]);
+    let again = InClusterCredentials::in_pod(&local);
+    assert!(again.run_kubectl(&kubectl, &address, &["get", "pods"]).status.success(), "the next pod has its own");
+}

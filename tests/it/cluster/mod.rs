@@ -1,0 +1,9 @@
+//! Tests of starting, joining, replacing and recovering masters.
+
+pub(crate) mod interrupted_recovery;
+pub(crate) mod members;
+pub(crate) mod peer_port;
+pub(crate) mod preflight;
+pub(crate) mod recovery;
+pub(crate) mod replication;
+pub(crate) mod start;

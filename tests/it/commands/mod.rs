@@ -1,0 +1,5 @@
+//! Tests of the command line's messages, environment variables and kubectl-like commands.
+
+pub(crate) mod environment;
+pub(crate) mod first_use;
+pub(crate) mod workload;

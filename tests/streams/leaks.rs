@@ -1,0 +1,196 @@
+//! Tests that a hundred concurrent streams through all masters, closed from either side, leak no resources.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{Api, AttachParams, AttachedProcess, Portforwarder};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream};
+
+use crate::support::{LocalTestCluster, eventually, eventually_async, text};
+use crate::{ContextKubectl, IMAGE, count_processes};
+
+const EXECS: usize = 50;
+const FORWARDS: usize = 50;
+/// A Perl server that greets each client and keeps the connection open. It uses no modules, because the image has none.
+const SERVER: &str = r#"socket(S,2,1,0)or die;bind(S,pack("S n x12",2,7000))or die;listen(S,128)or die;
+while(accept(my $c,S)){syswrite($c,"hello");push @all,$c}"#;
+/// The command line of the exec processes, which echo their input.
+const ECHO_COMMAND: &str = "cat -u";
+
+pub async fn check_no_leaks(local: &LocalTestCluster, kubectl: &ContextKubectl<'_>) {
+    let container = serde_json::json!({"name": "server", "image": IMAGE, "imagePullPolicy": "IfNotPresent",
+        "command": ["perl", "-e", SERVER]});
+    let pod = serde_json::json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "busy"},
+        "spec": {"terminationGracePeriodSeconds": 0, "containers": [container]}});
+    let made = kubectl.output_with_stdin(&["apply", "-f", "-"], pod.to_string().as_bytes());
+    assert!(made.status.success(), "{}", text(&made.stderr));
+    kubectl.ok(&["wait", "--for=condition=Ready", "pod/busy", "--timeout=180s"]);
+    let path = "jsonpath={.status.containerStatuses[0].containerID}";
+    let id = kubectl.ok(&["get", "pod", "busy", "-o", path]).trim_start_matches("docker://").to_owned();
+    let masters = local.masters();
+
+    // Warm up, so that pooled connections are part of the baseline.
+    drop(open(local, &masters, masters.len(), masters.len()).await);
+    eventually("the first ones have ended", || {
+        let left = count_processes(&id, ECHO_COMMAND);
+        if left == 0 { Ok(()) } else { Err(format!("{left} run")) }
+    });
+    let before = eventually("it is quiet", || {
+        let (one, other) = (resource_counts(local, kubectl), resource_counts(local, kubectl));
+        if one == other && one["streams of the node"] == 1 { Ok(one) } else { Err(format!("{one:?} {other:?}")) }
+    });
+
+    let (mut execs, mut forwards) = open(local, &masters, EXECS, FORWARDS).await;
+    assert_eq!(count_processes(&id, ECHO_COMMAND), EXECS);
+    let during = resource_counts(local, kubectl);
+    assert_eq!(during["streams of the node"], EXECS + FORWARDS + 1, "{during:?}");
+
+    // Half of the clients disconnect.
+    execs.truncate(EXECS / 2);
+    forwards.truncate(FORWARDS / 2);
+    eventually("their programs have ended, and no others", || {
+        let left = count_processes(&id, ECHO_COMMAND);
+        if left == EXECS / 2 { Ok(()) } else { Err(format!("{left} run")) }
+    });
+    for exec in &mut execs {
+        exec.assert_echoes().await;
+    }
+    // The pod is deleted, and the other clients see their streams end.
+    kubectl.ok(&["delete", "pod", "busy"]);
+    for exec in &mut execs {
+        until_end(&mut exec.from).await;
+    }
+    for forward in &mut forwards {
+        until_end(&mut forward.stream).await;
+    }
+    drop((execs, forwards));
+    eventually("nothing is left", || {
+        let now = resource_counts(local, kubectl);
+        let more: Vec<_> = now.iter().filter(|(what, count)| **count > before[*what]).collect();
+        if more.is_empty() { Ok(()) } else { Err(format!("{more:?}, before {before:?}")) }
+    });
+
+    // The node dies, and every client sees its stream end, whichever master it uses.
+    assert!(kubectl.output_with_stdin(&["apply", "-f", "-"], pod.to_string().as_bytes()).status.success());
+    kubectl.ok(&["wait", "--for=condition=Ready", "pod/busy", "--timeout=180s"]);
+    let (execs, _) = open(local, &masters, masters.len(), 0).await;
+    local.ok(&["local", "kill", "node-1"]);
+    for mut exec in execs {
+        until_end(&mut exec.from).await;
+    }
+    local.ok(&["local", "start", "node-1"]);
+    eventually("no master holds a stream", || {
+        let now = resource_counts(local, kubectl);
+        let free = masters.iter().all(|master| now[&format!("streams of {master}")] == 0);
+        if free { Ok(()) } else { Err(format!("{now:?}")) }
+    });
+}
+
+struct ExecSession {
+    _process: AttachedProcess,
+    to: Box<dyn tokio::io::AsyncWrite + Unpin>,
+    from: Box<dyn AsyncRead + Unpin>,
+}
+
+impl ExecSession {
+    async fn assert_echoes(&mut self) {
+        self.to.write_all(b"hello").await.expect("taken");
+        expect_greeting(&mut self.from).await;
+    }
+}
+
+struct PortForwardSession {
+    _forwarder: AbortOnDropForwarder,
+    stream: DuplexStream,
+}
+
+/// A port forwarder that is aborted on drop, like a client that is killed.
+struct AbortOnDropForwarder(Portforwarder);
+
+impl Drop for AbortOnDropForwarder {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Opens and verifies this many exec sessions and forwarded connections, spread over the masters.
+async fn open(
+    local: &LocalTestCluster,
+    masters: &[String],
+    execs: usize,
+    forwards: usize,
+) -> (Vec<ExecSession>, Vec<PortForwardSession>) {
+    let mut pods = Vec::new();
+    for master in masters {
+        pods.push(Api::<Pod>::default_namespaced(local.client(master).await));
+    }
+    let open_exec = async |api: &Api<Pod>| {
+        let params = AttachParams { stdin: true, stdout: true, stderr: false, ..AttachParams::default() };
+        let mut process = eventually_async("a program runs", async || {
+            api.exec("busy", ECHO_COMMAND.split(' '), &params).await.map_err(|error| error.to_string())
+        })
+        .await;
+        let (to, from) = (process.stdin().expect("stdin"), process.stdout().expect("stdout"));
+        let mut exec = ExecSession { to: Box::new(to), from: Box::new(from), _process: process };
+        exec.assert_echoes().await;
+        exec
+    };
+    let open_forward = async |api: &Api<Pod>| {
+        let mut forwarder = eventually_async("a port is forwarded", async || {
+            api.portforward("busy", &[7000]).await.map_err(|error| error.to_string())
+        })
+        .await;
+        let mut stream = forwarder.take_stream(7000).expect("a stream");
+        expect_greeting(&mut stream).await;
+        PortForwardSession { _forwarder: AbortOnDropForwarder(forwarder), stream }
+    };
+    let next = |at: usize| &pods[at % pods.len()];
+    futures::future::join(
+        futures::future::join_all((0..execs).map(|at| open_exec(next(at)))),
+        futures::future::join_all((0..forwards).map(|at| open_forward(next(at)))),
+    )
+    .await
+}
+
+async fn expect_greeting(from: &mut (impl AsyncRead + Unpin)) {
+    let mut greeting = [0; 5];
+    from.read_exact(&mut greeting).await.expect("an answer");
+    assert_eq!(&greeting, b"hello");
+}
+
+async fn until_end(from: &mut (impl AsyncRead + Unpin)) {
+    let mut rest = Vec::new();
+    let ended = tokio::time::timeout(crate::support::WAIT_TIMEOUT, from.read_to_end(&mut rest)).await;
+    // An error also counts as the end of the stream.
+    drop(ended.expect("the stream ends"));
+}
+
+/// Returns the numbers of streams, tasks, sockets and pipes that the masters and the node hold.
+fn resource_counts(local: &LocalTestCluster, kubectl: &ContextKubectl<'_>) -> BTreeMap<String, usize> {
+    let mut counts = BTreeMap::new();
+    let metric = |page: &str, name: &str| -> usize {
+        let line = page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
+        line.map_or(0, |value| value as usize)
+    };
+    for master in local.masters() {
+        let page = ContextKubectl { context: &master, ..*kubectl }.ok(&["get", "--raw", "/metrics"]);
+        counts.insert(format!("streams of {master}"), metric(&page, "hactl_bound_used{setting=\"api-logs\"}"));
+        counts.insert(format!("tasks of {master}"), metric(&page, "hactl_tasks"));
+        counts.insert(format!("descriptors of {master}"), descriptors(local.dir(), &master));
+    }
+    let page = kubectl.ok(&["get", "--raw", "/api/v1/nodes/node-1/proxy/metrics"]);
+    counts.insert("streams of the node".to_owned(), metric(&page, "hactl_kubelet_streams"));
+    counts.insert("tasks of the node".to_owned(), metric(&page, "hactl_tasks"));
+    counts.insert("descriptors of the node".to_owned(), descriptors(local.dir(), "node-1"));
+    counts
+}
+
+/// Returns the number of sockets and pipes that one process of the cluster has open.
+fn descriptors(dir: &Path, name: &str) -> usize {
+    let process = std::fs::read(dir.join(name).join("process.json")).expect("it was started");
+    let process: serde_json::Value = serde_json::from_slice(&process).expect("JSON");
+    let open = std::fs::read_dir(format!("/proc/{}/fd", process["pid"])).expect("it runs").flatten();
+    let links = open.filter_map(|entry| std::fs::read_link(entry.path()).ok());
+    links.filter(|link| ["socket:", "pipe:"].iter().any(|kind| link.to_string_lossy().starts_with(kind))).count()
+}
