@@ -1,59 +1,96 @@
 //! Starts and connects the kubelet's tasks, and tears a node down.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use rpc::pb;
 use rpc::pki::CertificateReport;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::client::events::KubeletEventRecorder;
+use crate::client::outbox::StatusOutbox;
 use crate::client::session::KubeletSession;
 use crate::client::uplink::MasterConnector;
-use crate::context::{BRIDGE_STARTING, KubeletContext, KubeletContextParams};
+use crate::config::Config;
 use crate::fencing::guard::{self, FencingGuard};
-use crate::image::image_gc;
-use crate::node::MachineInfo;
-use crate::node::address::AddressTracker;
-use crate::node::certificate::NodeCertificateManager;
+use crate::fencing::lease::FencingLeaseManager;
+use crate::image::gc::ImageGarbageCollector;
+use crate::image::pull::ImageManager;
+use crate::image::unpack::ImageUnpacker;
+use crate::network::bridge_manager::{BridgeError, BridgeManager, PodBridge};
+use crate::network::proxy::NodeProxyClient;
+use crate::node::address::{AddressListeners, AddressTracker};
+use crate::node::certificate::{NodeCertificateManager, UnusableCertificate};
 use crate::node::host::{HostMachine, LinuxHost};
 use crate::node::ownership::NodeOwnershipClaim;
-use crate::node::{self, pressure};
-use crate::pod::checkpoint::{CheckpointStore, KubeletCheckpoint};
-use crate::pod::manager::{CHECKPOINT_START_DELAY, PodManager, adopt, with_runtime_timeout};
+use crate::node::pressure::EvictionManager;
+use crate::node::{self, MachineInfo, NodeStatusInputs};
+use crate::pod::checkpoint::{CheckpointError, CheckpointStore, KubeletCheckpoint};
+use crate::pod::manager::{CHECKPOINT_START_DELAY, PodManager, adopt};
 use crate::pod::static_pods;
-use crate::runtime::docker::DockerRuntime;
-use crate::runtime::{self, ContainerRuntime, PodBridgeConfig};
+use crate::pod::worker::PodWorkerContext;
+use crate::runtime::{self, RuntimeServices};
 use crate::spec::podspec;
+use crate::stats::disk_usage::DiskUsageMeter;
 use crate::stats::endpoint::StatsSources;
 use crate::stats::usage;
+use crate::store::KubeletStore;
+use crate::streams::StreamServer;
 use crate::util::blocking;
 use crate::util::containment::restart_on_panic;
+use crate::util::limiter::{MAX_NAMESPACE_OPERATIONS, MAX_NODE_OPERATIONS, NamespaceLimiter};
+use crate::volumes::limits::StorageLimitEnforcer;
+use crate::volumes::manager::VolumeManager;
+use crate::volumes::plugins::{self, cloud_disk::CloudDisks};
 use crate::volumes::tokens::ServiceAccountTokenClient;
-use crate::volumes::{self, limits};
-use crate::{Config, Error, network};
+use crate::volumes::{self, VolumeError};
 
-const NETWORK_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Every new node briefly lacks a pod CIDR. After this time, that is logged and reported with advice.
-const CIDR_ADVICE_DELAY: Duration = Duration::from_secs(15);
-const CIDR_PENDING: &str = "the masters have not assigned a pod CIDR to this node yet";
 /// Maximum number of assignments that are queued while one is being applied.
 const MAX_QUEUED_ASSIGNMENTS: usize = 16;
+
+/// An error that prevents the kubelet from running or from tearing down its node.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The data directory cannot be used.
+    #[error("{path}: {cause}")]
+    Io {
+        /// The data directory.
+        path: PathBuf,
+        /// The error from the file system.
+        cause: std::io::Error,
+    },
+    /// The node's certificate cannot be read.
+    #[error(transparent)]
+    Certificate(#[from] UnusableCertificate),
+    /// The checkpoint's key cannot be read or created.
+    #[error(transparent)]
+    Checkpoint(#[from] CheckpointError),
+    /// A call to the container runtime failed.
+    #[error(transparent)]
+    Runtime(#[from] runtime::Error),
+    /// A volume cannot be unmounted or removed.
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
+    /// One of the kubelet's tasks panicked.
+    #[error("a kubelet task failed: {0}")]
+    TaskPanicked(tokio::task::JoinError),
+}
 
 /// Runs the kubelet until `shutdown`. Containers keep running afterwards.
 ///
 /// # Errors
 /// Fails if the data directory or the node's certificate cannot be read. An unavailable container runtime is not an
 /// error.
-pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Error> {
-    let docker = DockerRuntime::new(&config.docker_host, &config.cluster_id, &config.node_uid);
+pub fn run(config: Config, shutdown: CancellationToken) -> BoxFuture<'static, Result<(), Error>> {
+    let services = runtime::select::connect(&config.runtime_endpoint, &config.cluster_id, &config.node_uid);
     let guard = Arc::new(guard::GuardProcess::for_node(&config.cluster_id, &config.node_uid));
-    let dependencies =
-        |uplink| KubeletDependencies { runtime: Arc::new(docker), uplink, host: Arc::new(LinuxHost), guard };
-    run_with_certificates(config, dependencies, shutdown).await
+    let dependencies = move |uplink| KubeletDependencies { services, uplink, host: Arc::new(LinuxHost), guard };
+    Box::pin(run_with_certificates(config, dependencies, shutdown))
 }
 
 /// Runs the kubelet with certificate renewal on custom dependencies, which a callback builds from the uplink to the
@@ -82,7 +119,7 @@ pub async fn run_with_certificates(
 /// The external systems that a kubelet uses. Tests, simulations and hollow nodes replace them with fakes.
 pub struct KubeletDependencies {
     /// The container runtime that runs the pods.
-    pub runtime: Arc<dyn ContainerRuntime>,
+    pub services: RuntimeServices,
     /// Opens sessions with the masters.
     pub uplink: Arc<dyn MasterConnector>,
     /// Provides statistics and identifiers of the machine.
@@ -95,84 +132,210 @@ pub struct KubeletDependencies {
 ///
 /// # Errors
 /// Fails if the data directory cannot be used or a kubelet task panics.
-pub async fn run_with_dependencies(
+pub fn run_with_dependencies(
     config: Config,
     dependencies: KubeletDependencies,
     shutdown: CancellationToken,
-) -> Result<(), Error> {
-    let reported = watch::Sender::new(CertificateReport::default());
-    run_tasks(config, dependencies, watch::Sender::new(None), reported.subscribe(), shutdown).await
+) -> BoxFuture<'static, Result<(), Error>> {
+    Box::pin(async move {
+        let reported = watch::Sender::new(CertificateReport::default());
+        run_tasks(config, dependencies, watch::Sender::new(None), reported.subscribe(), shutdown).await
+    })
 }
 
-async fn run_tasks(
-    mut config: Config,
-    KubeletDependencies { runtime, uplink, host, guard }: KubeletDependencies,
-    trust_updates: watch::Sender<Option<pb::Trust>>,
-    certificate_report: watch::Receiver<CertificateReport>,
-    shutdown: CancellationToken,
-) -> Result<(), Error> {
-    std::fs::create_dir_all(&config.data_dir).map_err(|source| Error::Io { path: config.data_dir.clone(), source })?;
-    // The container runtime needs absolute paths.
-    config.data_dir =
-        config.data_dir.canonicalize().map_err(|source| Error::Io { path: config.data_dir.clone(), source })?;
-    let store = CheckpointStore::open(&config.data_dir)?;
-    let mut checkpoint = store.load();
+/// Loads the checkpoint, and updates it for the configured epoch and this boot. Also returns whether the machine has
+/// rebooted since it was written.
+fn load_checkpoint(file: &CheckpointStore, config: &Config, boot_id: &str) -> (KubeletCheckpoint, bool) {
+    let mut checkpoint = file.load();
     if checkpoint.epoch < config.epoch {
         checkpoint.epoch = config.epoch;
         // The saved revision belongs to the earlier epoch, and can be higher than those of a restored snapshot.
         checkpoint.revision = 0;
     }
-    let identity = host.identity();
-    let boot_id = identity.boot_id.clone();
     let rebooted = !checkpoint.boot_id.is_empty() && checkpoint.boot_id != boot_id;
-    checkpoint.boot_id.clone_from(&boot_id);
+    boot_id.clone_into(&mut checkpoint.boot_id);
+    (checkpoint, rebooted)
+}
+
+/// The parts of one kubelet that its tasks have in common. Each task is given only those that it uses.
+pub(crate) struct KubeletParts {
+    pub workers: Arc<PodWorkerContext>,
+    pub storage: Arc<StorageLimitEnforcer>,
+    pub garbage_collector: Arc<ImageGarbageCollector>,
+    pub eviction: Arc<EvictionManager>,
+    disks: CloudDisks,
+    host_ip: watch::Sender<String>,
+    shutting_down: watch::Sender<bool>,
+}
+
+impl KubeletParts {
+    /// Creates and connects the parts. It starts no task.
+    pub fn new(
+        config: &Config,
+        services: &RuntimeServices,
+        host: Arc<dyn HostMachine>,
+        guard: Arc<dyn FencingGuard>,
+        store: Arc<KubeletStore>,
+        tokens: ServiceAccountTokenClient,
+        host_ip: String,
+    ) -> Self {
+        let RuntimeServices { runtime, images, network, .. } = services.clone();
+        let (data_dir, name_prefix) = (&config.data_dir, podspec::short_hash(&config.cluster_id, &config.node_uid));
+        let (host_ip, shutting_down) = (watch::Sender::new(host_ip), watch::Sender::new(false));
+        let (pressures, disks) = (watch::Sender::new(BTreeSet::new()), CloudDisks::default());
+        let outbox = Arc::new(StatusOutbox::default());
+        let recorder = Arc::new(KubeletEventRecorder::new(&store.node_name, outbox.clone()));
+        let operations = Arc::new(NamespaceLimiter::new(MAX_NODE_OPERATIONS, MAX_NAMESPACE_OPERATIONS));
+        let unpacker = Arc::new(ImageUnpacker::new(services, host.clone(), data_dir.clone(), name_prefix.clone()));
+        let volumes = Arc::new(VolumeManager {
+            data_dir: data_dir.clone(),
+            store: store.clone(),
+            plugins: plugins::all(data_dir, services, disks.clone()),
+            runtime: runtime.profile(),
+        });
+        let storage = Arc::new(StorageLimitEnforcer {
+            runtime: runtime.clone(),
+            store: store.clone(),
+            volumes: volumes.clone(),
+            meter: DiskUsageMeter::new(runtime.clone(), data_dir.clone()),
+        });
+        let garbage_collector = Arc::new(ImageGarbageCollector {
+            runtime: runtime.clone(),
+            images: images.clone(),
+            store: store.clone(),
+            host: host.clone(),
+            unpacker: unpacker.clone(),
+            recorder: recorder.clone(),
+        });
+        let eviction = Arc::new(EvictionManager {
+            runtime: runtime.clone(),
+            store: store.clone(),
+            host: host.clone(),
+            storage: storage.clone(),
+            garbage_collector: garbage_collector.clone(),
+            pressures: pressures.clone(),
+        });
+        let workers = Arc::new(PodWorkerContext {
+            image_manager: ImageManager::new(
+                images.clone(),
+                store.clone(),
+                recorder.clone(),
+                unpacker.clone(),
+                operations.clone(),
+                pressures.subscribe(),
+            ),
+            leases: Arc::new(FencingLeaseManager::new(guard)),
+            proxy: NodeProxyClient(config.proxy.clone()),
+            bridge: PodBridge::new(Err(BridgeError::Starting)),
+            host_ip: host_ip.subscribe(),
+            pressures: pressures.subscribe(),
+            shutting_down: shutting_down.subscribe(),
+            admissions: Default::default(),
+            runtime,
+            images,
+            network,
+            store,
+            outbox,
+            recorder,
+            volumes,
+            unpacker,
+            operations,
+            tokens,
+            host,
+            name_prefix,
+        });
+        Self { workers, storage, garbage_collector, eviction, disks, host_ip, shutting_down }
+    }
+
+    /// Returns the server for the masters' stream requests.
+    fn stream_server(&self, config: &Config, usage: watch::Receiver<Option<Arc<pb::NodeUsage>>>) -> StreamServer {
+        let PodWorkerContext { runtime, store, proxy, host, host_ip, .. } = &*self.workers;
+        let stats = StatsSources {
+            runtime: runtime.clone(),
+            store: store.clone(),
+            proxy: proxy.clone(),
+            streams: Arc::default(),
+            host: host.clone(),
+            data_dir: config.data_dir.clone(),
+            usage,
+            metrics: config.metrics,
+        };
+        StreamServer {
+            runtime: runtime.clone(),
+            store: store.clone(),
+            host_ip: host_ip.clone(),
+            proxy: proxy.clone(),
+            streams: stats.streams.clone(),
+            stats: Arc::new(stats),
+        }
+    }
+
+    /// Starts the tasks that watch and free the node's resources.
+    fn spawn_housekeeping(&self, config: &Config, tasks: &mut JoinSet<()>, shutdown: &CancellationToken) {
+        let PodWorkerContext { runtime, store, outbox, recorder, volumes, .. } = &*self.workers;
+        let (node_uid, policy, thresholds) = (config.node_uid.clone(), config.images, config.pressure);
+        tasks.spawn(until_cancelled(self.disks.clone().monitor(), shutdown.clone()));
+        tasks.spawn(volumes.clone().reclaim(outbox.clone(), recorder.clone(), node_uid.clone(), shutdown.clone()));
+        let collect = move |collector: Arc<ImageGarbageCollector>, stop| collector.run(node_uid.clone(), policy, stop);
+        tasks.spawn(restart_on_panic("image_gc", self.garbage_collector.clone(), shutdown.clone(), collect));
+        let evict = move |eviction: Arc<EvictionManager>, stop| eviction.run(thresholds, stop);
+        tasks.spawn(restart_on_panic("pressure", self.eviction.clone(), shutdown.clone(), evict));
+        tasks.spawn(restart_on_panic("limits", self.storage.clone(), shutdown.clone(), StorageLimitEnforcer::run));
+        if let Some(grace) = config.shutdown_grace {
+            let (shutting_down, interrupted) = (self.shutting_down.clone(), config.interrupted.clone());
+            tasks.spawn(node::shutdown::run(
+                runtime.clone(),
+                store.clone(),
+                shutting_down,
+                grace,
+                interrupted,
+                shutdown.clone(),
+            ));
+        }
+    }
+}
+
+async fn until_cancelled(task: impl Future<Output = ()>, shutdown: CancellationToken) {
+    shutdown.run_until_cancelled(task).await;
+}
+
+async fn run_tasks(
+    mut config: Config,
+    KubeletDependencies { services, uplink, host, guard }: KubeletDependencies,
+    trust_updates: watch::Sender<Option<pb::Trust>>,
+    certificate_report: watch::Receiver<CertificateReport>,
+    shutdown: CancellationToken,
+) -> Result<(), Error> {
+    // The container runtime needs absolute paths.
+    let absolute = std::fs::create_dir_all(&config.data_dir).and_then(|()| config.data_dir.canonicalize());
+    config.data_dir = absolute.map_err(|cause| Error::Io { path: config.data_dir.clone(), cause })?;
+    let file = CheckpointStore::open(&config.data_dir)?;
+    let identity = host.identity();
+    let (checkpoint, rebooted) = load_checkpoint(&file, &config, &identity.boot_id);
     uplink.set_addresses(known_masters(&config, &checkpoint));
     let mut address = AddressTracker::new(host.clone(), uplink.clone(), config.node_ip, &checkpoint.machine.address);
     address.start().await;
-    let claim = NodeOwnershipClaim::new(host.machine_id(&config.data_dir), address.local(), &checkpoint);
-
+    let claim = Arc::new(NodeOwnershipClaim::new(host.machine_id(&config.data_dir), address.local(), &checkpoint));
     let machine = MachineInfo::new(identity, &host.stats(&config.data_dir), &config);
     let (cidr, cidr_rx) = watch::channel(checkpoint.pod_cidr.clone());
-    let (bridge_tx, bridge) = watch::channel(Err(BRIDGE_STARTING.to_owned()));
-    let (runtime_error, runtime_error_rx) = watch::channel(String::new());
-    let (measured, usage_rx) = watch::channel(None);
-    let sources = StatsSources {
-        host: host.clone(),
-        data_dir: config.data_dir.clone(),
-        max_pods: machine.pods,
-        usage: usage_rx.clone(),
-        metrics: config.metrics,
-    };
-    let mut shared = KubeletContext::new(KubeletContextParams {
-        runtime: runtime.clone(),
-        data_dir: config.data_dir.clone(),
-        name_prefix: podspec::short_hash(&config.cluster_id, &config.node_uid),
-        node_name: config.node_name.clone(),
-        host_ip: address.announced(),
-        allocatable: machine.allocatable,
-        guard,
-        bridge,
-        sources,
-        checkpoint,
-    });
-    shared.claim = claim;
-    shared.tokens = ServiceAccountTokenClient::new(uplink.client());
-    shared.proxy.0.clone_from(&config.proxy);
-    if let Some(link) = &config.proxy {
-        shared.problems = link.problems.clone();
-    }
-    let shared = Arc::new(shared);
-    crate::network::proxy::start_proxy(&shared, uplink.client());
-    let recorder = &shared.recorder;
+    let store = Arc::new(KubeletStore::new(checkpoint, &config.node_name, machine.allocatable, machine.pods));
+    let tokens = ServiceAccountTokenClient::new(uplink.client());
+    let parts = KubeletParts::new(&config, &services, host.clone(), guard, store.clone(), tokens, address.announced());
+    let PodWorkerContext { runtime, outbox, recorder, proxy, bridge, leases, name_prefix, .. } = &*parts.workers;
+    let problems = config.proxy.as_ref().map(|link| link.problems.clone()).unwrap_or_default();
+
+    proxy.announce_existing(&store);
+    proxy.publish_site(&address.announced(), claim.is_blocked(), uplink.client());
     recorder.record_node_event(&config.node_uid, "Normal", "Starting", "Starting kubelet.");
     if rebooted {
-        let text = format!("Node {} has been rebooted, boot id: {boot_id}", config.node_name);
+        let text = format!("Node {} has been rebooted, boot id: {}", config.node_name, machine.identity.boot_id);
         recorder.record_node_event(&config.node_uid, "Warning", "Rebooted", &text);
     }
-    let alive = match with_runtime_timeout(runtime.list(None)).await {
+    let (runtime_error, runtime_error_rx) = watch::channel(String::new());
+    let alive = match runtime.profile().with_timeout(runtime.list_containers(None)).await {
         Ok(containers) => {
             tracing::info!(containers = containers.len(), rebooted, "starting kubelet");
-            adopt(&shared, &containers)
+            adopt(&store, &containers)
         }
         Err(error) => {
             tracing::error!("{error}");
@@ -181,10 +344,16 @@ async fn run_tasks(
         }
     };
 
-    let (node_changed, node_rx) = watch::channel(Bytes::new());
+    let (measured, usage_rx) = watch::channel(None);
+    let (node_changed, mut node_rx) = watch::channel(Bytes::new());
     let (assignments, assigned) = mpsc::channel(MAX_QUEUED_ASSIGNMENTS);
     let session = KubeletSession {
-        shared: shared.clone(),
+        store: store.clone(),
+        outbox: outbox.clone(),
+        leases: leases.clone(),
+        claim: claim.clone(),
+        host: host.clone(),
+        stream_server: Arc::new(parts.stream_server(&config, usage_rx.clone())),
         uplink,
         cluster_id: config.cluster_id.clone(),
         node_name: config.node_name.clone(),
@@ -198,59 +367,74 @@ async fn run_tasks(
         pinned_masters: config.pinned_masters.subscribe(),
     };
     if !alive.is_empty() {
-        crate::volumes::cloud_disk::refresh_disks_in_use(&shared).await;
+        parts.disks.refresh().await;
     }
-    let pods = PodManager::new(shared.clone(), cidr, runtime_error);
-    let mut tasks = tokio::task::JoinSet::new();
-    tasks.spawn(pods.run(assigned, alive, CHECKPOINT_START_DELAY, shutdown.clone()));
-    tasks.spawn(reconcile_network(
+
+    let mut tasks = JoinSet::new();
+    let (manifests, manifests_rx) = watch::channel(Vec::new());
+    let pods = PodManager::new(parts.workers.clone(), claim.clone(), cidr, runtime_error);
+    tasks.spawn(pods.run(assigned, manifests_rx, alive, CHECKPOINT_START_DELAY, shutdown.clone()));
+    let network = BridgeManager {
+        network: services.network,
+        proxy: proxy.clone(),
+        bridge: bridge.clone(),
+        cluster_id: config.cluster_id.clone(),
+        name_prefix: name_prefix.clone(),
+    };
+    tasks.spawn(network.run(cidr_rx, runtime_error_rx.clone(), shutdown.clone()));
+    let (capacity, data_dir) = (config.capacity.clone(), config.data_dir.clone());
+    tasks.spawn(restart_on_panic("usage", runtime.clone(), shutdown.clone(), move |runtime, stop| {
+        usage::run(runtime, host.clone(), capacity.clone(), data_dir.clone(), measured.clone(), stop)
+    }));
+    let status = NodeStatusInputs {
+        runtime: runtime.clone(),
+        images: services.images,
+        store: store.clone(),
+        problems: problems.clone(),
+        bridge: bridge.clone(),
+        host_ip: parts.host_ip.subscribe(),
+        pressures: parts.eviction.pressures.subscribe(),
+        shutting_down: parts.shutting_down.subscribe(),
+        disks: parts.disks.subscribe(),
+        runtime_error: runtime_error_rx,
+        certificate: certificate_report,
+    };
+    tasks.spawn(node::run(
         config.clone(),
-        shared.clone(),
-        cidr_rx,
-        runtime_error_rx.clone(),
-        bridge_tx,
+        machine,
+        status,
+        outbox.clone(),
+        recorder.clone(),
+        node_changed,
         shutdown.clone(),
     ));
-    let (capacity, data_dir) = (config.capacity.clone(), config.data_dir.clone());
-    tasks.spawn(restart_on_panic("usage", shared.clone(), shutdown.clone(), move |shared, stop| {
-        usage::run(shared, host.clone(), capacity.clone(), data_dir.clone(), measured.clone(), stop)
-    }));
-    let (keeps, stop) = (crate::volumes::cloud_disk::monitor_disks(shared.clone()), shutdown.clone());
-    tasks.spawn(async move { stop.run_until_cancelled(keeps).await.unwrap_or_default() });
-    let seen = node::NodeStatusInputs { runtime_error: runtime_error_rx, certificate: certificate_report };
-    tasks.spawn(node::run(config.clone(), machine, shared.clone(), seen, node_changed, shutdown.clone()));
-    let (node_uid, images, thresholds) = (config.node_uid.clone(), config.images, config.pressure);
-    tasks.spawn(restart_on_panic("image_gc", shared.clone(), shutdown.clone(), move |shared, stop| {
-        image_gc::run(shared, node_uid.clone(), images, stop)
-    }));
-    tasks.spawn(restart_on_panic("pressure", shared.clone(), shutdown.clone(), move |shared, stop| {
-        pressure::run(shared, thresholds, stop)
-    }));
-    tasks.spawn(crate::volumes::pvc::reclaim(shared.clone(), config.node_uid.clone(), shutdown.clone()));
-    let (tracking, stop) = (address.run(shared.clone(), config.node_uid.clone()), shutdown.clone());
-    tasks.spawn(async move { stop.run_until_cancelled(tracking).await.unwrap_or_default() });
-    tasks.spawn(restart_on_panic("limits", shared.clone(), shutdown.clone(), limits::run));
-    tasks.spawn(static_pods::run(shared.clone(), config.clone(), shutdown.clone()));
-    if let Some(grace) = config.shutdown_grace {
-        tasks.spawn(crate::node::shutdown::run(shared.clone(), grace, config.interrupted.clone(), shutdown.clone()));
-    }
-    tasks.spawn(write_checkpoints(shared.clone(), store, shutdown.clone()));
+    parts.spawn_housekeeping(&config, &mut tasks, &shutdown);
+    let listeners = AddressListeners {
+        host_ip: parts.host_ip.clone(),
+        claim,
+        proxy: proxy.clone(),
+        problems,
+        recorder: recorder.clone(),
+    };
+    tasks.spawn(until_cancelled(address.run(listeners, config.node_uid.clone()), shutdown.clone()));
+    tasks.spawn(static_pods::run(store.clone(), outbox.clone(), recorder.clone(), manifests, config, shutdown.clone()));
+    tasks.spawn(write_checkpoints(store, file, shutdown.clone()));
     let stop = shutdown.clone();
     tasks.spawn(async move {
-        let mut ready = node_rx;
         // The first Hello carries the Node object.
-        let certificate_state = tokio::select! {
+        let has_node = tokio::select! {
             () = stop.cancelled() => false,
-            ready = ready.wait_for(|node| !node.is_empty()) => ready.is_ok(),
+            ready = node_rx.wait_for(|node| !node.is_empty()) => ready.is_ok(),
         };
-        if certificate_state {
+        if has_node {
             session.run(stop).await;
         }
     });
+
     let mut failed = None;
     while let Some(ended) = tasks.join_next().await {
         if let Err(error) = ended {
-            failed.get_or_insert(Error::Invalid(format!("a kubelet task failed: {error}")));
+            failed.get_or_insert(Error::TaskPanicked(error));
             shutdown.cancel();
         }
     }
@@ -271,95 +455,17 @@ fn known_masters(config: &Config, checkpoint: &KubeletCheckpoint) -> Vec<String>
     )
 }
 
-/// Creates the pod bridge once the pod CIDR is known, and again after it was removed or the container runtime
-/// restarted.
-async fn reconcile_network(
-    config: Config,
-    shared: Arc<KubeletContext>,
-    mut cidr: watch::Receiver<String>,
-    mut runtime_error: watch::Receiver<String>,
-    made: watch::Sender<Result<PodBridgeConfig, String>>,
-    shutdown: CancellationToken,
-) {
-    let mut offers = shared.proxy.watch_network_settings();
-    let advise_at = tokio::time::Instant::now() + CIDR_ADVICE_DELAY;
-    loop {
-        let desired = cidr.borrow_and_update().clone();
-        let is_cidr_pending = desired.is_empty() && tokio::time::Instant::now() < advise_at;
-        let offer = offers.borrow_and_update().clone().unwrap_or_else(|| Err(BRIDGE_STARTING.to_owned()));
-        let up = runtime_error.borrow_and_update().is_empty();
-        let result = if is_cidr_pending {
-            Err(CIDR_PENDING.to_owned())
-        } else if desired.is_empty() {
-            Err(format!(
-                "{CIDR_PENDING}. If they are reachable, the cluster's --cluster-cidr has no free /24 left: delete an unused \
-                 Node, or create the cluster with a wider range"
-            ))
-        } else if !up {
-            Err("the container runtime is unavailable".to_owned())
-        } else {
-            create_bridge(&config, &shared, &desired, offer).await
-        };
-        let retry = !desired.is_empty() && up && result.is_err();
-        let interface = result.as_ref().ok().map(|bridge| bridge.interface.clone());
-        made.send_if_modified(|current| {
-            let changed = *current != result;
-            if changed
-                && let Err(reason) = &result
-                && reason != BRIDGE_STARTING
-                && !is_cidr_pending
-            {
-                tracing::warn!("pod network: {reason}");
-            }
-            *current = result;
-            changed
-        });
-        let pause = async {
-            if retry {
-                tokio::time::sleep(NETWORK_RETRY_INTERVAL).await;
-            } else if is_cidr_pending {
-                tokio::time::sleep_until(advise_at).await;
-            } else if let Some(interface) = &interface {
-                network::interface_removed(interface).await;
-            } else {
-                std::future::pending::<()>().await;
-            }
-        };
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            changed = cidr.changed() => if changed.is_err() { return },
-            changed = runtime_error.changed() => if changed.is_err() { return },
-            Ok(()) = offers.changed() => {}
-            () = shared.bridge_missing.notified() => {}
-            () = pause => {}
-        }
-    }
-}
-
-async fn create_bridge(
-    config: &Config,
-    shared: &KubeletContext,
-    cidr: &str,
-    offer: Result<rpc::link::PodNetworkSettings, String>,
-) -> Result<PodBridgeConfig, String> {
-    let subnet = cidr.parse().map_err(|error| format!("the pod CIDR {cidr:?} of this node is invalid: {error}"))?;
-    let bridge =
-        PodBridgeConfig { mtu: offer?.mtu, ..network::bridge(&config.cluster_id, &shared.name_prefix, subnet) };
-    shared.runtime.ensure_bridge(&bridge).await.map_err(|error| error.to_string())?;
-    Ok(bridge)
-}
-
 /// Writes the checkpoint whenever it changes. Changes made during a write are included in the next one.
-async fn write_checkpoints(shared: Arc<KubeletContext>, store: CheckpointStore, shutdown: CancellationToken) {
-    let store = Arc::new(store);
+async fn write_checkpoints(store: Arc<KubeletStore>, file: CheckpointStore, shutdown: CancellationToken) {
+    let file = Arc::new(file);
     loop {
         let last = tokio::select! {
             () = shutdown.cancelled() => true,
-            () = shared.checkpoint_dirty.notified() => false,
+            () = store.checkpoint_dirty.notified() => false,
         };
-        let (checkpoint, store) = (shared.snapshot_checkpoint(), store.clone());
+        let (checkpoint, file) = (store.snapshot_checkpoint(), file.clone());
         let pause = checkpoint.pause_after_write();
-        let written = blocking::call(move || store.save(&checkpoint)).await;
+        let written = blocking::call(move || file.save(&checkpoint)).await;
         if let Ok(Err(error)) = written {
             tracing::error!(%error, "failed to write pod checkpoint; a reboot would use an outdated assignment");
         }
@@ -373,38 +479,45 @@ async fn write_checkpoints(shared: Arc<KubeletContext>, store: CheckpointStore, 
     }
 }
 
-fn to_kubelet_error(error: runtime::Error) -> Error {
-    Error::Docker(error.to_string())
-}
-
 /// Kills and removes this node's containers immediately, as if the machine had died. Returns their number.
 ///
 /// # Errors
-/// Fails if Docker is unavailable or rejects a request.
-pub async fn kill_containers(docker_host: &str, cluster_id: &str, node_uid: &str) -> Result<usize, Error> {
-    let docker = DockerRuntime::new(docker_host, cluster_id, node_uid);
-    let mut containers = docker.list(None).await.map_err(to_kubelet_error)?;
-    // Remove app containers before the sandboxes whose network they share.
-    containers.sort_by_key(runtime::RuntimeContainer::is_sandbox);
-    for part in containers.chunks(crate::context::MAX_NAMESPACE_OPERATIONS) {
-        let removals = part.iter().map(|container| docker.remove(&container.id));
-        for removed in futures::future::join_all(removals).await {
-            removed.map_err(to_kubelet_error)?;
+/// Fails if the runtime is unavailable or rejects a request.
+pub fn kill_containers<'a>(
+    endpoint: &'a str,
+    cluster_id: &'a str,
+    node_uid: &'a str,
+) -> BoxFuture<'a, Result<usize, Error>> {
+    Box::pin(async move {
+        let runtime = runtime::select::connect(endpoint, cluster_id, node_uid).runtime;
+        let mut containers = runtime.list_containers(None).await?;
+        // Remove app containers before the sandboxes whose network they share.
+        containers.sort_by_key(runtime::RuntimeContainer::is_sandbox);
+        for part in containers.chunks(MAX_NAMESPACE_OPERATIONS) {
+            for removed in futures::future::join_all(part.iter().map(|container| runtime.remove(container))).await {
+                removed?;
+            }
         }
-    }
-    guard::GuardProcess::for_node(cluster_id, node_uid).remove();
-    Ok(containers.len())
+        guard::GuardProcess::for_node(cluster_id, node_uid).remove();
+        Ok(containers.len())
+    })
 }
 
 /// Removes this node's containers, network and pod directories (`hactl cluster leave`). The data of claims stays.
 ///
 /// # Errors
-/// Fails if Docker is unavailable or rejects a request, or if a volume cannot be unmounted.
-pub async fn teardown(docker_host: &str, cluster_id: &str, node_uid: &str, data_dir: &Path) -> Result<(), Error> {
-    kill_containers(docker_host, cluster_id, node_uid).await?;
-    let docker = DockerRuntime::new(docker_host, cluster_id, node_uid);
-    docker.remove_networks().await.map_err(to_kubelet_error)?;
-    release_volumes(data_dir)
+/// Fails if the runtime is unavailable or rejects a request, or if a volume cannot be unmounted.
+pub fn teardown<'a>(
+    endpoint: &'a str,
+    cluster_id: &'a str,
+    node_uid: &'a str,
+    data_dir: &'a Path,
+) -> BoxFuture<'a, Result<(), Error>> {
+    Box::pin(async move {
+        kill_containers(endpoint, cluster_id, node_uid).await?;
+        runtime::select::connect(endpoint, cluster_id, node_uid).network.remove_networks().await?;
+        release_volumes(data_dir)
+    })
 }
 
 /// Unmounts and removes the volumes of all pods in this data directory. Data that is mounted from elsewhere is left
@@ -414,7 +527,7 @@ pub async fn teardown(docker_host: &str, cluster_id: &str, node_uid: &str, data_
 /// Fails if a volume stays mounted. The data directory must not be removed then.
 pub fn release_volumes(data_dir: &Path) -> Result<(), Error> {
     for uid in volumes::pod_uids_on_disk(data_dir) {
-        volumes::release(&volumes::PodDir::new(data_dir, &uid)).map_err(Error::Invalid)?;
+        volumes::release(&volumes::PodDir::new(data_dir, &uid))?;
     }
     Ok(())
 }

@@ -10,10 +10,10 @@ use async_trait::async_trait;
 use futures::StreamExt as _;
 use kubelet::fencing::guard;
 use kubelet::runtime::hollow::HollowRuntime;
-use kubelet::runtime::{ContainerRuntime as _, RuntimeContainer, RuntimeContainerState, label};
+use kubelet::runtime::{RuntimeContainer, RuntimeContainerState, RuntimeService as _, RuntimeServices, label};
 use kubelet::{
-    Config, HostIdentity, HostMachine, HostStats, IncomingMasterMessages, KubeletDependencies, MasterConnector,
-    NodeCapacity, RestartAnnouncement,
+    Config, ConnectError, HostIdentity, HostMachine, HostStats, IncomingMasterMessages, KubeletDependencies,
+    MasterConnector, NodeCapacity, RestartAnnouncement,
 };
 use rpc::client::MasterFailoverClient;
 use rpc::pb;
@@ -257,7 +257,7 @@ impl SimCluster {
             epoch: 1,
             node_name: name(id),
             node_uid: uid(id),
-            docker_host: String::new(),
+
             masters: addresses.clone(),
             node_ip: Some(std::net::Ipv4Addr::new(198, 51, 100, (id - FIRST_NODE_ID + 1) as u8).into()),
             capacity: NodeCapacity { cpu_millis: Some(4000), memory_bytes: Some(8 << 30), pods: Some(110) },
@@ -277,7 +277,7 @@ impl SimCluster {
             addresses: Mutex::new(addresses),
         });
         let ways = KubeletDependencies {
-            runtime: node.runtime.clone(),
+            services: RuntimeServices::new(node.runtime.clone()),
             uplink: uplink.clone(),
             host: Arc::new(SimKubeletHost { world: self.clone(), node: id, machine: node.machine.clone() }),
             guard: node.guard.clone(),
@@ -375,7 +375,7 @@ impl SimCluster {
     pub async fn check_nodes_converged(&self, state: &state::State) -> Result<(), String> {
         for id in self.nodes.ids() {
             let Some(runtime) = self.nodes.runtime(id) else { continue };
-            let containers = runtime.list(None).await.map_err(|error| format!("{}: {error}", name(id)))?;
+            let containers = runtime.list_containers(None).await.map_err(|error| format!("{}: {error}", name(id)))?;
             let runs: BTreeSet<&str> = containers
                 .iter()
                 .filter(|container| container.state == RuntimeContainerState::Running)
@@ -418,7 +418,10 @@ fn closed() -> Status {
 
 #[async_trait]
 impl MasterConnector for SimUplink {
-    async fn open(&self, up: mpsc::Receiver<pb::NodeMessage>) -> Result<(String, IncomingMasterMessages), String> {
+    async fn open(
+        &self,
+        up: mpsc::Receiver<pb::NodeMessage>,
+    ) -> Result<(String, IncomingMasterMessages), ConnectError> {
         let addresses = MasterConnector::addresses(self);
         let net = &self.world.net;
         let mut up = Some(up);
@@ -437,11 +440,11 @@ impl MasterConnector for SimUplink {
                 () = process.shutdown.cancelled() => Err(closed()),
                 opened = process.control_plane.sessions.open(name(self.node), uid(self.node), up) => opened,
             };
-            let down = opened.map_err(|status| format!("{address}: {}", status.message()))?;
+            let down = opened.map_err(|status| ConnectError::rejected(address, &status))?;
             let down = net.deliver_stream((id, self.node), "down", down, ends).map(|message| message?);
             return Ok((address.clone(), down.boxed()));
         }
-        Err("no master can be reached".into())
+        Err(rpc::client::MastersUnreachable(addresses).into())
     }
 
     fn switch_master(&self) {

@@ -1,6 +1,6 @@
 //! Tests the checks on running containers, with container runtimes that are populated by hand.
 
-use kubelet::runtime::ContainerConfig;
+use kubelet::runtime::{ContainerConfig, ImageService as _};
 use state::{Command, CommandOp, Key, PutOp, RaftEntryId, RecordHeader};
 
 use super::*;
@@ -20,7 +20,7 @@ async fn nodes(of: &[TestNodeContainers<'_>]) -> Arc<SimCluster> {
     for (id, (running, made)) in (FIRST_NODE_ID..).zip(of) {
         let engine = Arc::new(HollowRuntime::new(CLUSTER_ID, &uid(id)));
         engine.publish(IMAGE);
-        engine.pull(IMAGE, None, &mut |_, _| {}).await.expect("it is published");
+        engine.pull_image(IMAGE, None, &mut |_, _| {}).await.expect("it is published");
         for pod in running.iter().chain(*made) {
             let labels = [(label::POD_UID, *pod), (label::CONTAINER, "c")];
             let labels = labels.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
@@ -30,9 +30,9 @@ async fn nodes(of: &[TestNodeContainers<'_>]) -> Arc<SimCluster> {
                 labels,
                 ..ContainerConfig::default()
             };
-            let container = engine.create(&spec).await.expect("its image is here");
+            let container = engine.create_container(&spec).await.expect("its image is here");
             if running.contains(pod) {
-                engine.start(&container).await.expect("it was made");
+                engine.start_container(&container).await.expect("it was made");
             }
         }
         cluster.nodes.lock().insert(id, SimNode::new(engine, PathBuf::new()));

@@ -5,18 +5,18 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use daemon::{docker_host, process};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt};
 use k8s_openapi::api::core::v1::{Node, Pod};
-use kube::api::{Api, DeleteParams, ListParams, PostParams, WatchEvent, WatchParams};
-use kubelet::bench::DockerBaseline;
-use kubelet::runtime::docker::DockerRuntime;
-use kubelet::runtime::{ContainerRuntime, label};
+use kube::api::{Api, ApiResource, DeleteParams, DynamicObject, ListParams, PostParams, WatchEvent, WatchParams};
+use kubelet::runtime::docker::{DockerBaseline, DockerRuntime};
+use kubelet::runtime::{RuntimeService, label};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use super::super::credentials::KubeconfigFlags;
-use super::super::{cluster, run};
+use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::client::{admin, api};
 
 const IMAGE: &str = "hactl.local/sample:1";
 const LABEL: &str = "hactl.io/bench-pods";
@@ -47,20 +47,21 @@ impl PodsBenchArgs {
     /// Runs the pod start benchmark, prints the results and deletes its pods and containers.
     pub async fn run(self) -> Result<()> {
         let client = self.access.kube_client().await?;
-        let node = Api::<Node>::all(client.clone()).get_opt(&self.node).await?;
+        let node = api::untyped_api::<Node>(client.clone()).get_opt(&self.node).await?;
         let uid = node.and_then(|node| node.metadata.uid).with_context(|| format!("there is no node {}", self.node))?;
-        let host = self.docker_host.clone().map_or_else(super::super::docker_host::current, Ok)?;
-        let engine = DockerRuntime::new(&host, &cluster::fetch_status(&self.access).await?.cluster_id, &uid);
-        let (api, bare) = (Api::default_namespaced(client), DockerBaseline::new(&host, IMAGE).await?);
+        let host = self.docker_host.clone().map_or_else(docker_host::current, Ok)?;
+        let engine = DockerRuntime::new(&host, &admin::fetch_status(&self.access).await?.cluster_id, &uid);
+        let api = Api::default_namespaced_with(client, &ApiResource::erase::<Pod>(&()));
+        let bare = DockerBaseline::connect(&host, IMAGE).await?;
         let stop = CancellationToken::new();
-        run::cancel_on_signal(stop.clone())?;
+        process::cancel_on_signal(stop.clone())?;
         let measured = stop.run_until_cancelled(self.measure(&api, &engine, &bare)).await;
         bare.remove().await?;
         timed(clear(&api)).await?;
         measured.unwrap_or(Ok(()))
     }
 
-    async fn measure(&self, api: &Api<Pod>, engine: &DockerRuntime, bare: &DockerBaseline) -> Result<()> {
+    async fn measure(&self, api: &Api<DynamicObject>, engine: &DockerRuntime, bare: &DockerBaseline) -> Result<()> {
         let (mut ours, mut dockers, mut restarts) = (Vec::new(), Vec::new(), Vec::new());
         for round in 0..self.rounds {
             dockers.push(timed(async { Ok(bare.start(round).await?) }).await?.0);
@@ -87,11 +88,13 @@ impl PodsBenchArgs {
     }
 
     /// Creates `count` pods, waits until a watch reports them as Running, and returns their UIDs.
-    async fn start(&self, api: &Api<Pod>, count: u32) -> Result<BTreeSet<String>> {
+    async fn start(&self, api: &Api<DynamicObject>, count: u32) -> Result<BTreeSet<String>> {
         let batch = objects::meta::suffix(rand::random());
-        let pod: Pod = serde_json::from_value(json!({
+        let pod: DynamicObject = serde_json::from_value(json!({
+            "apiVersion": "v1", "kind": "Pod",
             "metadata": {"generateName": "bench-", "labels": {LABEL: batch}},
-            "spec": {"nodeSelector": {"kubernetes.io/hostname": self.node}, "containers": [{"name": "app", "image": IMAGE}]},
+            "spec": {"nodeSelector": {"kubernetes.io/hostname": self.node}, "containers": [{"name": "app",
+            "image": IMAGE}]},
         }))?;
         let options = PostParams::default();
         try_join_all((0..count).map(|_| api.create(&options, &pod))).await?;
@@ -113,13 +116,13 @@ impl PodsBenchArgs {
 async fn restart(engine: &DockerRuntime, uid: &str) -> Result<Duration> {
     let attempt = async |attempt| {
         let found = engine
-            .list(Some(uid))
+            .list_containers(Some(uid))
             .await?
             .into_iter()
             .find(|one| one.label(label::CONTAINER) == "app" && one.attempt() == attempt);
         found.context("the pod's container is not on this engine: run this on the node's machine")
     };
-    let (first, mut events) = (attempt(0).await?, engine.events().await?);
+    let (first, mut events) = (attempt(0).await?, engine.get_container_events().await?);
     let restarted = async {
         let mut died = None;
         while let Some(event) = events.next().await {
@@ -132,11 +135,11 @@ async fn restart(engine: &DockerRuntime, uid: &str) -> Result<Duration> {
         }
         bail!("the Docker event stream ended")
     };
-    let (died, ()) = tokio::try_join!(restarted, async { Ok(engine.signal(&first.id, "SIGKILL").await?) })?;
+    let (died, ()) = tokio::try_join!(restarted, async { Ok(engine.signal_container(&first.id, "SIGKILL").await?) })?;
     Ok(attempt(1).await?.created.duration_since(died).try_into().unwrap_or_default())
 }
 
-async fn clear(api: &Api<Pod>) -> Result<()> {
+async fn clear(api: &Api<DynamicObject>) -> Result<()> {
     let ours = ListParams::default().labels(LABEL);
     api.delete_collection(&DeleteParams::default(), &ours).await?;
     while !api.list_metadata(&ours).await?.items.is_empty() {
@@ -168,6 +171,7 @@ fn compare(what: &str, ours: Duration, docker: Duration) {
     let (factor, ours, docker) = (ours.div_duration_f64(docker), ours.as_millis(), docker.as_millis());
     let verdict = verdict(factor <= TARGET_SLOWDOWN);
     println!(
-        "{verdict:<7} {what}: {ours} ms from create to Running, Docker alone {docker} ms: {factor:.2} × (aim: {TARGET_SLOWDOWN} ×)"
+        "{verdict:<7} {what}: {ours} ms from create to Running, Docker alone {docker} ms: {factor:.2} × (aim: \
+         {TARGET_SLOWDOWN} ×)"
     );
 }

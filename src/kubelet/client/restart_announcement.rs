@@ -16,8 +16,9 @@ pub struct RestartAnnouncement {
 }
 
 impl RestartAnnouncement {
-    /// Announces the restart and waits up to 3 s for the masters to record it and extend the leases. Returns whether they did.
-    /// The kubelet must still be running, and should be stopped soon afterwards: its node gets no new pods from now on.
+    /// Announces the restart and waits up to 3 s for the masters to record it and extend the leases. Returns whether
+    /// they did. The kubelet must still be running, and should be stopped soon afterwards: its node gets no new pods
+    /// from now on.
     pub async fn announce(&self) -> bool {
         self.requested.cancel();
         tokio::time::timeout(ACKNOWLEDGEMENT_TIMEOUT, self.acknowledged.cancelled()).await.is_ok()

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use futures::stream::{BoxStream, StreamExt as _};
-use rpc::client::MasterFailoverClient;
+use rpc::client::{MasterFailoverClient, MastersUnreachable};
 use rpc::pb;
 use rpc::pb::node_session_client::NodeSessionClient;
 use tokio::sync::mpsc;
@@ -15,14 +15,41 @@ const MAX_MESSAGE_BYTES: usize = 256 << 20;
 /// The stream of messages that a master sends to a kubelet during a session.
 pub type IncomingMasterMessages = BoxStream<'static, Result<pb::MasterMessage, Status>>;
 
+/// The reason why no session with a master was opened.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    /// None of the known addresses responds.
+    #[error(transparent)]
+    Unreachable(#[from] MastersUnreachable),
+    /// The master ended the call with an error.
+    #[error("{address}: {message}")]
+    Rejected {
+        /// The master's API address.
+        address: String,
+        /// The message of the gRPC status.
+        message: String,
+    },
+    /// Too many hollow nodes of this process are connecting at once.
+    #[error("other hollow nodes are dialling")]
+    Throttled,
+}
+
+impl ConnectError {
+    /// Returns the error for a call that the master at `address` ended with `status`.
+    pub fn rejected(address: &str, status: &Status) -> Self {
+        Self::Rejected { address: address.to_owned(), message: status.message().to_owned() }
+    }
+}
+
 /// Opens a kubelet's sessions with the masters and tracks their addresses.
 #[async_trait]
 pub trait MasterConnector: Send + Sync + 'static {
     /// Opens a session with the next reachable master. Returns its address and its stream of messages.
     ///
     /// # Errors
-    /// Returns a message that explains why no session could be opened.
-    async fn open(&self, up: mpsc::Receiver<pb::NodeMessage>) -> Result<(String, IncomingMasterMessages), String>;
+    /// Fails if no master can be reached, or the one that was reached rejects the call.
+    async fn open(&self, up: mpsc::Receiver<pb::NodeMessage>)
+    -> Result<(String, IncomingMasterMessages), ConnectError>;
 
     /// Makes the next session start with a different master.
     fn switch_master(&self);
@@ -39,11 +66,14 @@ pub trait MasterConnector: Send + Sync + 'static {
 
 #[async_trait]
 impl MasterConnector for MasterFailoverClient {
-    async fn open(&self, up: mpsc::Receiver<pb::NodeMessage>) -> Result<(String, IncomingMasterMessages), String> {
-        let (address, channel) = self.connect().await.map_err(|error| error.to_string())?;
+    async fn open(
+        &self,
+        up: mpsc::Receiver<pb::NodeMessage>,
+    ) -> Result<(String, IncomingMasterMessages), ConnectError> {
+        let (address, channel) = self.connect().await?;
         let mut client = NodeSessionClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let session = client.session(ReceiverStream::new(up)).await;
-        let response = session.map_err(|status| format!("{address}: {}", status.message()))?;
+        let response = session.map_err(|status| ConnectError::rejected(&address, &status))?;
         Ok((address, response.into_inner().boxed()))
     }
 

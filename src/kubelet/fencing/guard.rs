@@ -58,8 +58,8 @@ impl LeaseDeadline {
     }
 }
 
-/// The containers that got SIGTERM, and when each gets SIGKILL. A late renewal does not cancel that: a process that has begun to
-/// shut down, such as a database that waits for its clients, may never serve again.
+/// The containers that got SIGTERM, and when each gets SIGKILL. A late renewal does not cancel that: a process that has
+/// begun to shut down, such as a database that waits for its clients, may never serve again.
 #[derive(Default)]
 struct PendingKills(BTreeMap<String, Duration>);
 

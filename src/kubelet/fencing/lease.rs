@@ -16,13 +16,31 @@ use crate::fencing::guard::{FencingGuard, LeaseDeadlines};
 use crate::runtime::RuntimeContainer;
 use crate::util::blocking;
 
-/// Containers get SIGTERM when this fraction of their lease is left (1/5), but no earlier than [`MAX_TERMINATION_GRACE`] before its end.
+/// Containers get SIGTERM when this fraction of their lease is left (1/5), but no earlier than
+/// [`MAX_TERMINATION_GRACE`] before its end.
 const TERMINATION_GRACE_DIVISOR: u32 = 5;
 const MAX_TERMINATION_GRACE: Duration = Duration::from_secs(30);
 
 /// Waiting reason and message for an at-most-once pod that has no fencing lease.
 pub const WAITING_FOR_LEASE: (&str, &str) =
     ("WaitingForGrant", "the pod runs at most once, and the masters have not granted it to this node");
+
+/// The reason why a container of an at-most-once pod must not start, or the guard was not updated.
+#[derive(Debug, thiserror::Error)]
+pub enum LeaseError {
+    /// The pod has no valid lease. It may get one later.
+    #[error("{}", WAITING_FOR_LEASE.1)]
+    NotGranted,
+    /// The guard could not kill the pod.
+    #[error(
+        "the pod runs at most once, and its processes are out of this node's reach: hactl must run as root among the \
+         host's processes"
+    )]
+    OutOfReach,
+    /// The guard's deadlines cannot be stored, or its process cannot be started.
+    #[error("failed to update the fencing guard: {0}")]
+    Guard(std::io::Error),
+}
 
 /// Returns whether the pod may run only under a fencing lease.
 pub fn needs_lease(pod: &core::Pod) -> bool {
@@ -82,14 +100,14 @@ impl FencingLeaseManager {
     ///
     /// # Errors
     /// Fails if the guard cannot signal the sandbox's processes.
-    pub async fn check_can_kill(&self, sandbox: &str) -> Result<(), String> {
+    pub async fn check_can_kill(&self, sandbox: &str) -> Result<(), LeaseError> {
         let (guard, sandbox) = (self.guard.clone(), sandbox.to_owned());
-        let reason = "the pod runs at most once, and its processes are out of this node's reach: hactl must run as root among the host's processes";
+
         blocking::call(move || guard.can_kill(&sandbox))
             .await
             .unwrap_or(false)
             .then_some(())
-            .ok_or_else(|| reason.to_owned())
+            .ok_or(LeaseError::OutOfReach)
     }
 
     /// The time until the guard begins to terminate the pod. `None` once it has, or if the pod has no lease.
@@ -119,7 +137,7 @@ impl FencingLeaseManager {
     ///
     /// # Errors
     /// Fails if the guard cannot be updated.
-    pub async fn register_pod(&self, uid: &str, containers: &[RuntimeContainer]) -> Result<(), String> {
+    pub async fn register_pod(&self, uid: &str, containers: &[RuntimeContainer]) -> Result<(), LeaseError> {
         let is_new = !self.is_guarded(uid);
         self.change(|all| {
             let pod = all.entry(uid.to_owned()).or_default();
@@ -138,9 +156,9 @@ impl FencingLeaseManager {
     ///
     /// # Errors
     /// Fails if the pod has no valid lease or the guard cannot be updated. The container must not start then.
-    pub async fn register_container(&self, uid: &str, id: &str) -> Result<(), String> {
+    pub async fn register_container(&self, uid: &str, id: &str) -> Result<(), LeaseError> {
         self.change(|all| all.entry(uid.to_owned()).or_default().containers.extend([id.to_owned()])).await?;
-        self.until_termination(uid).map(drop).ok_or_else(|| WAITING_FOR_LEASE.1.to_owned())
+        self.until_termination(uid).map(drop).ok_or(LeaseError::NotGranted)
     }
 
     /// Applies a renewal response. `requested_at` is the time of the request on the guard's clock. `extension` is added
@@ -150,7 +168,7 @@ impl FencingLeaseManager {
         requested_at: Duration,
         pods: &[pb::PodGrant],
         extension: Duration,
-    ) -> Result<(), String> {
+    ) -> Result<(), LeaseError> {
         self.change(|all| {
             for pod in pods {
                 if let Some(held) = all.get_mut(&pod.uid) {
@@ -166,11 +184,11 @@ impl FencingLeaseManager {
     }
 
     /// Unregisters a pod that has no running containers and will not start any.
-    pub async fn unregister_pod(&self, uid: &str) -> Result<(), String> {
+    pub async fn unregister_pod(&self, uid: &str) -> Result<(), LeaseError> {
         self.change(|all| drop(all.remove(uid))).await
     }
 
-    async fn change(&self, change: impl FnOnce(&mut LeaseDeadlines)) -> Result<(), String> {
+    async fn change(&self, change: impl FnOnce(&mut LeaseDeadlines)) -> Result<(), LeaseError> {
         let _turn = self.update_lock.lock().await;
         let mut all = self.deadlines.borrow().clone();
         change(&mut all);
@@ -180,8 +198,7 @@ impl FencingLeaseManager {
                 .await
                 .map_err(std::io::Error::other)
                 .flatten();
-            self.deadlines
-                .send_replace(reported.map_err(|error| format!("failed to update the fencing guard: {error}"))?);
+            self.deadlines.send_replace(reported.map_err(LeaseError::Guard)?);
         }
         Ok(())
     }

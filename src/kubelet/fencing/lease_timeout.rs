@@ -1,7 +1,7 @@
 //! How long a node that holds fencing leases waits for one master before it tries the next.
 //!
-//! The wait must be short, because the leases run meanwhile. It must also cover the link and the masters' read index, or a
-//! distant node would never renew. It therefore follows the time that renewals take.
+//! The wait must be short, because the leases run meanwhile. It must also cover the link and the masters' read index,
+//! or a distant node would never renew. It therefore follows the time that renewals take.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -8,21 +8,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::context::KubeletContext;
+use crate::client::events::KubeletEventRecorder;
 use crate::image::builtin::{self, ImagePullPolicy};
 use crate::image::pull_records::{CompletedPull, has_repository};
-use crate::image::{image_reference, registry, unpack};
+use crate::image::unpack::ImageUnpacker;
+use crate::image::{reference, registry};
 use crate::node::pressure::NodePressure;
 use crate::pod::plan::ImagePullState;
-use crate::runtime::{RegistryCredentials, RuntimeImage};
+use crate::runtime::{self, ImageService, RegistryCredentials, RuntimeImage};
 use crate::spec::env::PodObjectSource;
 use crate::spec::podspec;
+use crate::store::KubeletStore;
 use crate::util::blocking;
 use crate::util::containment::truncated;
-use crate::volumes;
+use crate::util::limiter::NamespaceLimiter;
 
 /// Delay before the first progress Event of a pull. Later ones follow at doubling times, because a pod's Events are
 /// rate limited.
@@ -33,12 +36,47 @@ const MAX_SECRET_BYTES: usize = 4 << 20;
 const MAX_CREDENTIALS: usize = 32;
 /// A pull that has downloaded more than this is cancelled while the node is under disk pressure.
 const MAX_DOWNLOAD_BYTES_UNDER_PRESSURE: u64 = 1 << 30;
-const CANCELLED: &str = "the pull was cancelled";
+/// Maximum number of concurrent image pulls on the node.
+pub const MAX_PARALLEL_PULLS: usize = 16;
+/// Maximum number of concurrent image pulls for one namespace: fewer than the three layers that the runtime downloads
+/// at once.
+const MAX_NAMESPACE_PULLS: usize = 2;
+/// Minimum interval between the starts of two image pulls: five per second, like the kubelet's `registryPullQPS`.
+const PULL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
+
+/// The reason why an image was not pulled.
+#[derive(Debug, thiserror::Error)]
+enum PullError {
+    /// The pod no longer needs the image.
+    #[error("the pull was cancelled")]
+    Cancelled,
+    /// The image is too large for a node under disk pressure.
+    #[error("the pull was cancelled: the node is under disk pressure")]
+    DiskPressure,
+    /// The pod's pull Secrets are too large.
+    #[error("imagePullSecrets: their data exceeds the limit of {MAX_SECRET_BYTES} bytes")]
+    SecretsTooLarge,
+    /// A pull Secret cannot be parsed.
+    #[error(transparent)]
+    InvalidSecret(#[from] registry::InvalidPullSecret),
+    /// A call to the container runtime failed.
+    #[error(transparent)]
+    Runtime(#[from] runtime::Error),
+    /// The pull failed with each credential, with these different messages.
+    #[error("[{}]", .0.join(", "))]
+    AllCredentialsFailed(Vec<String>),
+    /// Another program removed the image.
+    #[error("the image was removed after the pull")]
+    Removed,
+    /// The search for credentials panicked.
+    #[error(transparent)]
+    Panicked(#[from] tokio::task::JoinError),
+}
 
 /// Tracks in-flight image pulls that use credentials. Their images appear in the container runtime shortly before
 /// `ImagePullRecords` records who may use them.
 #[derive(Default)]
-pub struct AuthenticatedPulls(Mutex<Vec<Weak<AuthenticatedPull>>>);
+struct AuthenticatedPulls(Mutex<Vec<Weak<AuthenticatedPull>>>);
 
 struct AuthenticatedPull {
     repository: String,
@@ -70,7 +108,7 @@ impl AuthenticatedPulls {
 
 /// Provides one image for a pod and records the pull's Events.
 struct ImagePuller<'a> {
-    shared: &'a Arc<KubeletContext>,
+    manager: &'a ImageManager,
     pod: &'a Arc<core::Pod>,
     container: Option<&'a str>,
     image: &'a str,
@@ -78,39 +116,81 @@ struct ImagePuller<'a> {
     cancel: &'a CancellationToken,
 }
 
-/// Provides the container's own image, then those whose files it mounts. Returns the id of the container's image.
-///
-/// The container must be created from that id: the pod's right to use the image was checked for it, not for the name.
-///
-/// # Errors
-/// [`ImagePullState::Failed`], also after `cancel`.
-pub async fn ensure(
-    shared: &Arc<KubeletContext>,
-    pod: &Arc<core::Pod>,
-    container: &core::Container,
-    tries: u32,
-    cancel: &CancellationToken,
-) -> Result<String, ImagePullState> {
-    let puller = |image| ImagePuller { shared, pod, container: Some(&container.name), image, tries, cancel };
-    let image = container.image.as_deref().unwrap_or_default();
-    let own = puller(image).ensure_image(builtin::policy(container.image_pull_policy.as_deref(), image)).await?;
-    let pod_dir = volumes::dir_for_pod(&shared.data_dir, pod);
-    let mounted = BTreeSet::from_iter(container.volume_mounts.iter().flatten().map(|mount| mount.name.as_str()));
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    for (name, source) in volumes.filter_map(|volume| Some((volume.name.as_str(), volume.image.as_ref()?))) {
-        if !mounted.contains(name) || unpack::is_unpacked(&pod_dir, name) {
-            continue;
-        }
-        let image = source.reference.as_deref().unwrap_or_default();
-        let puller = puller(image);
-        let id = puller.ensure_image(builtin::policy(source.pull_policy.as_deref(), image)).await?;
-        if let Err(error) = unpack::prepare_image_volume(shared, pod, name, &id).await {
-            let text = format!("Failed to unpack image \"{image}\" for volume \"{name}\": {error}");
-            puller.event("Warning", "Failed", &text);
-            return Err(puller.failed("ErrImagePull", &text));
+/// Provides the images of this node's pods, like `pkg/kubelet/images`.
+pub struct ImageManager {
+    images: Arc<dyn ImageService>,
+    store: Arc<KubeletStore>,
+    recorder: Arc<KubeletEventRecorder>,
+    unpacker: Arc<ImageUnpacker>,
+    operations: Arc<NamespaceLimiter>,
+    pressures: watch::Receiver<BTreeSet<NodePressure>>,
+    /// Limits concurrent image pulls, in total and per namespace.
+    pub pulls: NamespaceLimiter,
+    private_pulls: AuthenticatedPulls,
+    /// Ticks when another pull may start.
+    pull_rate_limiter: tokio::sync::Mutex<tokio::time::Interval>,
+}
+
+impl ImageManager {
+    /// Creates the manager. `operations` limits the calls to the container runtime other than pulls.
+    pub fn new(
+        images: Arc<dyn ImageService>,
+        store: Arc<KubeletStore>,
+        recorder: Arc<KubeletEventRecorder>,
+        unpacker: Arc<ImageUnpacker>,
+        operations: Arc<NamespaceLimiter>,
+        pressures: watch::Receiver<BTreeSet<NodePressure>>,
+    ) -> Self {
+        let mut turns = tokio::time::interval(PULL_INTERVAL);
+        turns.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        Self {
+            images,
+            store,
+            recorder,
+            unpacker,
+            operations,
+            pressures,
+            pulls: NamespaceLimiter::new(MAX_PARALLEL_PULLS, MAX_NAMESPACE_PULLS),
+            private_pulls: AuthenticatedPulls::default(),
+            pull_rate_limiter: turns.into(),
         }
     }
-    Ok(own)
+
+    /// Provides the container's own image, then those whose files it mounts. Returns the id of the container's image.
+    ///
+    /// The container must be created from that id: the pod's right to use the image was checked for it, not for the
+    /// name.
+    ///
+    /// # Errors
+    /// [`ImagePullState::Failed`], also after `cancel`.
+    pub async fn ensure(
+        &self,
+        pod: &Arc<core::Pod>,
+        container: &core::Container,
+        tries: u32,
+        cancel: &CancellationToken,
+    ) -> Result<String, ImagePullState> {
+        let puller = |image| ImagePuller { manager: self, pod, container: Some(&container.name), image, tries, cancel };
+        let image = container.image.as_deref().unwrap_or_default();
+        let own = puller(image).ensure_image(builtin::policy(container.image_pull_policy.as_deref(), image)).await?;
+
+        let mounted = BTreeSet::from_iter(container.volume_mounts.iter().flatten().map(|mount| mount.name.as_str()));
+        let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+        for (name, source) in volumes.filter_map(|volume| Some((volume.name.as_str(), volume.image.as_ref()?))) {
+            if !mounted.contains(name) || self.unpacker.is_unpacked(pod, name) {
+                continue;
+            }
+            let image = source.reference.as_deref().unwrap_or_default();
+            let puller = puller(image);
+            let id = puller.ensure_image(builtin::policy(source.pull_policy.as_deref(), image)).await?;
+            if let Err(error) = self.unpacker.prepare_image_volume(pod, name, &id).await {
+                let text = format!("Failed to unpack image \"{image}\" for volume \"{name}\": {error}");
+                puller.event("Warning", "Failed", &text);
+                return Err(puller.failed("ErrImagePull", &text));
+            }
+        }
+        Ok(own)
+    }
 }
 
 /// Returns the credentials for `image` in the pod's imagePullSecrets, and the names of the Secrets that do not exist.
@@ -118,7 +198,7 @@ fn find_credentials(
     source: &dyn PodObjectSource,
     pod: &core::Pod,
     image: &str,
-) -> (Result<Vec<RegistryCredentials>, String>, Vec<String>) {
+) -> (Result<Vec<RegistryCredentials>, PullError>, Vec<String>) {
     let references = pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
     let (mut names, mut found, mut missing, mut bytes) = (BTreeSet::new(), Vec::new(), Vec::new(), 0);
     for name in references.map(|reference| &reference.name).filter(|name| !name.is_empty() && names.insert(*name)) {
@@ -128,20 +208,17 @@ fn find_credentials(
         };
         bytes += secret.data.iter().flatten().map(|(key, value)| key.len() + value.0.len()).sum::<usize>();
         if bytes > MAX_SECRET_BYTES {
-            return (
-                Err(format!("imagePullSecrets: their data exceeds the limit of {MAX_SECRET_BYTES} bytes")),
-                missing,
-            );
+            return (Err(PullError::SecretsTooLarge), missing);
         }
         found.push(secret);
     }
     let credentials = registry::credentials(&found, image);
-    (credentials.map(|all| all.into_iter().take(MAX_CREDENTIALS).collect()), missing)
+    (credentials.map(|all| all.into_iter().take(MAX_CREDENTIALS).collect()).map_err(PullError::from), missing)
 }
 
 impl ImagePuller<'_> {
     fn event(&self, kind: &str, reason: &str, text: &str) {
-        self.shared.recorder.record_pod_event(self.pod, self.container, kind, reason, text);
+        self.manager.recorder.record_pod_event(self.pod, self.container, kind, reason, text);
     }
 
     fn failed(&self, reason: &'static str, message: &str) -> ImagePullState {
@@ -162,49 +239,58 @@ impl ImagePuller<'_> {
     }
 
     async fn inspect(&self) -> Result<Option<RuntimeImage>, ImagePullState> {
-        self.shared.runtime.image(self.image).await.map_err(|error| {
+        self.manager.images.image_status(self.image).await.map_err(|error| {
             self.inspect_failed("ImageInspectError", &format!("Failed to inspect image \"{}\": {error}", self.image))
         })
     }
 
     fn may_use(&self, found: &RuntimeImage, credentials: &[RegistryCredentials]) -> bool {
         // In this order: a pull is recorded before it is unregistered.
-        let is_arriving = self.shared.private_pulls.may_have_fetched(found);
+        let is_arriving = self.manager.private_pulls.may_have_fetched(found);
         let repository = registry::repository(self.image);
-        self.shared.read_checkpoint(|checkpoint| {
+        self.manager.store.read_checkpoint(|checkpoint| {
             let is_recorded = checkpoint.images.0.contains_key(&found.id);
             (is_recorded || !is_arriving) && checkpoint.images.may_use(found, &repository, credentials)
         })
     }
 
+    /// Loads the image and returns its ID if it is built into hactl.
+    async fn load_builtin(&self) -> runtime::Result<Option<String>> {
+        let images = &*self.manager.images;
+        match builtin::sample(self.image) {
+            Some(sample) => sample.load(images).await.map(Some),
+            None if reference::is_sandbox(self.image) => images.sandbox_image(self.image).await,
+            None => Ok(None),
+        }
+    }
+
     /// Returns the id of the image once it is present and the pod may use it.
     async fn ensure_image(&self, policy: ImagePullPolicy) -> Result<String, ImagePullState> {
-        let (shared, image) = (self.shared, self.image);
-        if let Err(reason) = image_reference::validate(image) {
+        let (manager, image) = (self.manager, self.image);
+        if let Err(reason) = reference::validate(image) {
             let text =
                 format!("Failed to apply default image tag {image:?}: couldn't parse image name {image:?}: {reason}");
             return Err(self.inspect_failed("InvalidImageName", &text));
         }
-        let slot = shared.operations.acquire(podspec::namespace(self.pod)).await;
-        if builtin::is_builtin(image) {
-            let loaded = builtin::load(shared.runtime.as_ref(), image).await;
+        let slot = manager.operations.acquire(podspec::namespace(self.pod)).await;
+        if let Some(loaded) = self.load_builtin().await.transpose() {
             return loaded
                 .map(|id| self.report_already_present(id))
                 .map_err(|error| self.failed("ErrImagePull", &error.to_string()));
         }
-        if image_reference::is_sandbox(image) {
+        if reference::is_sandbox(image) {
             return Err(self.failed("ErrImagePull", "the repository of the sandbox image is reserved"));
         }
         let existing = self.inspect().await?;
-        let (shared_in, pod, name) = (shared.clone(), self.pod.clone(), image.to_owned());
-        let found = blocking::call(move || find_credentials(&shared_in.source(podspec::namespace(&pod)), &pod, &name));
-        let (credentials, missing) = found.await.unwrap_or_else(|error| (Err(error.to_string()), Vec::new()));
+        let (store, pod, name) = (manager.store.clone(), self.pod.clone(), image.to_owned());
+        let found = blocking::call(move || find_credentials(&store.source(podspec::namespace(&pod)), &pod, &name));
+        let (credentials, missing) = found.await.unwrap_or_else(|error| (Err(error.into()), Vec::new()));
         drop(slot);
         let usable =
             existing.as_ref().filter(|existing| self.may_use(existing, credentials.as_deref().unwrap_or_default()));
         match (policy, usable) {
             (ImagePullPolicy::Never | ImagePullPolicy::IfNotPresent, Some(existing)) => {
-                shared.update_checkpoint(|checkpoint, _| {
+                manager.store.update_checkpoint(|checkpoint, _| {
                     checkpoint.images.record_use(&existing.id, Timestamp::now().as_second())
                 });
                 Ok(self.report_already_present(existing.id.clone()))
@@ -232,7 +318,7 @@ impl ImagePuller<'_> {
                 metrics::counter!("hactl_kubelet_image_pulls_total", "outcome" => outcome).increment(1);
                 pulled.map_err(|reason| {
                     self.event("Warning", "Failed", &format!("Failed to pull image \"{image}\": {reason}"));
-                    self.failed("ErrImagePull", &reason)
+                    self.failed("ErrImagePull", &reason.to_string())
                 })
             }
         }
@@ -243,25 +329,21 @@ impl ImagePuller<'_> {
         &self,
         before: Option<RuntimeImage>,
         credentials: Vec<RegistryCredentials>,
-    ) -> Result<String, String> {
-        let (shared, image, repository) = (self.shared, self.image, registry::repository(self.image));
+    ) -> Result<String, PullError> {
+        let (manager, image, repository) = (self.manager, self.image, registry::repository(self.image));
         let requested_at = Instant::now();
-        let slot = self.cancel.run_until_cancelled(shared.pulls.acquire(podspec::namespace(self.pod)));
-        let _slot = slot.await.ok_or(CANCELLED)?;
-        shared.pull_rate_limiter.lock().await.tick().await;
+        let slot = self.cancel.run_until_cancelled(manager.pulls.acquire(podspec::namespace(self.pod)));
+        let _slot = slot.await.ok_or(PullError::Cancelled)?;
+        manager.pull_rate_limiter.lock().await.tick().await;
         let began = Instant::now();
-        let known = shared.runtime.images().await.map(|all| BTreeSet::from_iter(all.into_iter().map(|one| one.id)));
+        let known =
+            manager.images.list_images().await.map(|all| BTreeSet::from_iter(all.into_iter().map(|one| one.id)));
         // A pull with credentials must not take an image away from those who can use it already.
         let public_id = before.as_ref().filter(|before| self.may_use(before, &[])).map(|before| &before.id);
         let _private = (!credentials.is_empty())
-            .then(|| shared.private_pulls.begin(repository.clone(), known.clone().unwrap_or_default()));
+            .then(|| manager.private_pulls.begin(repository.clone(), known.clone().unwrap_or_default()));
         let used_credentials = self.pull_with(credentials).await?;
-        let now = shared
-            .runtime
-            .image(image)
-            .await
-            .map_err(|error| error.to_string())?
-            .ok_or("the image was removed after the pull")?;
+        let now = manager.images.image_status(image).await?.ok_or(PullError::Removed)?;
         let was_there = before.as_ref().is_some_and(|before| before.id == now.id);
         // If the image list is unavailable, assume that the image existed, so that it is never garbage collected.
         let was_known = known.ok().is_none_or(|known| known.contains(&now.id));
@@ -274,7 +356,7 @@ impl ImagePuller<'_> {
             name_existed: was_there,
             image_existed: was_known,
         };
-        shared.update_checkpoint(|checkpoint, _| checkpoint.images.add(&pull, Timestamp::now().as_second()));
+        manager.store.update_checkpoint(|checkpoint, _| checkpoint.images.add(&pull, Timestamp::now().as_second()));
         let (took, whole, size) = (began.elapsed().as_millis(), requested_at.elapsed().as_millis(), now.size);
         let text = format!(
             "Successfully pulled image \"{image}\" in {took}ms ({whole}ms including waiting). Image size: {size} bytes."
@@ -284,16 +366,16 @@ impl ImagePuller<'_> {
     }
 
     /// Tries each matching credential, or an anonymous pull if there are none. Returns the credential that succeeded.
-    async fn pull_with(&self, credentials: Vec<RegistryCredentials>) -> Result<Option<RegistryCredentials>, String> {
+    async fn pull_with(&self, credentials: Vec<RegistryCredentials>) -> Result<Option<RegistryCredentials>, PullError> {
         let mut candidates: Vec<Option<RegistryCredentials>> = credentials.into_iter().map(Some).collect();
         if candidates.is_empty() {
             candidates.push(None);
         }
-        let mut errors: Vec<String> = Vec::new();
+        let mut errors: Vec<runtime::Error> = Vec::new();
         let (began, mut due) = (Instant::now(), FIRST_PROGRESS_DELAY);
         let cancel = self.cancel.child_token();
         let mut progress = |done: u64, all: u64| {
-            if done > MAX_DOWNLOAD_BYTES_UNDER_PRESSURE && self.shared.pressures.borrow().contains(&NodePressure::Disk)
+            if done > MAX_DOWNLOAD_BYTES_UNDER_PRESSURE && self.manager.pressures.borrow().contains(&NodePressure::Disk)
             {
                 cancel.cancel();
             }
@@ -308,16 +390,19 @@ impl ImagePuller<'_> {
         };
         for candidate in candidates {
             match cancel
-                .run_until_cancelled(self.shared.runtime.pull(self.image, candidate.clone(), &mut progress))
+                .run_until_cancelled(self.manager.images.pull_image(self.image, candidate.clone(), &mut progress))
                 .await
             {
                 Some(Ok(())) => return Ok(candidate),
-                Some(Err(error)) => errors.push(error.to_string()),
-                None if self.cancel.is_cancelled() => return Err(CANCELLED.to_owned()),
-                None => return Err(format!("{CANCELLED}: the node is under disk pressure")),
+                Some(Err(error)) => errors.push(error),
+                None if self.cancel.is_cancelled() => return Err(PullError::Cancelled),
+                None => return Err(PullError::DiskPressure),
             }
         }
-        errors.dedup();
-        Err(if let [one] = errors.as_slice() { one.clone() } else { format!("[{}]", errors.join(", ")) })
+        errors.dedup_by_key(|error| error.to_string());
+        Err(match errors.as_slice() {
+            [one] => one.clone().into(),
+            all => PullError::AllCredentialsFailed(all.iter().map(ToString::to_string).collect()),
+        })
     }
 }

@@ -41,14 +41,19 @@ pub fn repository(image: &str) -> String {
     }
 }
 
+/// The error for a pull Secret that cannot be parsed. It holds the Secret's name.
+#[derive(Debug, thiserror::Error)]
+#[error("the imagePullSecret {0:?} holds no valid Docker configuration")]
+pub struct InvalidPullSecret(String);
+
 #[derive(Deserialize)]
-struct DockerConfigJson {
+struct RegistryConfigFile {
     #[serde(default)]
-    auths: BTreeMap<String, DockerConfigEntry>,
+    auths: BTreeMap<String, RegistryConfigEntry>,
 }
 
 #[derive(Deserialize)]
-struct DockerConfigEntry {
+struct RegistryConfigEntry {
     #[serde(default)]
     username: String,
     #[serde(default)]
@@ -58,7 +63,7 @@ struct DockerConfigEntry {
     auth: String,
 }
 
-impl DockerConfigEntry {
+impl RegistryConfigEntry {
     fn credentials(self, server: &str) -> Option<RegistryCredentials> {
         let (username, password) = if self.auth.is_empty() {
             (self.username, self.password)
@@ -75,11 +80,11 @@ impl DockerConfigEntry {
 ///
 /// # Errors
 /// Fails if a Secret cannot be parsed. Pulling without it would only hide the mistake.
-pub fn credentials(secrets: &[core::Secret], image: &str) -> Result<Vec<RegistryCredentials>, String> {
+pub fn credentials(secrets: &[core::Secret], image: &str) -> Result<Vec<RegistryCredentials>, InvalidPullSecret> {
     let mut entries = Vec::new();
     for secret in secrets {
         let name = secret.metadata.name.as_deref().unwrap_or_default();
-        let unreadable = || format!("the imagePullSecret {name:?} holds no valid Docker configuration");
+        let unreadable = || InvalidPullSecret(name.to_owned());
         for (server, entry) in read(secret).ok_or_else(unreadable)? {
             let place = normalize_server(&server);
             entries.push((place, entry.credentials(&server).ok_or_else(unreadable)?));
@@ -99,11 +104,11 @@ pub fn credentials(secrets: &[core::Secret], image: &str) -> Result<Vec<Registry
 }
 
 /// Parses the entries of a registry Secret. Other Secret types have no entries. Returns `None` if the data is invalid.
-fn read(secret: &core::Secret) -> Option<BTreeMap<String, DockerConfigEntry>> {
+fn read(secret: &core::Secret) -> Option<BTreeMap<String, RegistryConfigEntry>> {
     let data = |key: &str| secret.data.as_ref().and_then(|data| data.get(key)).map(|bytes| bytes.0.as_slice());
     match secret.type_.as_deref() {
         Some("kubernetes.io/dockerconfigjson") => {
-            serde_json::from_slice::<DockerConfigJson>(data(".dockerconfigjson")?).ok().map(|config| config.auths)
+            serde_json::from_slice::<RegistryConfigFile>(data(".dockerconfigjson")?).ok().map(|config| config.auths)
         }
         Some("kubernetes.io/dockercfg") => serde_json::from_slice(data(".dockercfg")?).ok(),
         _ => Some(BTreeMap::new()),
@@ -245,7 +250,7 @@ mod tests {
             [json!("hunter2"), json!({"r.example.com": {"auth": "hunter2!"}}), json!({"r.example.com": "hunter2"})]
         {
             let refused = credentials(&[secret("regcred", auths)], "r.example.com/app").expect_err("unreadable");
-            assert_eq!(refused, "the imagePullSecret \"regcred\" holds no valid Docker configuration");
+            assert_eq!(refused.to_string(), "the imagePullSecret \"regcred\" holds no valid Docker configuration");
         }
     }
 }

@@ -1,21 +1,21 @@
-//! Reads the files of an image through a container that is created but never started, which works with any storage
-//! driver.
+//! Reads the files of an image: its `/etc/passwd`, and all of them for an image volume.
 //!
 //! A node unpacks an image volume once for all pods that mount it. Image garbage collection removes the files when no
 //! pod mounts them.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, BufReader, Read, Seek, Write};
+use std::io::{self, BufReader, Read, Seek};
 use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
 
-use futures::StreamExt;
 use k8s_openapi::api::core::v1 as core;
 
-use crate::context::KubeletContext;
-use crate::runtime::{Error, Result};
-use crate::spec::podspec;
+use crate::node::host::HostMachine;
+use crate::runtime::{Error, ImageService, Result, RuntimeServices};
+use crate::spec::container;
 use crate::util::blocking;
-use crate::volumes::{self, PodDir};
+use crate::volumes;
 
 /// Maximum bytes that are read from an image's `/etc/passwd`. The rest is ignored.
 const MAX_PASSWD_BYTES: u64 = 1 << 20;
@@ -24,107 +24,108 @@ const MAX_PASSWD_BYTES: u64 = 1 << 20;
 const MAX_PASSWD_ARCHIVE_BYTES: u64 = 16 << 20;
 /// The archive of an image volume and its files each take at most this share of the free disk space.
 const MAX_FREE_SPACE_PERCENT: u64 = 45;
-/// Empty files, directories and links that the container runtime adds to every container.
-const RUNTIME_ADDED_PATHS: &[&str] = &[
-    ".dockerenv",
-    "dev",
-    "dev/console",
-    "dev/pts",
-    "dev/shm",
-    "etc/hostname",
-    "etc/hosts",
-    "etc/mtab",
-    "etc/resolv.conf",
-    "proc",
-    "sys",
-];
 
-/// Reads the archive of `path` in the image, off the async threads. It fails if the archive has more than `bytes_max`:
-/// a sparse file is small in an image, and has its whole length in the archive.
-async fn read<T: Send + 'static>(
-    shared: &KubeletContext,
-    pod: &core::Pod,
-    image: &str,
-    path: &str,
-    bytes_max: u64,
-    read: impl FnOnce(BufReader<File>) -> io::Result<T> + Send + 'static,
-) -> Result<T> {
-    let runtime = &shared.runtime;
-    let id = runtime.create(&podspec::image_reader_config(&shared.name_prefix, pod, image)).await?;
-    let got = async {
-        let mut files = runtime.archive_path(&id, path).await?;
-        // The temporary file has no name, so a crash leaves nothing behind.
-        let mut spool = tempfile::tempfile_in(&shared.data_dir).map_err(read_error)?;
-        let mut bytes: u64 = 0;
-        while let Some(part) = files.next().await.transpose()? {
-            bytes += part.len() as u64;
-            if bytes > bytes_max {
-                return Err(Error::Rejected(format!("{path} in the image exceeds the limit of {bytes_max} bytes")));
-            }
-            spool = run_blocking(move || spool.write_all(&part).map(|()| spool)).await?;
-        }
-        run_blocking(move || spool.rewind().and_then(|()| read(BufReader::new(spool)))).await
-    };
-    let got = got.await;
-    // A container that cannot be removed now is removed with its pod.
-    if let Err(error) = runtime.remove(&id).await {
-        tracing::debug!(%error, "failed to remove the temporary container for reading an image");
-    }
-    got
+/// Reads the files of images, and owns the unpacked files of image volumes.
+pub struct ImageUnpacker {
+    images: Arc<dyn ImageService>,
+    host: Arc<dyn HostMachine>,
+    data_dir: PathBuf,
+    name_prefix: String,
+    added_paths: &'static [&'static str],
+    /// Held while the files of an image are unpacked.
+    unpacking: tokio::sync::Mutex<()>,
 }
 
-fn read_error(error: io::Error) -> Error {
-    Error::Rejected(format!("reading the files of an image: {error}"))
+impl ImageUnpacker {
+    /// Creates the unpacker. `name_prefix` starts the names of the node's containers.
+    pub fn new(services: &RuntimeServices, host: Arc<dyn HostMachine>, data_dir: PathBuf, name_prefix: String) -> Self {
+        let (images, added_paths) = (services.images.clone(), services.runtime.profile().added_paths);
+        Self { images, host, data_dir, name_prefix, added_paths, unpacking: tokio::sync::Mutex::default() }
+    }
+
+    /// Returns whether the pod's image volume has been unpacked and linked.
+    pub fn is_unpacked(&self, pod: &core::Pod, volume: &str) -> bool {
+        fs::symlink_metadata(volumes::dir_for_pod(&self.data_dir, pod).volume(volume)).is_ok()
+    }
+
+    /// Removes the unpacked files that no pod mounts, unless an image is being unpacked: that may take long, and an
+    /// eviction must not wait for it.
+    pub async fn remove_unused(&self) {
+        if let Ok(_turn) = self.unpacking.try_lock() {
+            let data_dir = self.data_dir.clone();
+            // Files that cannot be removed now are retried in the next run.
+            let _ = blocking::call(move || drop_unpacked(&data_dir)).await;
+        }
+    }
+
+    /// Exports `path` of the image, and passes the archive to `read` off the async threads. It fails if the archive has
+    /// more than `max_bytes`.
+    async fn read<T: Send + 'static>(
+        &self,
+        pod: &core::Pod,
+        image: &str,
+        path: &str,
+        max_bytes: u64,
+        read: impl FnOnce(BufReader<File>) -> io::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let request = container::image_export(&self.name_prefix, pod, image, path, max_bytes);
+        // The temporary file has no name, so a crash leaves nothing behind.
+        let spool = tempfile::tempfile_in(&self.data_dir).map_err(Error::reading_image)?;
+        let mut spool = self.images.export_image_path(&request, spool).await?;
+        run_blocking(move || spool.rewind().and_then(|()| read(BufReader::new(spool)))).await
+    }
+
+    /// Returns the image's `/etc/passwd`, or an empty string if it has none.
+    ///
+    /// # Errors
+    /// Fails if the file is too large or a call to the container runtime fails.
+    pub async fn passwd(&self, pod: &core::Pod, image: &str) -> Result<String> {
+        let text = self.read(pod, image, "/etc/passwd", MAX_PASSWD_ARCHIVE_BYTES, |tar| {
+            let mut text = Vec::new();
+            if let Some(file) = tar::Archive::new(tar).entries()?.next() {
+                file?.take(MAX_PASSWD_BYTES).read_to_end(&mut text)?;
+            }
+            Ok(String::from_utf8_lossy(&text).into_owned())
+        });
+        match text.await {
+            Err(Error::NotFound(_)) => Ok(String::new()),
+            text => text,
+        }
+    }
+
+    /// Unpacks the image with this ID and links it as the pod's volume. The volume keeps these files for the pod's
+    /// lifetime.
+    ///
+    /// # Errors
+    /// Fails if the image is too large or cannot be read or unpacked.
+    pub async fn prepare_image_volume(&self, pod: &core::Pod, volume: &str, id: &str) -> Result<()> {
+        // Unpack one image at a time, because several pods may need the same one.
+        let _turn = self.unpacking.lock().await;
+        let pod_dir = volumes::dir_for_pod(&self.data_dir, pod);
+        // Another container of the pod mounts it too.
+        if self.is_unpacked(pod, volume) {
+            return Ok(());
+        }
+        let dir = volumes::images_dir(&self.data_dir).join(id.trim_start_matches("sha256:"));
+        if !dir.exists() {
+            let (new, place) = (dir.with_extension("new"), dir.clone());
+            let bytes_max = self.host.stats(&self.data_dir).disk_free_bytes / 100 * MAX_FREE_SPACE_PERCENT;
+            let added_paths = self.added_paths;
+            let install = move |tar| unpack(tar, &new, added_paths).and_then(|()| fs::rename(&new, &place));
+            self.read(pod, id, "/.", bytes_max, install).await?;
+        }
+        let link = pod_dir.volume(volume);
+        // Do not create the parent directory, so that a pod that was released meanwhile does not get a new one.
+        run_blocking(move || std::os::unix::fs::symlink(&dir, &link)).await
+    }
 }
 
 async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T> {
-    blocking::call(work).await.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(read_error)
+    blocking::call(work).await.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(Error::reading_image)
 }
 
-/// Returns the image's `/etc/passwd`, or an empty string if it has none.
-///
-/// # Errors
-/// Fails if the file is too large or a call to the container runtime fails.
-pub async fn passwd(shared: &KubeletContext, pod: &core::Pod, image: &str) -> Result<String> {
-    let text = read(shared, pod, image, "/etc/passwd", MAX_PASSWD_ARCHIVE_BYTES, |tar| {
-        let mut text = Vec::new();
-        if let Some(file) = tar::Archive::new(tar).entries()?.next() {
-            file?.take(MAX_PASSWD_BYTES).read_to_end(&mut text)?;
-        }
-        Ok(String::from_utf8_lossy(&text).into_owned())
-    });
-    match text.await {
-        Err(Error::NotFound(_)) => Ok(String::new()),
-        text => text,
-    }
-}
-
-/// Unpacks the image with this ID and links it as the pod's volume. The volume keeps these files for the pod's
-/// lifetime.
-///
-/// # Errors
-/// Fails if the image is too large or cannot be read or unpacked.
-pub async fn prepare_image_volume(shared: &KubeletContext, pod: &core::Pod, volume: &str, id: &str) -> Result<()> {
-    // Unpack one image at a time, because several pods may need the same one.
-    let _turn = shared.unpacking.lock().await;
-    let pod_dir = volumes::dir_for_pod(&shared.data_dir, pod);
-    // Another container of the pod mounts it too.
-    if is_unpacked(&pod_dir, volume) {
-        return Ok(());
-    }
-    let dir = volumes::images_dir(&shared.data_dir).join(id.trim_start_matches("sha256:"));
-    if !dir.exists() {
-        let (new, place) = (dir.with_extension("new"), dir.clone());
-        let bytes_max = shared.sources.host.stats(&shared.data_dir).disk_free_bytes / 100 * MAX_FREE_SPACE_PERCENT;
-        let install = move |tar| unpack(tar, &new).and_then(|()| fs::rename(&new, &place));
-        read(shared, pod, id, "/.", bytes_max, install).await?;
-    }
-    let link = pod_dir.volume(volume);
-    // Do not create the parent directory, so that a pod that was released meanwhile does not get a new one.
-    run_blocking(move || std::os::unix::fs::symlink(&dir, &link)).await
-}
-
-fn unpack(tar: impl Read, to: &Path) -> io::Result<()> {
+/// Unpacks an archive, without the `added_paths` that are empty.
+fn unpack(tar: impl Read, to: &Path, added_paths: &[&str]) -> io::Result<()> {
     // Remove any leftovers of a crash.
     crate::util::tree::remove(to)?;
     fs::create_dir_all(to)?;
@@ -134,7 +135,7 @@ fn unpack(tar: impl Read, to: &Path) -> io::Result<()> {
     for file in archive.entries()? {
         let mut file = file?;
         let path: PathBuf = file.path()?.components().filter(|part| *part != Component::CurDir).collect();
-        let added = RUNTIME_ADDED_PATHS.iter().any(|added| path == Path::new(added)) && file.size() == 0;
+        let added = added_paths.iter().any(|added| path == Path::new(added)) && file.size() == 0;
         // The tar crate rejects paths and links that lead outside the directory.
         if !added && !path.as_os_str().is_empty() {
             file.unpack_in(to)?;
@@ -143,13 +144,22 @@ fn unpack(tar: impl Read, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns whether the pod's image volume has been unpacked and linked.
-pub fn is_unpacked(pod_dir: &PodDir, volume: &str) -> bool {
-    fs::symlink_metadata(pod_dir.volume(volume)).is_ok()
+/// Removes the unpacked files of image volumes that no pod mounts.
+fn drop_unpacked(data_dir: &Path) -> std::io::Result<()> {
+    let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let volumes =
+        entries(&volumes::pods_dir(data_dir)).flat_map(|pod| entries(&pod.join("volumes")).collect::<Vec<_>>());
+    let mounted: BTreeSet<_> = volumes.filter_map(|volume| fs::read_link(volume).ok()).collect();
+    for dir in entries(&volumes::images_dir(data_dir)).filter(|dir| !mounted.contains(dir)) {
+        crate::util::tree::remove(&dir)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::symlink;
+
     use super::*;
 
     #[test]
@@ -175,7 +185,8 @@ mod tests {
         add("./models/small", file, b"model");
         let dir = tempfile::tempdir().expect("a directory");
         let to = dir.path().join("image");
-        unpack(tar.into_inner().expect("a tar").as_slice(), &to).expect("unpacked");
+        unpack(tar.into_inner().expect("a tar").as_slice(), &to, crate::runtime::docker::PROFILE.added_paths)
+            .expect("unpacked");
         let names = |at: &Path| -> Vec<String> {
             let mut names: Vec<_> = fs::read_dir(at)
                 .expect("there")
@@ -190,5 +201,18 @@ mod tests {
         let meta = fs::metadata(to.join("models/small")).expect("there");
         use std::os::unix::fs::MetadataExt;
         assert_eq!((meta.mode() & 0o7777, meta.uid(), meta.gid(), meta.len()), (0o750, 5, 6, 5));
+    }
+
+    #[test]
+    fn files_of_images_stay_while_a_pod_mounts_them() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let images = volumes::images_dir(dir.path());
+        let pod_dir = volumes::PodDir::new(dir.path(), "u");
+        for path in [images.join("mounted"), images.join("left"), pod_dir.volume("other")] {
+            fs::create_dir_all(path).expect("made");
+        }
+        symlink(images.join("mounted"), pod_dir.volume("v")).expect("linked");
+        drop_unpacked(dir.path()).expect("removed");
+        assert!(images.join("mounted").exists() && !images.join("left").exists());
     }
 }

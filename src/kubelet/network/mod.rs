@@ -3,6 +3,7 @@
 //! The proxy handles routes between machines, Services and network policies. **Invariant:** an address belongs to one
 //! pod at a time, and the pod keeps it across restarts.
 
+pub(crate) mod bridge_manager;
 pub(crate) mod ping;
 pub(crate) mod proxy;
 
@@ -14,6 +15,9 @@ use ipnet::Ipv4Net;
 use rpc::link::interface_prefix;
 
 use crate::runtime::PodBridgeConfig;
+
+/// Pod subnet for benchmarks, from the range that RFC 2544 reserves for them.
+pub const BENCHMARK_SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(198, 18, 0, 0), 24);
 
 fn interface(cluster_id: &str, hash: &str) -> String {
     format!("{}n{}", interface_prefix(cluster_id), &hash[..hash.len().min(7)])
@@ -36,8 +40,8 @@ pub fn bridge(cluster_id: &str, hash: &str, subnet: Ipv4Net) -> PodBridgeConfig 
     }
 }
 
-/// Completes when the interface is removed, as `docker network prune` does to the bridge of a node without pods. It never completes
-/// for an interface that does not exist in this network namespace, such as the bridge of a hollow node.
+/// Completes when the interface is removed, as a prune of the runtime does to the bridge of a node without pods. It
+/// never completes for an interface that does not exist in this network namespace, such as the bridge of a hollow node.
 pub async fn interface_removed(interface: &str) {
     const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
     // Unlike /sys/class/net, this directory follows the network namespace of the reader. Reading it does not block.
@@ -50,8 +54,8 @@ pub async fn interface_removed(interface: &str) {
     }
 }
 
-/// Returns how many pods a subnet has addresses for: all but the network, gateway and broadcast addresses and the last host
-/// address, which the node's network probe uses.
+/// Returns how many pods a subnet has addresses for: all but the network, gateway and broadcast addresses and the last
+/// host address, which the node's network probe uses.
 pub fn pod_addresses(subnet: Ipv4Net) -> u32 {
     1_u32.checked_shl(u32::from(32 - subnet.prefix_len())).unwrap_or(u32::MAX).saturating_sub(4)
 }
@@ -122,16 +126,26 @@ pub fn overlapping_route(routes: &str, own_prefix: &str, subnet: Ipv4Net) -> Opt
     })
 }
 
+/// The error for a pod network that overlaps with a network of this machine.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the pod network {subnet} overlaps with {network} on interface {interface} of this machine: create the cluster \
+     with another --cluster-cidr, or remove that network"
+)]
+pub struct SubnetOverlap {
+    subnet: Ipv4Net,
+    network: Ipv4Net,
+    interface: String,
+}
+
 /// Checks that the pod network does not overlap with a network of this machine.
 ///
 /// # Errors
-/// Returns a message that names the conflicting network and interface.
-pub fn check_overlap(cluster_id: &str, subnet: Ipv4Net) -> Result<(), String> {
+/// Returns the conflicting network and interface.
+pub fn check_overlap(cluster_id: &str, subnet: Ipv4Net) -> Result<(), SubnetOverlap> {
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     match overlapping_route(&routes, &interface_prefix(cluster_id), subnet) {
-        Some((interface, network)) => Err(format!(
-            "the pod network {subnet} overlaps with {network} on interface {interface} of this machine: create the cluster with another --cluster-cidr, or remove that network"
-        )),
+        Some((interface, network)) => Err(SubnetOverlap { subnet, network, interface }),
         None => Ok(()),
     }
 }

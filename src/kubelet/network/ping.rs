@@ -1,6 +1,8 @@
-//! Sends ICMP echo requests to the pods of other nodes, so that the leader can tell a silent kubelet from a dead machine.
+//! Sends ICMP echo requests to the pods of other nodes, so that the leader can tell a silent kubelet from a dead
+//! machine.
 //!
-//! The pod's kernel responds, so the result does not depend on the application or its ports. NetworkPolicies let these packets pass.
+//! The pod's kernel responds, so the result does not depend on the application or its ports. NetworkPolicies let these
+//! packets pass.
 
 use std::collections::BTreeMap;
 use std::io;

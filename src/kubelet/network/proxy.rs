@@ -11,20 +11,27 @@ use k8s_openapi::api::core::v1 as core;
 use rpc::link::{EnforcedPolicies, HostPortClaim, HostPortMapping, KubeletProxyLink, LocalPod, PodNetworkSettings};
 use tokio::sync::watch;
 
-use crate::context::KubeletContext;
 use crate::pod::checkpoint::PodCheckpoint;
 use crate::spec::env::PodObjectSource as _;
 use crate::spec::podspec;
+use crate::store::KubeletStore;
 
 const POLICY_ENFORCEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The error for a pod whose NetworkPolicies the proxy does not enforce in time.
+#[derive(Debug, thiserror::Error)]
+#[error("NetworkPolicies are not enforced for this pod yet; the node's events say why")]
+pub struct PoliciesNotEnforced;
+
 /// The kubelet's connection to the node proxy. It is `None` on hollow nodes, which have no proxy.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct NodeProxyClient(pub Option<Arc<KubeletProxyLink>>);
 
 impl NodeProxyClient {
     /// Subscribes to the proxy's network settings for pods (MTU and DNS address), or to its error.
-    pub fn watch_network_settings(&self) -> watch::Receiver<Option<Result<PodNetworkSettings, String>>> {
+    pub fn watch_network_settings(
+        &self,
+    ) -> watch::Receiver<Option<Result<PodNetworkSettings, rpc::link::PodNetworkError>>> {
         self.0.as_ref().map_or_else(
             || watch::channel(Some(Ok(PodNetworkSettings::default()))).1,
             |link| link.pod_network.subscribe(),
@@ -74,7 +81,8 @@ impl NodeProxyClient {
         Some(reported)
     }
 
-    /// Announces a pod that is still terminating although its object is gone. Its host ports may be another pod's by now.
+    /// Announces a pod that is still terminating although its object is gone. Its host ports may be another pod's by
+    /// now.
     fn announce_orphan(&self, uid: &str, record: &PodCheckpoint) {
         let (Some(link), Some(address), Some(identity)) = (&self.0, record.address, &record.policy_identity) else {
             return;
@@ -84,6 +92,44 @@ impl NodeProxyClient {
         link.pods.send_modify(|pods| {
             pods.entry(uid.into()).or_insert(pod);
         });
+    }
+
+    /// Publishes the existing pods. It must precede `publish_site`, because rules built without these pods would leave
+    /// them unprotected.
+    pub fn announce_existing(&self, store: &KubeletStore) {
+        if self.0.is_none() {
+            return;
+        }
+        for object in store.pods() {
+            if let Ok(pod) = serde_json::from_str(object.json.get()) {
+                self.announce(&pod, &store.pod_checkpoint(&object.uid));
+            }
+        }
+        store.read_checkpoint(|checkpoint| {
+            checkpoint.pods.iter().for_each(|(uid, record)| self.announce_orphan(uid, record))
+        });
+    }
+
+    /// Tells the proxy the node's address if it changed. While another machine has the Node, the proxy gets none and
+    /// pauses: it would compete for that node's floating addresses and tunnels.
+    pub fn publish_site(&self, host_ip: &str, is_blocked: bool, masters: Option<rpc::client::MasterFailoverClient>) {
+        let (Some(link), Some(masters)) = (&self.0, masters) else { return };
+        let address: Option<IpAddr> = host_ip.parse().ok().filter(|_| !is_blocked);
+        link.registration.send_if_modified(|site| {
+            let is_changed = site.as_ref().map(|site| site.address) != address;
+            *site = address.map(|address| rpc::link::NodeRegistration { masters, address });
+            is_changed
+        });
+    }
+
+    /// Returns whether a Service selects this pod, so that proxies may send traffic to it.
+    pub fn is_behind_service(&self, store: &KubeletStore, pod: &core::Pod) -> bool {
+        let Some(labels) = pod.metadata.labels.as_ref().filter(|_| self.0.is_some()) else { return false };
+        let mut selectors =
+            store.source(podspec::namespace(pod)).services().into_iter().filter_map(|service| service.spec?.selector);
+        selectors.any(|selector| {
+            !selector.is_empty() && selector.iter().all(|(name, value)| labels.get(name) == Some(value))
+        })
     }
 
     /// Removes a pod and its host port claims from the proxy.
@@ -105,7 +151,7 @@ impl NodeProxyClient {
     ///
     /// # Errors
     /// Fails if the policies are not enforced within the timeout.
-    pub async fn wait_for_policies(&self, pod: &core::Pod, record: &PodCheckpoint) -> Result<(), String> {
+    pub async fn wait_for_policies(&self, pod: &core::Pod, record: &PodCheckpoint) -> Result<(), PoliciesNotEnforced> {
         let Some((link, reported)) = self.0.as_ref().zip(self.announce(pod, record)) else { return Ok(()) };
         let revision = pod
             .metadata
@@ -120,46 +166,8 @@ impl NodeProxyClient {
         };
         let waited =
             tokio::time::timeout(POLICY_ENFORCEMENT_TIMEOUT, link.enforced.subscribe().wait_for(holds)).await.map(drop);
-        waited.map_err(|_| "NetworkPolicies are not enforced for this pod yet; the node's events say why".to_owned())
+        waited.map_err(|_| PoliciesNotEnforced)
     }
-}
-
-/// Publishes the existing pods and then lets the proxy start. Rules built without these pods would leave them
-/// unprotected.
-pub fn start_proxy(shared: &KubeletContext, masters: Option<rpc::client::MasterFailoverClient>) {
-    if shared.proxy.0.is_none() {
-        return;
-    }
-    for object in shared.pods() {
-        if let Ok(pod) = serde_json::from_str(object.json.get()) {
-            shared.proxy.announce(&pod, &shared.pod_checkpoint(&object.uid));
-        }
-    }
-    shared.read_checkpoint(|checkpoint| {
-        checkpoint.pods.iter().for_each(|(uid, record)| shared.proxy.announce_orphan(uid, record))
-    });
-    publish_site(shared, masters);
-}
-
-/// Tells the proxy the node's address if it changed. While another machine has the Node, the proxy gets none and pauses: it
-/// would compete for that node's floating addresses and tunnels.
-pub fn publish_site(shared: &KubeletContext, masters: Option<rpc::client::MasterFailoverClient>) {
-    let (Some(link), Some(masters)) = (&shared.proxy.0, masters) else { return };
-    let address: Option<IpAddr> = shared.host_ip().parse().ok().filter(|_| !shared.claim.is_blocked());
-    link.registration.send_if_modified(|site| {
-        let is_changed = site.as_ref().map(|site| site.address) != address;
-        *site = address.map(|address| rpc::link::NodeRegistration { masters, address });
-        is_changed
-    });
-}
-
-/// Returns whether a Service selects this pod, so that proxies may send traffic to it.
-pub fn is_behind_service(shared: &KubeletContext, pod: &core::Pod) -> bool {
-    let Some(labels) = pod.metadata.labels.as_ref().filter(|_| shared.proxy.0.is_some()) else { return false };
-    let mut selectors =
-        shared.source(podspec::namespace(pod)).services().into_iter().filter_map(|service| service.spec?.selector);
-    selectors
-        .any(|selector| !selector.is_empty() && selector.iter().all(|(name, value)| labels.get(name) == Some(value)))
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! Selects the address that the node announces, and follows it when the machine's interfaces or the masters' addresses change.
+//! Selects the address that the node announces, and follows it when the machine's interfaces or the masters' addresses
+//! change.
 //!
-//! The order is: the setting `node-ip`, the address on a link with a master, the source of the route to a master, the source of
-//! the default route, any other external address. Among equals the current address stays.
+//! The order is: the setting `node-ip`, the address on a link with a master, the source of the route to a master, the
+//! source of the default route, any other external address. Among equals the current address stays.
 //!
 //! **Invariant:** a change of address restarts no container.
 
@@ -10,13 +11,16 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rpc::node_problems::ProblemType;
+use rpc::node_problems::{NodeProblems, ProblemType};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::client::events::KubeletEventRecorder;
 use crate::client::uplink::MasterConnector;
-use crate::context::KubeletContext;
+use crate::network::proxy::NodeProxyClient;
 use crate::node::host::HostMachine;
 use crate::node::interfaces::{InterfaceAddresses, source_towards};
+use crate::node::ownership::NodeOwnershipClaim;
 
 /// Interval between two reads of the machine's network interfaces.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -117,7 +121,21 @@ fn address_problem(
     }
 }
 
-/// Keeps [`Shared::host_ip`], the address in the node's claim, and the proxy's site current.
+/// The parts of the kubelet that follow the node's address.
+pub struct AddressListeners {
+    /// Publishes the address that the node announces.
+    pub host_ip: watch::Sender<String>,
+    /// This machine's claim to own the Node, which includes its local address.
+    pub claim: Arc<NodeOwnershipClaim>,
+    /// The node proxy, which registers with the address.
+    pub proxy: NodeProxyClient,
+    /// Receives the Node's `AddressProblem`.
+    pub problems: NodeProblems,
+    /// Records the Event about a change.
+    pub recorder: Arc<KubeletEventRecorder>,
+}
+
+/// Keeps the announced address, the address in the node's claim, and the proxy's site current.
 pub struct AddressTracker {
     host: Arc<dyn HostMachine>,
     uplink: Arc<dyn MasterConnector>,
@@ -167,21 +185,22 @@ impl AddressTracker {
     }
 
     /// Tracks the node's address until the future is dropped. Returns at once on a machine without real interfaces.
-    pub async fn run(mut self, shared: Arc<KubeletContext>, node_uid: String) {
+    pub async fn run(mut self, listeners: AddressListeners, node_uid: String) {
+        let AddressListeners { host_ip, claim, proxy, problems, recorder } = listeners;
         while let Some(interfaces) = self.read_interfaces().await {
             match self.update(interfaces).await {
-                Some((reason, message)) => shared.problems.raise(ProblemType::Address, reason, message),
-                None => shared.problems.clear(ProblemType::Address),
+                Some((reason, message)) => problems.raise(ProblemType::Address, reason, message),
+                None => problems.clear(ProblemType::Address),
             }
-            let (previous, announced) = (shared.host_ip(), self.announced());
+            let (previous, announced) = (host_ip.borrow().clone(), self.announced());
             if previous != announced {
                 let message = format!("The node's address changed from {previous} to {announced}");
                 tracing::info!("{message}");
-                shared.recorder.record_node_event(&node_uid, "Normal", "AddressChanged", &message);
-                shared.host_ip.send_replace(announced);
+                recorder.record_node_event(&node_uid, "Normal", "AddressChanged", &message);
+                host_ip.send_replace(announced);
             }
-            shared.claim.set_address(&self.local());
-            crate::network::proxy::publish_site(&shared, self.uplink.client());
+            claim.set_address(&self.local());
+            proxy.publish_site(&self.announced(), claim.is_blocked(), self.uplink.client());
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

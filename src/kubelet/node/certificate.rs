@@ -1,14 +1,15 @@
 //! Renews the node's certificate and updates its trusted CA bundles.
 //!
 //! The certificate is renewed with the same key at two thirds of its lifetime, or when the masters request it. The next
-//! connection uses the new one. Within the masters' `certificate-grace`, an expired certificate is still accepted, but
-//! only for renewal. So is a certificate that is not valid yet because a clock was wrong when it was issued.
+//! connection uses the new one. Within the masters' `certificate-grace-period`, an expired certificate is still
+//! accepted, but only for renewal. So is a certificate that is not valid yet because a clock was wrong when it was
+//! issued.
 //!
 //! **Invariant:** a trust update from the masters is written to disk before it takes effect.
 
 use std::time::Duration;
 
-use rpc::client::MasterFailoverClient;
+use rpc::client::{MasterFailoverClient, MastersUnreachable};
 use rpc::pb;
 use rpc::pb::node_session_client::NodeSessionClient;
 use rpc::pki::{self, CaBundles, CertificateReport, PkiDir, files};
@@ -16,7 +17,7 @@ use rpc::tls;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::{Config, Error};
+use crate::config::Config;
 
 /// Maximum interval between two checks of the certificate's expiry. It is limited because the system clock may be
 /// changed.
@@ -24,6 +25,41 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The error for a node whose certificate or CA bundles cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[error("the node's certificate cannot be used: {0}; join this machine again with `hactl cluster join`")]
+pub struct UnusableCertificate(pki::PkiError);
+
+/// The reason why the node's certificate was not renewed. The renewal is retried.
+#[derive(Debug, thiserror::Error)]
+enum RenewalError {
+    /// A file cannot be read or written, or the new certificate does not match the key.
+    #[error(transparent)]
+    Pki(#[from] pki::PkiError),
+    /// No master can be reached.
+    #[error(transparent)]
+    Unreachable(#[from] MastersUnreachable),
+    /// The master rejected the request with this message.
+    #[error("{0}")]
+    Rejected(String),
+    /// The master did not respond in time.
+    #[error("the renewal request timed out")]
+    Timeout,
+    /// The request failed, and the current certificate has expired.
+    #[error(
+        "{0}. The certificate has expired. Masters renew it within their setting certificate-grace: raise it there \
+         until this node is back, or take this machine out (`hactl cluster leave --force`, which keeps volume data; \
+         `kubectl delete node`) and join it again under the same name"
+    )]
+    Expired(Box<RenewalError>),
+    /// The new certificate is not valid according to this machine's clock.
+    #[error(
+        "the new certificate is valid from {not_before} to {not_after}, but the local Unix time is {now}: synchronize \
+         the clocks"
+    )]
+    NotValidNow { not_before: i64, not_after: i64, now: i64 },
+}
 
 /// Background task that renews the node's certificate and stores CA bundle updates from the masters.
 pub struct NodeCertificateManager {
@@ -50,19 +86,16 @@ impl NodeCertificateManager {
     ///
     /// # Errors
     /// Fails if the certificate or the CA bundles cannot be read.
-    pub fn load(config: &Config) -> Result<(Self, NodeCertificateState), Error> {
-        let invalid = |error: pki::PkiError| {
-            Error::Invalid(format!(
-                "the node's certificate cannot be used: {error}; join this machine again with `hactl cluster join`"
-            ))
-        };
+    pub fn load(config: &Config) -> Result<(Self, NodeCertificateState), UnusableCertificate> {
         let dir = PkiDir::new(&config.data_dir);
         let certificate =
-            tls::ReloadableCertificate::new(&dir.credential(files::NODE).map_err(invalid)?, "node").map_err(invalid)?;
-        let client = tls::api_client(&dir.bundles().map_err(invalid)?.client, Some(&certificate)).map_err(invalid)?;
+            tls::ReloadableCertificate::new(&dir.credential(files::NODE).map_err(UnusableCertificate)?, "node")
+                .map_err(UnusableCertificate)?;
+        let client = tls::api_client(&dir.bundles().map_err(UnusableCertificate)?.client, Some(&certificate))
+            .map_err(UnusableCertificate)?;
         let masters = MasterFailoverClient::new(config.masters.clone(), client);
         let (told, seen) = watch::channel(None);
-        let reported = watch::Sender::new(read_report(&dir).map_err(invalid)?);
+        let reported = watch::Sender::new(read_report(&dir).map_err(UnusableCertificate)?);
         let known =
             NodeCertificateState { masters: masters.clone(), trust_updates: told, report: reported.subscribe() };
         Ok((Self { dir, masters, certificate, trust_updates: seen, report: reported }, known))
@@ -93,17 +126,16 @@ impl NodeCertificateManager {
     }
 
     /// Applies a trust update and renews the certificate if it is due. Returns the time until the next check.
-    async fn reconcile(&self, reported: Option<&pb::Trust>) -> Result<Duration, String> {
-        let text = |error: pki::PkiError| error.to_string();
+    async fn reconcile(&self, reported: Option<&pb::Trust>) -> Result<Duration, RenewalError> {
         if let Some(reported) = reported {
-            self.update_trust(reported).map_err(text)?;
+            self.update_trust(reported)?;
         }
         let now = pki::unix_now();
-        let current = read_report(&self.dir).map_err(text)?;
+        let current = read_report(&self.dir)?;
         if is_due(&current, reported, now) {
             self.renew(&current, now).await?;
         }
-        let current = read_report(&self.dir).map_err(text)?;
+        let current = read_report(&self.dir)?;
         let end = expiry(&current);
         self.report.send_if_modified(|known| {
             let differs = *known != current;
@@ -130,56 +162,47 @@ impl NodeCertificateManager {
         Ok(())
     }
 
-    async fn renew(&self, current: &CertificateReport, now: i64) -> Result<(), String> {
-        let mut credential = self.dir.credential(files::NODE).map_err(|e| e.to_string())?;
-        let request = pki::signing_request_for_key(&credential.key_pem).map_err(|e| e.to_string())?;
+    async fn renew(&self, current: &CertificateReport, now: i64) -> Result<(), RenewalError> {
+        let mut credential = self.dir.credential(files::NODE)?;
+        let request = pki::signing_request_for_key(&credential.key_pem)?;
         let asked = async {
-            let (_, channel) = self.masters.connect().await.map_err(|e| e.to_string())?;
+            let (_, channel) = self.masters.connect().await?;
             let asked = pb::RenewRequest { csr_pem: request };
             let response = NodeSessionClient::new(channel).renew_certificate(asked).await;
-            response.map_err(|status| status.message().to_owned())
+            response.map_err(|status| RenewalError::Rejected(status.message().to_owned()))
         };
         let response = match tokio::time::timeout(RENEW_TIMEOUT, asked).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(reason)) => {
                 // Another master may accept the request.
                 self.masters.fail_over();
-                return Err(if expiry(current).is_expired(now) { expired_message(&reason) } else { reason });
+                return Err(if expiry(current).is_expired(now) {
+                    RenewalError::Expired(Box::new(reason))
+                } else {
+                    reason
+                });
             }
-            Err(_) => return Err("the renewal request timed out".to_owned()),
+            Err(_) => return Err(RenewalError::Timeout),
         };
         credential.certificate_pem = response.certificate_pem;
         // A certificate that does not match the key, or is not valid now, must not replace the current one.
-        tls::ReloadableCertificate::new(&credential, "node").map_err(|e| e.to_string())?;
-        let made = pki::expiry(&credential.certificate_pem, "the node certificate").map_err(|e| e.to_string())?;
+        tls::ReloadableCertificate::new(&credential, "node")?;
+        let made = pki::expiry(&credential.certificate_pem, "the node certificate")?;
         if let Some(reason) = validity_error(made, pki::unix_now()) {
             self.masters.fail_over();
             return Err(reason);
         }
-        self.dir.write_certificate(files::NODE, &credential.certificate_pem).map_err(|e| e.to_string())?;
-        self.certificate.replace(&credential, "node").map_err(|e| e.to_string())?;
+        self.dir.write_certificate(files::NODE, &credential.certificate_pem)?;
+        self.certificate.replace(&credential, "node")?;
         tracing::info!("the node's certificate was renewed");
         Ok(())
     }
 }
 
-/// Appends recovery instructions to the error for a certificate that has expired and could not be renewed.
-fn expired_message(reason: &str) -> String {
-    format!(
-        "{reason}. The certificate has expired. Masters renew it within their setting certificate-grace: raise it there until this \
-         node is back, or take this machine out (`hactl cluster leave --force`, which keeps volume data; `kubectl delete \
-         node`) and join it again under the same name"
-    )
-}
-
-/// Returns an error message if a newly issued certificate is not valid according to this machine's clock.
-fn validity_error(validity: pki::CertificateValidity, now: i64) -> Option<String> {
-    (!validity.is_valid_at(now)).then(|| {
-        format!(
-            "the new certificate is valid from {} to {}, but the local Unix time is {now}: synchronize the clocks",
-            validity.not_before, validity.not_after
-        )
-    })
+/// Returns the error for a newly issued certificate that is not valid according to this machine's clock.
+fn validity_error(validity: pki::CertificateValidity, now: i64) -> Option<RenewalError> {
+    let pki::CertificateValidity { not_before, not_after } = validity;
+    (!validity.is_valid_at(now)).then_some(RenewalError::NotValidNow { not_before, not_after, now })
 }
 
 fn is_due(current: &CertificateReport, reported: Option<&pb::Trust>, now: i64) -> bool {

@@ -87,7 +87,7 @@ pub fn max_threads() -> u64 {
 #[async_trait]
 impl HostMachine for LinuxHost {
     fn machine_id(&self, data_dir: &Path) -> Option<String> {
-        let id = crate::machine_id(data_dir);
+        let id = crate::node::ownership::machine_id(data_dir);
         id.inspect_err(|error| tracing::warn!(%error, "failed to identify this machine; copies of it are not detected"))
             .ok()
     }

@@ -1,4 +1,5 @@
-//! The machine's IPv4 addresses, and which of them other machines can reach. Kubernetes' counterpart is `ChooseHostInterface`.
+//! The machine's IPv4 addresses, and which of them other machines can reach. Kubernetes' counterpart is
+//! `ChooseHostInterface`.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -11,7 +12,8 @@ const CONTAINER_INTERFACES: [&str; 8] = ["docker", "br-", "veth", "virbr", "cni"
 /// A documentation address, which as a rule only the default route leads to.
 const DEFAULT_ROUTE_PROBE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 
-/// The IPv4 addresses of all interfaces that are up, each with its interface's name. Primary addresses come before secondary ones.
+/// The IPv4 addresses of all interfaces that are up, each with its interface's name. Primary addresses come before
+/// secondary ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InterfaceAddresses(pub Vec<(String, Ipv4Net)>);
 
@@ -42,7 +44,7 @@ impl InterfaceAddresses {
         is_routable && self.name_of(address).is_some_and(|name| !is_pod_network(name))
     }
 
-    /// Whether `address` is that of a bridge for local containers, such as `docker0`.
+    /// Whether `address` is that of a bridge for local containers.
     pub fn is_container_bridge(&self, address: Ipv4Addr) -> bool {
         self.name_of(address).is_some_and(|name| CONTAINER_INTERFACES.iter().any(|prefix| name.starts_with(prefix)))
     }

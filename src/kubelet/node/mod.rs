@@ -23,15 +23,20 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use rpc::node_problems::NodeProblems;
 use rpc::pki::CertificateReport;
 
-use crate::Config;
-use crate::context::KubeletContext;
+use crate::client::events::KubeletEventRecorder;
+use crate::client::outbox::StatusOutbox;
+use crate::config::Config;
+use crate::network::bridge_manager::{BridgeState, PodBridge};
 use crate::node::host::{HostIdentity, HostStats};
 use crate::node::pressure::NodePressure;
 use crate::node::problems::{NodeProblemConditions, NodeProblemEvent};
-use crate::runtime::{ContainerRuntimeInfo, PodBridgeConfig, RuntimeImage};
+use crate::runtime::{ContainerRuntimeInfo, ImageService, RuntimeImage, RuntimeService};
 use crate::spec::env::NodeResourceAmounts;
+use crate::store::KubeletStore;
+use crate::volumes::plugins::cloud_disk::MountedDisks;
 
 const STATUS_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);
@@ -127,13 +132,13 @@ pub struct NodeHealth {
 fn health(
     under_pressure: &BTreeSet<NodePressure>,
     runtime_error: &str,
-    network: &Result<PodBridgeConfig, String>,
+    network: &BridgeState,
     shutting_down: bool,
 ) -> NodeHealth {
     NodeHealth {
         shutting_down,
         runtime_error: runtime_error.to_owned(),
-        network_error: network.as_ref().err().cloned().unwrap_or_default(),
+        network_error: network.as_ref().err().map(ToString::to_string).unwrap_or_default(),
         memory_pressure: under_pressure.contains(&NodePressure::Memory),
         disk_pressure: under_pressure.contains(&NodePressure::Disk),
         pid_pressure: under_pressure.contains(&NodePressure::Processes),
@@ -143,8 +148,26 @@ fn health(
 /// Key of the Node annotation that describes the node's certificate as JSON.
 const CERTIFICATE_ANNOTATION: &str = "hactl.io/certificate";
 
-/// Channels whose changes trigger an update of the Node's status.
+/// The sources of the Node's status. A change on one of the channels triggers an update.
 pub struct NodeStatusInputs {
+    /// Provides the container runtime's version.
+    pub runtime: Arc<dyn RuntimeService>,
+    /// Lists the node's images.
+    pub images: Arc<dyn ImageService>,
+    /// Provides the node's pod CIDR.
+    pub store: Arc<KubeletStore>,
+    /// The Node's problem conditions, shared with the proxy.
+    pub problems: NodeProblems,
+    /// The pod bridge.
+    pub bridge: PodBridge,
+    /// The address that the node announces.
+    pub host_ip: watch::Receiver<String>,
+    /// The node's current pressure conditions.
+    pub pressures: watch::Receiver<BTreeSet<NodePressure>>,
+    /// Whether a graceful node shutdown is in progress.
+    pub shutting_down: watch::Receiver<bool>,
+    /// The mounted cloud disks.
+    pub disks: watch::Receiver<MountedDisks>,
     /// The container runtime's current error, or empty while it is healthy.
     pub runtime_error: watch::Receiver<String>,
     /// Description of the node's current certificate.
@@ -239,7 +262,7 @@ pub fn build_node(
                 "systemUUID": machine.identity.system_uuid,
                 "kernelVersion": if info.kernel.is_empty() { &machine.identity.kernel } else { &info.kernel },
                 "osImage": if info.os_image.is_empty() { "Linux".to_owned() } else { info.os_image.clone() },
-                "containerRuntimeVersion": format!("docker://{}", info.version),
+                "containerRuntimeVersion": format!("{}://{}", info.name, info.version),
                 "kubeletVersion": concat!("v1.36.0+hactl.", env!("CARGO_PKG_VERSION")),
                 "kubeProxyVersion": "",
             },
@@ -251,26 +274,31 @@ pub fn build_node(
 pub async fn run(
     config: Config,
     machine: MachineInfo,
-    shared: Arc<KubeletContext>,
     inputs: NodeStatusInputs,
+    outbox: Arc<StatusOutbox>,
+    recorder: Arc<KubeletEventRecorder>,
     changed: watch::Sender<Bytes>,
     shutdown: CancellationToken,
 ) {
-    let NodeStatusInputs { mut runtime_error, mut certificate } = inputs;
-    let mut pressures = shared.pressures.subscribe();
-    let mut bridge = shared.bridge.clone();
+    let NodeStatusInputs {
+        mut runtime_error,
+        mut certificate,
+        mut pressures,
+        mut shutting_down,
+        mut disks,
+        host_ip: mut address,
+        ..
+    } = inputs;
+    let (mut bridge, profile) = (inputs.bridge.state.subscribe(), inputs.runtime.profile());
     let mut since = BTreeMap::new();
-    let mut info = ContainerRuntimeInfo::default();
-    let mut shutting_down = shared.shutting_down.subscribe();
-    let mut disks = shared.disks.subscribe();
-    let mut address = shared.host_ip.subscribe();
-    let (mut problems, mut problem_conditions) = (shared.problems.subscribe(), NodeProblemConditions::default());
+    let mut info = ContainerRuntimeInfo { name: profile.name, ..ContainerRuntimeInfo::default() };
+    let (mut problems, mut problem_conditions) = (inputs.problems.subscribe(), NodeProblemConditions::default());
     let (mut images, mut images_due) = (Vec::new(), tokio::time::Instant::now());
     let mut sent: Option<(NodeHealth, ContainerRuntimeInfo, String, CertificateReport, tokio::time::Instant)> = None;
     // Wait for the first network check, so that a restarting node is not reported as not ready.
     tokio::select! {
         () = shutdown.cancelled() => return,
-        _ = shared.wait_for_bridge() => {}
+        _ = inputs.bridge.wait() => {}
     }
     let mut ticker = tokio::time::interval(STATUS_UPDATE_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -293,30 +321,31 @@ pub async fn run(
                 "Warning" => tracing::warn!(reason, "node problem: {message}"),
                 _ => tracing::info!("{message}"),
             }
-            shared.recorder.record_node_event(&config.node_uid, kind, reason, message);
+            recorder.record_node_event(&config.node_uid, kind, reason, message);
         }
         let down = runtime_error.borrow_and_update().clone();
         let network = bridge.borrow_and_update().clone();
         if down.is_empty()
             && (info.version.is_empty() || sent.as_ref().is_some_and(|(old, ..)| !old.runtime_error.is_empty()))
-            && let Ok(found) = shared.runtime.info().await
+            && let Ok(found) = inputs.runtime.version().await
         {
-            let kind = rpc::node_problems::ProblemType::DockerConfiguration;
-            match &found.unsupported {
-                Some(message) => shared.problems.raise(kind, "UnsupportedDockerEngine", message),
-                None => shared.problems.clear(kind),
+            if let Some((kind, reason)) = profile.configuration_problem {
+                match &found.unsupported {
+                    Some(message) => inputs.problems.raise(kind, reason, message),
+                    None => inputs.problems.clear(kind),
+                }
             }
             info = found;
         }
         if down.is_empty() && images_due <= tokio::time::Instant::now() {
             images_due = tokio::time::Instant::now() + IMAGE_LIST_INTERVAL;
-            let found = tokio::time::timeout(IMAGE_LIST_TIMEOUT, shared.runtime.images()).await;
+            let found = tokio::time::timeout(IMAGE_LIST_TIMEOUT, inputs.images.list_images()).await;
             if let Some(found) = found.ok().and_then(Result::ok).map(image_statuses).filter(|found| *found != images) {
                 (images, sent) = (found, None);
             }
         }
         let health = health(&pressures.borrow_and_update(), &down, &network, *shutting_down.borrow_and_update());
-        let host_ip = shared.host_ip();
+        let host_ip = address.borrow().clone();
         let report = certificate.borrow_and_update().clone();
         let same = sent.as_ref().is_some_and(|(old, known, ip, held, at)| {
             *old == health
@@ -328,7 +357,7 @@ pub async fn run(
         if same && events.is_empty() {
             continue;
         }
-        let pod_cidr = shared.read_checkpoint(|checkpoint| checkpoint.pod_cidr.parse().ok());
+        let pod_cidr = inputs.store.read_checkpoint(|checkpoint| checkpoint.pod_cidr.parse().ok());
         let machine = machine.limited_to(pod_cidr);
         let mut node = build_node(&config, &machine, &info, &host_ip, &health, &report, &mut since);
         node["status"]["images"] = json!(images);
@@ -342,7 +371,7 @@ pub async fn run(
         }
         let bytes = Bytes::from(node.to_string());
         changed.send_replace(bytes.clone());
-        shared.outbox.push_node_status(bytes);
+        outbox.push_node_status(bytes);
         sent = Some((health, info.clone(), host_ip, report, tokio::time::Instant::now()));
     }
 }

@@ -14,20 +14,21 @@ use rpc::pb::rejection::Kind;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::pod::checkpoint::{CheckpointStore, KubeletCheckpoint};
+use crate::pod::checkpoint::{CheckpointStore, KubeletCheckpoint, SavedMachine};
 
-/// A machine is certainly a copy after it has been rejected as one for this long. Heartbeats that a stalled master processes
-/// late can cause a single rejection.
+/// A machine is certainly a copy after it has been rejected as one for this long. Heartbeats that a stalled master
+/// processes late can cause a single rejection.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(10);
 
-/// Returns an id of this machine and its data dir. It survives reboots, and differs for a copied data dir and, where the
-/// hypervisor assigns UUIDs, for a cloned VM. `/etc/machine-id` is no help, because it is cloned too.
+/// Returns an id of this machine and its data dir. It survives reboots, and differs for a copied data dir and, where
+/// the hypervisor assigns UUIDs, for a cloned VM. `/etc/machine-id` is no help, because it is cloned too.
 ///
 /// # Errors
 /// When the data dir has no lock file, which every `hactl` command that writes there creates.
 pub fn machine_id(data_dir: &Path) -> io::Result<String> {
     let file = std::fs::metadata(data_dir.join("lock"))?;
-    // ARM boards have a serial number in place of a UUID. Some machines have neither, and some file systems no birth time.
+    // ARM boards have a serial number in place of a UUID. Some machines have neither, and some file systems no birth
+    // time.
     let uuid = std::fs::read_to_string("/sys/class/dmi/id/product_uuid")
         .or_else(|_| std::fs::read_to_string("/sys/firmware/devicetree/base/serial-number"))
         .unwrap_or_default();
@@ -36,26 +37,13 @@ pub fn machine_id(data_dir: &Path) -> io::Result<String> {
     Ok(rpc::pki::inspect::short_fingerprint(text.as_bytes()))
 }
 
-/// Whether the node's data dir was rejected in favour of another machine, or has not had a session since it came to this machine.
+/// Whether the node's data dir was rejected in favour of another machine, or has not had a session since it came to
+/// this machine.
 pub fn is_copy(data_dir: &Path) -> bool {
     let Ok(store) = CheckpointStore::open(data_dir) else { return false };
     let checkpoint = store.load().machine;
     let is_moved = !checkpoint.id.is_empty() && machine_id(data_dir).is_ok_and(|id| id != checkpoint.id);
     checkpoint.duplicate || checkpoint.rejected || is_moved
-}
-
-/// The machine with which the data dir had its last session.
-#[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
-pub struct SavedMachine {
-    /// The machine's ID, as returned by `machine_id`.
-    pub id: String,
-    /// The node's local address during the last session.
-    pub address: String,
-    /// Whether the data directory is known to be a copy.
-    pub duplicate: bool,
-    /// Whether a master has reported since that session that another machine owns the Node.
-    #[serde(default)]
-    pub rejected: bool,
 }
 
 /// This machine's claim to own its Node, shared by the session, the pod workers and the address tracker. The default
@@ -102,7 +90,8 @@ impl NodeOwnershipClaim {
         });
     }
 
-    /// Waits until the address is no longer the one in `claimed`. The session is dead then, although TCP does not know yet.
+    /// Waits until the address is no longer the one in `claimed`. The session is dead then, although TCP does not know
+    /// yet.
     pub async fn address_changed(&self, claimed: Option<&pb::Machine>) {
         let address = |machine: Option<&pb::Machine>| machine.map(|machine| machine.address.clone());
         let mut machine = self.machine.subscribe();
@@ -121,8 +110,8 @@ impl NodeOwnershipClaim {
         SavedMachine { id: claimed.id.clone(), address: claimed.address.clone(), ..SavedMachine::default() }
     }
 
-    /// Records a rejection. `duplicate_since` belongs to the caller, who resets it when a session opens. Returns whether this
-    /// rejection proves that the machine is a copy.
+    /// Records a rejection. `duplicate_since` belongs to the caller, who resets it when a session opens. Returns
+    /// whether this rejection proves that the machine is a copy.
     pub fn rejected(&self, kind: Kind, duplicate_since: &mut Option<Instant>) -> bool {
         if kind != Kind::Checking {
             self.is_blocked.send_replace(true);

@@ -16,19 +16,21 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::quantity::{self, Quantity};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::context::KubeletContext;
-use crate::image::image_gc;
-use crate::node::host::HostStats;
-use crate::pod::manager::with_runtime_timeout;
-use crate::pod::pod_failure;
-use crate::runtime::{Error, Result, RuntimeContainer, RuntimeContainerState, label};
+use crate::image::gc::ImageGarbageCollector;
+use crate::node::host::{HostMachine, HostStats};
+use crate::pod::eviction;
+use crate::runtime::{Error, RuntimeContainer, RuntimeContainerState, RuntimeService, label};
 use crate::spec::{podspec, security};
-use crate::stats::disk_usage::{DiskUsage, DiskUsageMeasurement, DiskUsageOwner, DiskUsageScope, PodDiskUsage};
-use crate::volumes::limits;
+use crate::stats::disk_usage::{
+    DiskUsage, DiskUsageMeasurement, DiskUsageMeter, DiskUsageOwner, DiskUsageScope, PodDiskUsage, Result, StorageError,
+};
+use crate::store::KubeletStore;
+use crate::volumes::limits::StorageLimitEnforcer;
 
 /// Interval between pressure checks. It is short because a check is cheap and memory can run out quickly.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
@@ -120,11 +122,16 @@ fn thresholds_met(stats: &[HostStats], thresholds: EvictionThresholds) -> BTreeM
     pressure
 }
 
+/// The pressure conditions for which the node rejects a new pod.
+#[derive(Debug, thiserror::Error)]
+#[error("The node had condition: [{}]. ", .0.join(" "))]
+pub struct PressureRejection(Vec<&'static str>);
+
 /// Checks whether a new pod may start under the node's current pressure conditions.
 ///
 /// # Errors
-/// Returns the message with which the pod is rejected.
-pub fn admit(pod: &core::Pod, pressures: &BTreeSet<NodePressure>) -> std::result::Result<(), String> {
+/// Returns the conditions for which the pod is rejected.
+pub fn admit(pod: &core::Pod, pressures: &BTreeSet<NodePressure>) -> std::result::Result<(), PressureRejection> {
     let is_critical =
         pod.spec.as_ref().and_then(|spec| spec.priority).is_some_and(|priority| priority >= SYSTEM_CRITICAL_PRIORITY);
     if pressures.is_empty() || is_critical {
@@ -141,8 +148,7 @@ pub fn admit(pod: &core::Pod, pressures: &BTreeSet<NodePressure>) -> std::result
     if only_memory && (podspec::qos_class(pod) != "BestEffort" || tolerations.any(tolerates)) {
         return Ok(());
     }
-    let names: Vec<&str> = pressures.iter().map(|pressure| pressure.condition()).collect();
-    Err(format!("The node had condition: [{}]. ", names.join(" ")))
+    Err(PressureRejection(pressures.iter().map(|pressure| pressure.condition()).collect()))
 }
 
 /// A pod's priority, and its usage and requests of one resource, by which it is ranked for eviction.
@@ -199,77 +205,185 @@ fn eviction_message(resource: &str, (desired, free): (u64, u64), pod_usage: &Evi
     text
 }
 
-/// Monitors node pressure, updates the conditions and evicts pods, until shutdown.
-pub async fn run(shared: Arc<KubeletContext>, thresholds: EvictionThresholds, shutdown: CancellationToken) {
-    let mut last_observed: BTreeMap<NodePressure, Instant> = BTreeMap::new();
-    let mut disks = vec![shared.data_dir.clone()];
-    // Work on the disk takes as long as pods have files, and must not delay an eviction for memory.
-    let mut disk_relief: Option<AbortOnDropHandle<()>> = None;
-    let mut ticker = tokio::time::interval(MONITOR_INTERVAL);
-    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            _ = ticker.tick() => {}
-        }
-        // The runtime's file systems are added as soon as it responds.
-        if disks.len() == 1
-            && let Ok(info) = with_runtime_timeout(shared.runtime.info()).await
-        {
-            disks.push(info.root_dir.into());
-            disks.extend(info.data_dir.map(Into::into));
-        }
-        let pressure = observe_pressure(&shared, &disks, thresholds);
-        last_observed.extend(pressure.keys().map(|pressure| (*pressure, Instant::now())));
-        last_observed.retain(|_, at| at.elapsed() < thresholds.transition_period);
-        let now: BTreeSet<NodePressure> = last_observed.keys().copied().collect();
-        shared.pressures.send_if_modified(|known| {
-            let changed = *known != now;
-            known.clone_from(&now);
-            changed
-        });
-        let relieved = match (pressure.get(&NodePressure::Memory), pressure.get(&NodePressure::Processes)) {
-            (Some(amounts), _) => evict_one(&shared, "memory", *amounts).await,
-            (_, Some(amounts)) => evict_one(&shared, PIDS, *amounts).await,
-            _ => {
-                if !pressure.is_empty() && disk_relief.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
-                    let relief = relieve_disk(shared.clone(), disks.clone(), thresholds);
-                    disk_relief = Some(AbortOnDropHandle::new(tokio::spawn(relief)));
-                }
-                continue;
+/// Reports the node's pressure conditions, and relieves them by removing images and evicting pods.
+pub struct EvictionManager {
+    /// Lists, measures, kills and removes the pods' containers.
+    pub runtime: Arc<dyn RuntimeService>,
+    /// Provides the pods, and passes evictions to their workers.
+    pub store: Arc<KubeletStore>,
+    /// Provides the machine's free resources.
+    pub host: Arc<dyn HostMachine>,
+    /// Measures and frees the pods' local storage.
+    pub storage: Arc<StorageLimitEnforcer>,
+    /// Removes dead containers and unused images.
+    pub garbage_collector: Arc<ImageGarbageCollector>,
+    /// Publishes the node's current pressure conditions.
+    pub pressures: watch::Sender<BTreeSet<NodePressure>>,
+}
+
+impl EvictionManager {
+    /// Monitors node pressure, updates the conditions and evicts pods, until shutdown.
+    pub async fn run(self: Arc<Self>, thresholds: EvictionThresholds, shutdown: CancellationToken) {
+        let mut last_observed: BTreeMap<NodePressure, Instant> = BTreeMap::new();
+        let mut disks = vec![self.storage.volumes.data_dir.clone()];
+        // Work on the disk takes as long as pods have files, and must not delay an eviction for memory.
+        let mut disk_relief: Option<AbortOnDropHandle<()>> = None;
+        let mut ticker = tokio::time::interval(MONITOR_INTERVAL);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                _ = ticker.tick() => {}
             }
-        };
-        ticker.reset_after(POST_EVICTION_DELAY);
-        if let Err(error) = relieved {
-            tracing::warn!(%error, "failed to evict a pod under node pressure");
+            // The runtime's file systems are added as soon as it responds.
+            if disks.len() == 1
+                && let Ok(info) = self.runtime.profile().with_timeout(self.runtime.version()).await
+            {
+                disks.push(info.root_dir.into());
+                disks.extend(info.data_dir.map(Into::into));
+            }
+            let pressure = self.observe_pressure(&disks, thresholds);
+            last_observed.extend(pressure.keys().map(|pressure| (*pressure, Instant::now())));
+            last_observed.retain(|_, at| at.elapsed() < thresholds.transition_period);
+            let now: BTreeSet<NodePressure> = last_observed.keys().copied().collect();
+            self.pressures.send_if_modified(|known| {
+                let changed = *known != now;
+                known.clone_from(&now);
+                changed
+            });
+            let relieved = match (pressure.get(&NodePressure::Memory), pressure.get(&NodePressure::Processes)) {
+                (Some(amounts), _) => self.evict_one("memory", *amounts).await,
+                (_, Some(amounts)) => self.evict_one(PIDS, *amounts).await,
+                _ => {
+                    if !pressure.is_empty() && disk_relief.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
+                        let relief = self.clone().relieve_disk(disks.clone(), thresholds);
+                        disk_relief = Some(AbortOnDropHandle::new(tokio::spawn(relief)));
+                    }
+                    continue;
+                }
+            };
+            ticker.reset_after(POST_EVICTION_DELAY);
+            if let Err(error) = relieved {
+                tracing::warn!(%error, "failed to evict a pod under node pressure");
+            }
         }
     }
-}
 
-fn observe_pressure(
-    shared: &KubeletContext,
-    disks: &[PathBuf],
-    thresholds: EvictionThresholds,
-) -> BTreeMap<NodePressure, (u64, u64)> {
-    let stats: Vec<HostStats> = disks.iter().map(|disk| shared.sources.host.stats(disk)).collect();
-    thresholds_met(&stats, thresholds)
-}
-
-/// Removes dead containers and unused images, and evicts one pod if that was not enough.
-async fn relieve_disk(shared: Arc<KubeletContext>, disks: Vec<PathBuf>, thresholds: EvictionThresholds) {
-    let node = shared.clone();
-    wait_for_removal(async move {
-        let removed = image_gc::remove_dead_containers(&node).await;
-        image_gc::free_space(&node, u64::MAX, MIN_IMAGE_AGE).await.and(removed)
-    })
-    .await;
-    let stats: Vec<HostStats> = disks.iter().map(|disk| shared.sources.host.stats(disk)).collect();
-    if let Some((resource, amounts)) = scarce_disk_resource(&stats, thresholds)
-        && let Err(error) = evict_one(&shared, resource, amounts).await
-    {
-        tracing::warn!(%error, "failed to evict a pod under disk pressure");
+    fn observe_pressure(
+        &self,
+        disks: &[PathBuf],
+        thresholds: EvictionThresholds,
+    ) -> BTreeMap<NodePressure, (u64, u64)> {
+        let stats: Vec<HostStats> = disks.iter().map(|disk| self.host.stats(disk)).collect();
+        thresholds_met(&stats, thresholds)
     }
-    tokio::time::sleep(POST_DISK_RECLAIM_DELAY).await;
+
+    /// Removes dead containers and unused images, and evicts one pod if that was not enough.
+    async fn relieve_disk(self: Arc<Self>, disks: Vec<PathBuf>, thresholds: EvictionThresholds) {
+        let collector = self.garbage_collector.clone();
+        wait_for_removal(async move {
+            let removed = collector.remove_dead_containers().await;
+            Ok(collector.free_space(u64::MAX, MIN_IMAGE_AGE).await.and(removed)?)
+        })
+        .await;
+        let stats: Vec<HostStats> = disks.iter().map(|disk| self.host.stats(disk)).collect();
+        if let Some((resource, amounts)) = scarce_disk_resource(&stats, thresholds)
+            && let Err(error) = self.evict_one(resource, amounts).await
+        {
+            tracing::warn!(%error, "failed to evict a pod under disk pressure");
+        }
+        tokio::time::sleep(POST_DISK_RECLAIM_DELAY).await;
+    }
+
+    /// Evicts the highest-ranked pod for `resource`. `amounts` are the threshold and the available amount.
+    pub async fn evict_one(&self, resource: &'static str, amounts: (u64, u64)) -> Result<()> {
+        let mut ranking = self.measure_candidates(resource).await?;
+        rank(&mut ranking);
+        let Some(first) = ranking.first() else { return Ok(()) };
+        eviction::evict(&*self.runtime, &self.store, &first.uid, eviction_message(resource, amounts, first)).await?;
+        if is_disk(resource) {
+            // Free the space before the next check, or another pod is evicted. Writable layers are freed only by
+            // removing their containers.
+            let (storage, uid) = (self.storage.clone(), first.uid.clone());
+            wait_for_removal(async move {
+                let mut removed = Ok(());
+                for container in storage.runtime.list_containers(Some(&uid)).await? {
+                    removed = removed.and(storage.runtime.remove(&container).await);
+                }
+                storage.drop_volumes(&uid).await?;
+                Ok(removed?)
+            })
+            .await;
+        }
+        Ok(())
+    }
+
+    fn candidates(&self, containers: Vec<RuntimeContainer>) -> Vec<EvictablePod> {
+        let mut by_pod: BTreeMap<String, Vec<RuntimeContainer>> = BTreeMap::new();
+        for container in containers {
+            by_pod.entry(container.label(label::POD_UID).to_owned()).or_default().push(container);
+        }
+        let objects: BTreeMap<_, _> =
+            self.store.pods().into_iter().map(|object| (object.uid.clone(), object)).collect();
+        let candidate = |(uid, containers): (String, Vec<RuntimeContainer>)| {
+            let record = self.store.pod_checkpoint(&uid);
+            let runs = containers
+                .iter()
+                .any(|container| container.state == RuntimeContainerState::Running && !container.is_sandbox());
+            let pod: core::Pod = match objects.get(&uid) {
+                Some(object) if object.resource == "pods" => serde_json::from_str(object.json.get()).ok()?,
+                // A pod that was deleted by force runs on for its grace period, which may be long.
+                None if runs && record.allocation.is_some() => {
+                    core::Pod { metadata: ObjectMeta { uid: Some(uid), ..Default::default() }, ..Default::default() }
+                }
+                _ => return None,
+            };
+            let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
+            (!record.finished && priority < SYSTEM_CRITICAL_PRIORITY).then_some(EvictablePod {
+                pod,
+                priority,
+                containers,
+            })
+        };
+        by_pod.into_iter().filter_map(candidate).collect()
+    }
+
+    async fn measure_candidates(&self, resource: &str) -> Result<Vec<EvictionCandidate>> {
+        let mut containers = self.runtime.list_containers(None).await?;
+        let mut ranking = Vec::new();
+        if is_disk(resource) {
+            let candidates = self.candidates(containers);
+            let mut measurements = Vec::new();
+            for candidate in &candidates {
+                measurements.push(candidate.measure_disk(&self.storage.meter, resource));
+            }
+            for (candidate, pod_usage) in candidates.iter().zip(futures::future::join_all(measurements).await) {
+                match pod_usage {
+                    Ok(pod_usage) => ranking.push(pod_usage),
+                    // Without a response from the runtime, the ranking could be wrong.
+                    Err(error @ StorageError::Runtime(Error::Unavailable(_))) => return Err(error),
+                    Err(error) => tracing::warn!(pod = podspec::uid(&candidate.pod), %error, "failed to measure a pod"),
+                }
+            }
+            return Ok(ranking);
+        }
+        containers.retain(|container| container.state == RuntimeContainerState::Running);
+        let ids: Vec<String> = containers.iter().filter(|one| !one.is_sandbox()).map(|one| one.id.clone()).collect();
+        let usage = self.runtime.list_container_stats(&ids).await?;
+        let used = |id: &str| {
+            usage.get(id).map_or(0, |used| if resource == PIDS { used.processes } else { used.memory_bytes })
+        };
+        for candidate in self.candidates(containers) {
+            // The pages of a tmpfs count for the container that wrote them, and for none after its restart.
+            let in_volumes =
+                if resource == PIDS { 0 } else { self.storage.memory_volume_bytes(&candidate.pod).await? };
+            let counted: u64 = candidate.containers.iter().map(|container| used(&container.id)).sum();
+            if in_volumes > 0 || candidate.containers.iter().any(|container| !container.is_sandbox()) {
+                ranking.push(candidate.to_candidate(resource, used, in_volumes.saturating_sub(counted)));
+            }
+        }
+        Ok(ranking)
+    }
 }
 
 /// Returns whether bytes or inodes are scarce, with the amount that should be free and the amount that is.
@@ -297,28 +411,6 @@ fn is_disk(resource: &str) -> bool {
     [STORAGE, INODES].contains(&resource)
 }
 
-/// Evicts the highest-ranked pod for `resource`. `amounts` are the threshold and the available amount.
-pub async fn evict_one(shared: &Arc<KubeletContext>, resource: &'static str, amounts: (u64, u64)) -> Result<()> {
-    let mut ranking = measure_candidates(shared, resource).await?;
-    rank(&mut ranking);
-    let Some(first) = ranking.first() else { return Ok(()) };
-    pod_failure::evict(shared, &first.uid, eviction_message(resource, amounts, first)).await?;
-    if is_disk(resource) {
-        // Free the space before the next check, or another pod is evicted. Writable layers are freed only by removing
-        // their containers.
-        let (shared, uid) = (shared.clone(), first.uid.clone());
-        wait_for_removal(async move {
-            let mut removed = Ok(());
-            for container in shared.runtime.list(Some(&uid)).await? {
-                removed = removed.and(shared.runtime.remove(&container.id).await);
-            }
-            limits::drop_volumes(&shared, &uid).await.and(removed)
-        })
-        .await;
-    }
-    Ok(())
-}
-
 /// A pod that may be evicted, and its containers.
 struct EvictablePod {
     pod: core::Pod,
@@ -326,32 +418,21 @@ struct EvictablePod {
     containers: Vec<RuntimeContainer>,
 }
 
-fn candidates(shared: &KubeletContext, containers: Vec<RuntimeContainer>) -> Vec<EvictablePod> {
-    let mut by_pod: BTreeMap<String, Vec<RuntimeContainer>> = BTreeMap::new();
-    for container in containers {
-        by_pod.entry(container.label(label::POD_UID).to_owned()).or_default().push(container);
-    }
-    let objects: BTreeMap<_, _> = shared.pods().into_iter().map(|object| (object.uid.clone(), object)).collect();
-    let candidate = |(uid, containers): (String, Vec<RuntimeContainer>)| {
-        let record = shared.pod_checkpoint(&uid);
-        let runs = containers
-            .iter()
-            .any(|container| container.state == RuntimeContainerState::Running && !container.is_sandbox());
-        let pod: core::Pod = match objects.get(&uid) {
-            Some(object) if object.resource == "pods" => serde_json::from_str(object.json.get()).ok()?,
-            // A pod that was deleted by force runs on for its grace period, which may be long.
-            None if runs && record.allocation.is_some() => {
-                core::Pod { metadata: ObjectMeta { uid: Some(uid), ..Default::default() }, ..Default::default() }
-            }
-            _ => return None,
-        };
-        let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
-        (!record.finished && priority < SYSTEM_CRITICAL_PRIORITY).then_some(EvictablePod { pod, priority, containers })
-    };
-    by_pod.into_iter().filter_map(candidate).collect()
-}
-
 impl EvictablePod {
+    async fn measure_disk(&self, meter: &DiskUsageMeter, resource: &str) -> Result<EvictionCandidate> {
+        let measurement =
+            DiskUsageMeasurement::prepare(meter, &self.pod, &self.containers, DiskUsageScope::Everything).await?;
+        let usage = match tokio::time::timeout(MEASUREMENT_TIMEOUT, measurement.run(meter, |_| false)).await {
+            Ok(usage) => usage?,
+            Err(_) => PodDiskUsage { is_incomplete: true, ..PodDiskUsage::default() },
+        };
+        let amount = |usage: &DiskUsage| if resource == INODES { usage.inodes } else { usage.bytes };
+        let others = usage.accounts.iter().filter(|(account, _)| !matches!(account, DiskUsageOwner::Container(_)));
+        let in_volumes = others.map(|(_, usage)| amount(usage)).fold(0, u64::saturating_add);
+        let used = |id: &str| usage.accounts.get(&DiskUsageOwner::Container(id.into())).map_or(0, amount);
+        Ok(self.to_candidate(resource, used, if usage.is_incomplete { u64::MAX } else { in_volumes }))
+    }
+
     /// Sums the pod's usage per container name. `used` returns a container's usage by ID, and `in_volumes` is the usage
     /// that belongs to no container.
     fn to_candidate(&self, resource: &str, used: impl Fn(&str) -> u64, in_volumes: u64) -> EvictionCandidate {
@@ -373,55 +454,6 @@ impl EvictablePod {
             containers: containers.collect(),
         }
     }
-
-    async fn measure_disk(&self, shared: &KubeletContext, resource: &str) -> Result<EvictionCandidate> {
-        let measurement =
-            DiskUsageMeasurement::prepare(shared, &self.pod, &self.containers, DiskUsageScope::Everything).await?;
-        let usage = match tokio::time::timeout(MEASUREMENT_TIMEOUT, measurement.run(shared, |_| false)).await {
-            Ok(usage) => usage?,
-            Err(_) => PodDiskUsage { is_incomplete: true, ..PodDiskUsage::default() },
-        };
-        let amount = |usage: &DiskUsage| if resource == INODES { usage.inodes } else { usage.bytes };
-        let others = usage.accounts.iter().filter(|(account, _)| !matches!(account, DiskUsageOwner::Container(_)));
-        let in_volumes = others.map(|(_, usage)| amount(usage)).fold(0, u64::saturating_add);
-        let used = |id: &str| usage.accounts.get(&DiskUsageOwner::Container(id.into())).map_or(0, amount);
-        Ok(self.to_candidate(resource, used, if usage.is_incomplete { u64::MAX } else { in_volumes }))
-    }
-}
-
-async fn measure_candidates(shared: &Arc<KubeletContext>, resource: &str) -> Result<Vec<EvictionCandidate>> {
-    let mut containers = shared.runtime.list(None).await?;
-    let mut ranking = Vec::new();
-    if is_disk(resource) {
-        let candidates = candidates(shared, containers);
-        let mut measurements = Vec::new();
-        for candidate in &candidates {
-            measurements.push(candidate.measure_disk(shared, resource));
-        }
-        for (candidate, pod_usage) in candidates.iter().zip(futures::future::join_all(measurements).await) {
-            match pod_usage {
-                Ok(pod_usage) => ranking.push(pod_usage),
-                // Without a response from the runtime, the ranking could be wrong.
-                Err(error @ Error::Unavailable(_)) => return Err(error),
-                Err(error) => tracing::warn!(pod = podspec::uid(&candidate.pod), %error, "failed to measure a pod"),
-            }
-        }
-        return Ok(ranking);
-    }
-    containers.retain(|container| container.state == RuntimeContainerState::Running);
-    let ids: Vec<String> = containers.iter().filter(|one| !one.is_sandbox()).map(|one| one.id.clone()).collect();
-    let usage = shared.runtime.usage(&ids).await?;
-    let used =
-        |id: &str| usage.get(id).map_or(0, |used| if resource == PIDS { used.processes } else { used.memory_bytes });
-    for candidate in candidates(shared, containers) {
-        // The pages of a tmpfs count for the container that wrote them, and for none after its restart.
-        let in_volumes = if resource == PIDS { 0 } else { limits::memory_volume_bytes(shared, &candidate.pod).await? };
-        let counted: u64 = candidate.containers.iter().map(|container| used(&container.id)).sum();
-        if in_volumes > 0 || candidate.containers.iter().any(|container| !container.is_sandbox()) {
-            ranking.push(candidate.to_candidate(resource, used, in_volumes.saturating_sub(counted)));
-        }
-    }
-    Ok(ranking)
 }
 
 #[cfg(test)]
@@ -512,7 +544,7 @@ mod tests {
             (json!({"priority": SYSTEM_CRITICAL_PRIORITY}), &[NodePressure::Disk], None),
         ] {
             let judged = admit(&pod(spec.clone()), &pressures.iter().copied().collect());
-            assert_eq!(judged.err().as_deref(), refused, "{spec}");
+            assert_eq!(judged.err().map(|error| error.to_string()).as_deref(), refused, "{spec}");
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Turns the node's raised problems (`rpc::node_problems`) into Node conditions and Events.
 //!
-//! **Invariant:** a type has no condition until it is first raised. After that it has one, True or False, until the process ends.
+//! **Invariant:** a type has no condition until it is first raised. After that it has one, True or False, until the
+//! process ends.
 
 use std::collections::BTreeMap;
 

@@ -15,12 +15,15 @@ use k8s_openapi::api::core::v1 as core;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::context::KubeletContext;
-use crate::pod::pod_failure::{self, PodFailure};
+use crate::pod::eviction;
+use crate::pod::pod_failure::PodFailure;
+use crate::runtime::RuntimeService;
 use crate::spec::roles;
+use crate::store::KubeletStore;
 
 const LOGIND: [&str; 3] = ["org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager"];
 /// Delay before trying to connect to systemd-logind again.
@@ -32,7 +35,9 @@ const SHUTDOWN_CANCEL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Waits for machine shutdowns and terminates the pods, until `stop`. `grace` is the total time for all pods.
 pub async fn run(
-    shared: Arc<KubeletContext>,
+    runtime: Arc<dyn RuntimeService>,
+    store: Arc<KubeletStore>,
+    shutting_down: watch::Sender<bool>,
     grace: Duration,
     interrupted: Arc<tokio::sync::Notify>,
     stop: CancellationToken,
@@ -49,21 +54,21 @@ pub async fn run(
                 (inhibitor, delay) = wait_for_logind_shutdown() => (Some(inhibitor), grace.min(delay.saturating_sub(STATUS_FLUSH_DELAY))),
             };
             tracing::warn!(?grace, "the machine is shutting down; terminating pods");
-            shared.shutting_down.send_replace(true);
-            terminate_pods(&shared, Instant::now() + grace).await;
+            shutting_down.send_replace(true);
+            terminate_pods(&*runtime, &store, Instant::now() + grace).await;
             tokio::time::sleep(STATUS_FLUSH_DELAY).await;
             drop(inhibitor);
             while tokio::time::timeout(SHUTDOWN_CANCEL_TIMEOUT, interrupted.notified()).await.is_ok() {}
-            shared.shutting_down.send_replace(false);
+            shutting_down.send_replace(false);
         }
     };
     stop.run_until_cancelled(watching).await;
 }
 
 /// Terminates pods in order of rising priority. Each priority gets an equal share of the remaining time.
-async fn terminate_pods(shared: &KubeletContext, deadline: Instant) {
+async fn terminate_pods(runtime: &dyn RuntimeService, store: &KubeletStore, deadline: Instant) {
     let mut by_priority: BTreeMap<i32, Vec<(String, i64)>> = BTreeMap::new();
-    for object in shared.objects_of("pods").into_iter().filter(|pod| !shared.pod_checkpoint(&pod.uid).finished) {
+    for object in store.objects_of("pods").into_iter().filter(|pod| !store.pod_checkpoint(&pod.uid).finished) {
         let Ok(pod) = serde_json::from_str::<core::Pod>(object.json.get()) else { continue };
         let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
         by_priority.entry(priority).or_default().push((object.uid, roles::grace_seconds(&pod)));
@@ -71,8 +76,9 @@ async fn terminate_pods(shared: &KubeletContext, deadline: Instant) {
     while let Some((priority, pods)) = by_priority.pop_first() {
         let part = deadline.saturating_duration_since(Instant::now()).div_f64((by_priority.len() + 1) as f64);
         let seconds = i64::try_from(part.as_secs()).unwrap_or(i64::MAX);
-        let ends =
-            pods.iter().map(|(uid, own)| pod_failure::fail_pod(shared, uid, PodFailure::shut_down(seconds.min(*own))));
+        let ends = pods
+            .iter()
+            .map(|(uid, own)| eviction::fail_pod(runtime, store, uid, PodFailure::shut_down(seconds.min(*own))));
         if !tokio::time::timeout(part, futures::future::join_all(ends))
             .await
             .is_ok_and(|all| all.iter().all(Result::is_ok))

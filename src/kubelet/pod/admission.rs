@@ -1,25 +1,27 @@
-//! Admits new pods to this node, as the kubelet's `lifecycle.PodAdmitHandler`s do. It matters for pods that bypass the scheduler.
+//! Admits new pods to this node, as the kubelet's `lifecycle.PodAdmitHandler`s do. It matters for pods that bypass the
+//! scheduler.
 //!
-//! The master checks node affinity and taints against the Node at the revision that delivers the pod, so those labels are never
-//! stale. This module checks host ports and resources against the pods that were admitted before.
+//! The master checks node affinity and taints against the Node at the revision that delivers the pod, so those labels
+//! are never stale. This module checks host ports and resources against the pods that were admitted before.
 //!
-//! **Invariants:** a pod is admitted once and never checked again. A pod that conflicts only with terminating pods waits for them.
+//! **Invariants:** a pod is admitted once and never checked again. A pod that conflicts only with terminating pods
+//! waits for them.
 
 use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
 use objects::kinds::{amounts, pod_amounts};
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::context::KubeletContext;
 use crate::pod::allocation::{PodAllocation, ResourceAmounts};
+use crate::pod::checkpoint::{NodeFit, STATIC_PODS};
 use crate::pod::pod_failure::PodFailure;
-use crate::pod::static_pods;
 use crate::runtime::ContainerHostPort;
 use crate::spec::podspec;
+use crate::store::KubeletStore;
 
 const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
 /// Number of pods of one controller that are rejected without a delay.
@@ -27,25 +29,6 @@ const IMMEDIATE_REJECTIONS: u32 = 3;
 const MAX_REJECTION_DELAY: Duration = Duration::from_secs(300);
 /// A controller's rejection count is dropped after this long without a rejection.
 const REJECTION_COUNT_TTL: Duration = Duration::from_secs(600);
-
-/// The result of the master's checks of a pending pod. It is empty for other pods, and from masters of earlier versions.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct NodeFit {
-    /// The reason for rejecting the pod, or empty.
-    pub reason: String,
-    /// Human-readable message that explains the rejection, or empty.
-    pub message: String,
-    /// The node's allocatable amount of each extended resource that the pod requests.
-    pub extended_resources: BTreeMap<String, i64>,
-}
-
-impl From<rpc::pb::NodeFit> for NodeFit {
-    fn from(fit: rpc::pb::NodeFit) -> Self {
-        let extended_resources = fit.extended_resources.into_iter().collect();
-        Self { reason: fit.reason, message: fit.message, extended_resources }
-    }
-}
 
 /// The outcome of the kubelet's admission check for a new pod.
 #[derive(Debug)]
@@ -59,7 +42,7 @@ pub enum PodAdmitResult {
 }
 
 /// Runs the admission checks for a new pod, and allocates its resources if it is admitted.
-pub fn admit(shared: &KubeletContext, pod: &core::Pod, fit: &NodeFit) -> PodAdmitResult {
+pub fn admit(store: &KubeletStore, lock: &Mutex<RejectionBackOff>, pod: &core::Pod, fit: &NodeFit) -> PodAdmitResult {
     if !fit.reason.is_empty() {
         return PodAdmitResult::Reject(PodFailure::rejected(&fit.reason, &fit.message));
     }
@@ -70,7 +53,7 @@ pub fn admit(shared: &KubeletContext, pod: &core::Pod, fit: &NodeFit) -> PodAdmi
     }
     let (uid, allocation) = (podspec::uid(pod), PodAllocation::from_pod(pod));
     let mut capacity = fit.extended_resources.clone();
-    capacity.insert(EPHEMERAL_STORAGE.to_owned(), shared.allocatable.disk_bytes);
+    capacity.insert(EPHEMERAL_STORAGE.to_owned(), store.allocatable.disk_bytes);
     let mut requested = requests(pod);
     // Like a kubelet, this ignores extended resources that the node does not list.
     requested.retain(|name, amount| *amount > 0 && capacity.contains_key(name));
@@ -80,18 +63,18 @@ pub fn admit(shared: &KubeletContext, pod: &core::Pod, fit: &NodeFit) -> PodAdmi
     };
 
     // The lock makes the check and the allocation one step, so that only one of two conflicting pods is admitted.
-    let _one_at_a_time = shared.admissions();
+    let _one_at_a_time = lock.lock().unwrap_or_else(PoisonError::into_inner);
     // Most pods need neither check, which saves parsing the other pods.
     let needs_check = !requested.is_empty() || !ports.is_empty();
-    let fits = !needs_check || conflict(&admitted_pods(shared, uid)).is_none();
-    if fits && shared.allocate(uid, &allocation).is_ok() {
+    let fits = !needs_check || conflict(&admitted_pods(store, uid)).is_none();
+    if fits && store.allocate(uid, &allocation).is_ok() {
         return PodAdmitResult::Admit(allocation);
     }
-    let mut staying = admitted_pods(shared, uid);
+    let mut staying = admitted_pods(store, uid);
     staying.retain(|other| !other.is_terminating);
     let counted = staying.iter().filter(|other| !other.is_static);
     let used: Vec<ResourceAmounts> = counted.map(|other| other.allocated).collect();
-    match allocation.fits(ResourceAmounts::default(), &used, shared.allocatable, shared.sources.max_pods) {
+    match allocation.fits(ResourceAmounts::default(), &used, store.allocatable, store.max_pods) {
         Err(lack) => PodAdmitResult::Reject(PodFailure::rejected(&format!("OutOf{}", lack.resource), &lack.message)),
         Ok(()) => conflict(&staying).map_or(PodAdmitResult::Wait, PodAdmitResult::Reject),
     }
@@ -106,15 +89,15 @@ struct AdmittedPod {
     is_static: bool,
 }
 
-fn admitted_pods(shared: &KubeletContext, except_uid: &str) -> Vec<AdmittedPod> {
-    let others = shared.pods().into_iter().filter(|object| object.uid != except_uid);
+fn admitted_pods(store: &KubeletStore, except_uid: &str) -> Vec<AdmittedPod> {
+    let others = store.pods().into_iter().filter(|object| object.uid != except_uid);
     let admitted = others.filter_map(|object| {
-        let allocated = shared.read_checkpoint(|checkpoint| checkpoint.pods.get(&object.uid)?.allocated_resources())?;
+        let allocated = store.read_checkpoint(|checkpoint| checkpoint.pods.get(&object.uid)?.allocated_resources())?;
         // It was parsed before it was admitted.
         let pod: core::Pod = serde_json::from_str(object.json.get()).ok()?;
         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
         let is_terminating = pod.metadata.deletion_timestamp.is_some() || matches!(phase, Some("Succeeded" | "Failed"));
-        Some(AdmittedPod { pod, allocated, is_terminating, is_static: object.resource == static_pods::RESOURCE })
+        Some(AdmittedPod { pod, allocated, is_terminating, is_static: object.resource == STATIC_PODS })
     });
     admitted.collect()
 }
@@ -161,8 +144,8 @@ fn port_conflict(ports: &[ContainerHostPort], others: &[AdmittedPod]) -> Option<
     })
 }
 
-/// Delays the rejection of pods whose controller keeps replacing them. Without it, a ReplicaSet whose template names a node that
-/// it does not fit creates failed pods as fast as the API allows.
+/// Delays the rejection of pods whose controller keeps replacing them. Without it, a ReplicaSet whose template names a
+/// node that it does not fit creates failed pods as fast as the API allows.
 #[derive(Debug, Default)]
 pub struct RejectionBackOff {
     /// The number of recent rejections and the time of the last one, by the controller's uid.

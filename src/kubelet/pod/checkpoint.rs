@@ -9,18 +9,65 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{PodStatus, ResourceRequirements};
+use k8s_openapi::api::core::v1::{ContainerStatus, PodStatus, ResourceRequirements};
+use rpc::pki::PkiError;
 use rpc::pki::encryption::FileEncryptionKey;
 use rpc::pki::files::write_private;
 use serde::{Deserialize, Serialize};
 
-use crate::Error;
 use crate::image::pull_records::ImagePullRecords;
-use crate::pod::admission::NodeFit;
 use crate::pod::history::ContainerHistory;
 use crate::pod::plan::ContainerTermination;
 use crate::pod::pod_failure::PodFailure;
 use crate::volumes::tokens::CachedServiceAccountToken;
+
+/// Pseudo resource name under which static pods are stored among the node's assigned objects.
+pub const STATIC_PODS: &str = "staticpods";
+
+/// The reason why the checkpoint cannot be opened, read or written.
+#[derive(Debug, thiserror::Error)]
+pub enum CheckpointError {
+    /// The key or the file is inaccessible, or the file does not match the key.
+    #[error(transparent)]
+    File(#[from] PkiError),
+    /// The checkpoint cannot be converted from or to JSON.
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
+
+/// The result of the master's checks of a pending pod. It is empty for other pods, and from masters of earlier
+/// versions.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeFit {
+    /// The reason for rejecting the pod, or empty.
+    pub reason: String,
+    /// Human-readable message that explains the rejection, or empty.
+    pub message: String,
+    /// The node's allocatable amount of each extended resource that the pod requests.
+    pub extended_resources: BTreeMap<String, i64>,
+}
+
+impl From<rpc::pb::NodeFit> for NodeFit {
+    fn from(fit: rpc::pb::NodeFit) -> Self {
+        let extended_resources = fit.extended_resources.into_iter().collect();
+        Self { reason: fit.reason, message: fit.message, extended_resources }
+    }
+}
+
+/// The machine with which the data dir had its last session.
+#[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
+pub struct SavedMachine {
+    /// The machine's ID, as returned by `machine_id`.
+    pub id: String,
+    /// The node's local address during the last session.
+    pub address: String,
+    /// Whether the data directory is known to be a copy.
+    pub duplicate: bool,
+    /// Whether a master has reported since that session that another machine owns the Node.
+    #[serde(default)]
+    pub rejected: bool,
+}
 
 /// An API object that the masters have assigned to this node, such as a pod or a Secret that it uses.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -103,6 +150,13 @@ impl PodCheckpoint {
         matches!(self.status.as_ref().and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"))
     }
 
+    /// Returns whether the pod has finished and its last computed status shows no running container.
+    pub fn is_terminated(&self) -> bool {
+        let runs = |one: &ContainerStatus| one.state.as_ref().is_some_and(|state| state.running.is_some());
+        let mut statuses = self.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+        self.finished && !statuses.any(runs)
+    }
+
     /// Returns the node resources that the pod holds. A pod with a terminal status holds none, because the scheduler
     /// reuses them as soon as it sees that status, even while the pod is being deleted.
     pub fn allocated_resources(&self) -> Option<crate::pod::allocation::ResourceAmounts> {
@@ -131,7 +185,7 @@ pub struct KubeletCheckpoint {
     pub reached_masters: Vec<String>,
     /// The machine on which this data directory had its last session.
     #[serde(default)]
-    pub machine: crate::node::ownership::SavedMachine,
+    pub machine: SavedMachine,
     /// The assigned objects and the static pods.
     pub objects: Vec<CachedObject>,
     /// Persistent state of each pod, by UID.
@@ -166,10 +220,9 @@ impl CheckpointStore {
     ///
     /// # Errors
     /// Fails if the key cannot be read or created.
-    pub fn open(data_dir: &Path) -> Result<CheckpointStore, Error> {
+    pub fn open(data_dir: &Path) -> Result<CheckpointStore, CheckpointError> {
         let dir = data_dir.join("kubelet");
-        let key =
-            FileEncryptionKey::load_or_create(&dir.join("key")).map_err(|error| Error::Invalid(error.to_string()))?;
+        let key = FileEncryptionKey::load_or_create(&dir.join("key"))?;
         Ok(CheckpointStore { path: dir.join("saved"), key })
     }
 
@@ -178,8 +231,8 @@ impl CheckpointStore {
         let Ok(ciphertext) = std::fs::read(&self.path) else {
             return KubeletCheckpoint::default();
         };
-        let opened = self.key.decrypt(&ciphertext, &self.path.display().to_string()).map_err(|e| e.to_string());
-        match opened.and_then(|plain| serde_json::from_slice(&plain).map_err(|e| e.to_string())) {
+        let opened = self.key.decrypt(&ciphertext, &self.path.display().to_string()).map_err(CheckpointError::from);
+        match opened.and_then(|plain| serde_json::from_slice(&plain).map_err(CheckpointError::from)) {
             Ok(checkpoint) => checkpoint,
             Err(error) => {
                 let aside = self.path.with_extension("damaged");
@@ -195,10 +248,10 @@ impl CheckpointStore {
     ///
     /// # Errors
     /// Fails if serialization, encryption or the write fails.
-    pub fn save(&self, checkpoint: &KubeletCheckpoint) -> Result<(), Error> {
-        let plain = serde_json::to_vec(checkpoint).map_err(|e| Error::Invalid(e.to_string()))?;
-        let ciphertext = self.key.encrypt(&plain).map_err(|e| Error::Invalid(e.to_string()))?;
-        write_private(&self.path, &ciphertext).map_err(|e| Error::Invalid(e.to_string()))
+    pub fn save(&self, checkpoint: &KubeletCheckpoint) -> Result<(), CheckpointError> {
+        let plain = serde_json::to_vec(checkpoint)?;
+        let ciphertext = self.key.encrypt(&plain)?;
+        Ok(write_private(&self.path, &ciphertext)?)
     }
 }
 

@@ -1,8 +1,8 @@
-//! Remembers the containers of a pod, so that removing one from the container runtime (`docker container prune`) changes neither
+//! Remembers the containers of a pod, so that removing one from the container runtime, as a prune does, changes neither
 //! what runs next nor the pod's status.
 //!
-//! **Invariant:** a container that was started is part of the pod's observed state until the pod's own plan removes it. Only its
-//! log is lost with it.
+//! **Invariant:** a container that was started is part of the pod's observed state until the pod's own plan removes it.
+//! Only its log is lost with it.
 
 use std::collections::BTreeMap;
 
@@ -66,7 +66,7 @@ impl ContainerRecord {
         self.oom_killed = container.oom_killed;
         self.error.clone_from(&container.error);
         self.created = container.created;
-        // A sandbox keeps its first start time, which reveals `docker restart`.
+        // A sandbox keeps its first start time, which reveals a restart by another program.
         self.started = self.started.filter(|_| container.is_sandbox()).or(container.started);
         self.finished = container.finished;
         self.image.clone_from(&container.image);
@@ -109,7 +109,7 @@ impl ContainerHistory {
                     container.exit_code = START_ERROR_EXIT_CODE;
                 }
             }
-            // A failed `docker start` overwrites the result of the run that has ended.
+            // A failed manual start overwrites the result of the run that has ended.
             if let Some(record) = self.0.get(&container.id)
                 && let Some(exit_code) = record.exit_code
                 && container.state == RuntimeContainerState::Exited
@@ -160,7 +160,8 @@ impl ContainerHistory {
         self.removed(listed).into_iter().filter(|one| !one.is_sandbox()).map(|one| one.id).filter(was_running).collect()
     }
 
-    /// Records how a vanished container exited. A kill, as by `docker rm -f`, is still reported as [`STATUS_UNKNOWN`].
+    /// Records how a vanished container exited. A kill, as by a forced removal, is still reported as
+    /// [`STATUS_UNKNOWN`].
     pub fn record_exit(&mut self, id: &str, exit_code: i32, at: Timestamp) {
         if let Some(record) = self.0.get_mut(id).filter(|_| exit_code != NOT_LOCATED_EXIT_CODE) {
             (record.exit_code, record.finished) = (Some(exit_code), Some(at));
@@ -178,7 +179,8 @@ impl ContainerHistory {
         self.0.get(&sandbox.id).is_some_and(|record| record.started != sandbox.started)
     }
 
-    /// Records termination messages (by container id) and image digests (by image id), which cannot be read after a removal.
+    /// Records termination messages (by container id) and image digests (by image id), which cannot be read after a
+    /// removal.
     pub fn record_details(&mut self, messages: &BTreeMap<String, String>, digests: &BTreeMap<String, String>) {
         for (id, record) in &mut self.0 {
             record.termination_message = messages.get(id).cloned();
@@ -196,8 +198,8 @@ impl ContainerHistory {
         self.0.values().filter_map(|record| Some((record.image_id.clone(), record.image_digest.clone()?)))
     }
 
-    /// Adds what a status of the pod knows about containers that are not among `listed`. This covers a checkpoint that is lost,
-    /// outdated or written by an earlier version.
+    /// Adds what a status of the pod knows about containers that are not among `listed`. This covers a checkpoint that
+    /// is lost, outdated or written by an earlier version.
     pub fn recover(&mut self, pod: &core::Pod, status: &core::PodStatus, listed: &[RuntimeContainer]) {
         let sandbox = plan::latest(listed).get(label::SANDBOX).copied();
         let lists = [&status.init_container_statuses, &status.container_statuses, &status.ephemeral_container_statuses];
@@ -249,7 +251,7 @@ fn from_status(
         (label::ATTEMPT, Some(attempt.to_string())),
         // The status does not show the back-off. The restart count is its upper limit.
         (label::BACK_OFF_STEP, Some(attempt.min(plan::MAX_BACK_OFF_STEP).to_string())),
-        (label::SPEC_HASH, Some(plan::spec_hash(&podspec::find_container(pod, &status.name)?))),
+        (label::SPEC_HASH, Some(podspec::spec_hash(&podspec::find_container(pod, &status.name)?))),
         (label::SANDBOX_ID, sandbox.map(|sandbox| sandbox.id.clone())),
         (label::ROLE, roles::role(pod, &status.name).label()),
     ];
@@ -275,7 +277,7 @@ fn from_status(
         stop_signal: status.stop_signal.clone().unwrap_or_default(),
         termination_message,
     };
-    Some((full_id.strip_prefix("docker://")?.to_owned(), record))
+    Some((full_id.split_once("://")?.1.to_owned(), record))
 }
 
 #[cfg(test)]

@@ -9,8 +9,9 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::pod::probe::http_get::{self, HttpProbeRequest};
-use crate::pod::probe::resolve_port;
-use crate::runtime::{ContainerRuntime, RuntimeContainer, label};
+use crate::pod::probe::{ProbeError, resolve_port};
+use crate::runtime::{RuntimeContainer, RuntimeService, label};
+use crate::util::containment::ContainedPanic;
 
 /// The type of a container lifecycle hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,6 +32,26 @@ impl LifecycleHookKind {
     }
 }
 
+/// The reason why a lifecycle hook failed. `subject` names its container and pod.
+#[derive(Debug, thiserror::Error)]
+pub enum HookError {
+    /// The command failed or could not be run.
+    #[error("Exec lifecycle hook ([{command}]) for {subject} failed - error: {reason}, message: {output:?}")]
+    Exec { command: String, subject: String, reason: String, output: String },
+    /// The request got no response.
+    #[error("HTTP lifecycle hook ({path}) for {subject} failed - error: {cause}")]
+    Http { path: String, subject: String, cause: Box<ProbeError> },
+    /// The container's label does not hold a hook.
+    #[error("Cannot run handler: {0}")]
+    InvalidLabel(serde_json::Error),
+    /// The handler is `tcpSocket`, which Kubernetes accepts but never runs.
+    #[error("Cannot run handler: invalid handler: tcpSocket is not supported for lifecycle hooks")]
+    TcpSocket,
+    /// The kubelet panicked while it ran the hook.
+    #[error(transparent)]
+    Panicked(#[from] ContainedPanic),
+}
+
 /// Returns the labels that store a container's lifecycle hooks, with named ports resolved to numbers.
 pub fn labels(desired: &core::Container) -> impl Iterator<Item = (String, String)> {
     let hooks = desired.lifecycle.clone().unwrap_or_default();
@@ -49,33 +70,33 @@ pub fn labels(desired: &core::Container) -> impl Iterator<Item = (String, String
 /// Runs a lifecycle hook of a running container, with `timeout` as its time limit.
 ///
 /// # Errors
-/// Returns the failure message for the container's status.
+/// Fails if the handler is invalid, its command fails, or its request gets no response.
 pub async fn run(
-    runtime: &dyn ContainerRuntime,
+    runtime: &dyn RuntimeService,
     kind: LifecycleHookKind,
     container: &RuntimeContainer,
     pod_ip: &str,
     timeout: Duration,
-) -> Result<(), String> {
+) -> Result<(), HookError> {
     let text = |name: &str| container.label(name).to_owned();
-    let context = format!(
-        "for Container {:?} in Pod \"{}_{}({})\" failed - error: ",
+    let subject = format!(
+        "Container {:?} in Pod \"{}_{}({})\"",
         text(label::CONTAINER),
         text(label::POD_NAME),
         text(label::POD_NAMESPACE),
         text(label::POD_UID)
     );
     let hook: core::LifecycleHandler =
-        serde_json::from_str(container.label(kind.label())).map_err(|error| format!("Cannot run handler: {error}"))?;
+        serde_json::from_str(container.label(kind.label())).map_err(HookError::InvalidLabel)?;
     if let Some(exec) = hook.exec {
         let command = exec.command.unwrap_or_default();
         let words = command.join(" ");
-        let (reason, output) = match runtime.exec(&container.id, &command, timeout).await {
+        let (reason, output) = match runtime.exec_sync(&container.id, &command, timeout).await {
             Ok(exec) if exec.code == 0 => return Ok(()),
             Ok(exec) => (format!("command '{words}' exited with {}: ", exec.code), exec.output),
             Err(error) => (error.to_string(), String::new()),
         };
-        return Err(format!("Exec lifecycle hook ([{words}]) {context}{reason}, message: {output:?}"));
+        return Err(HookError::Exec { command: words, subject, reason, output });
     }
     if let Some(get) = hook.http_get {
         let result = match resolve_port(&core::Container::default(), &get.port) {
@@ -89,17 +110,16 @@ pub async fn run(
             Err(reason) => Ok(Err(reason)),
         };
         // Any HTTP response counts as success, whatever its status code.
-        let answered = result.unwrap_or_else(|_| Err("context deadline exceeded".to_owned())).map(drop);
+        let answered = result.unwrap_or(Err(ProbeError::DeadlineExceeded)).map(drop);
         let path = get.path.unwrap_or_default();
-        return answered.map_err(|reason| format!("HTTP lifecycle hook ({path}) {context}{reason}"));
+        return answered.map_err(|cause| HookError::Http { path, subject, cause: Box::new(cause) });
     }
     if let Some(sleep) = hook.sleep {
         let desired = Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0));
         tokio::time::sleep(desired.min(timeout)).await;
         return Ok(());
     }
-    // The only remaining handler is tcpSocket, which Kubernetes accepts but never runs.
-    Err("Cannot run handler: invalid handler: tcpSocket is not supported for lifecycle hooks".to_owned())
+    Err(HookError::TcpSocket)
 }
 
 #[cfg(test)]
@@ -110,13 +130,13 @@ mod tests {
 
     use super::*;
     use crate::image::builtin;
+    use crate::runtime::ContainerConfig;
     use crate::runtime::hollow::HollowRuntime;
-    use crate::runtime::{ContainerConfig, ContainerNetworkMode};
 
     #[tokio::test]
     async fn each_handler_type_runs_and_reports_failures() {
         let runtime = HollowRuntime::new("c", "n");
-        builtin::load(&runtime, &builtin::sandbox()).await.expect("loaded");
+        let image = builtin::load_sample(&runtime).await;
         let refused =
             std::net::TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("an address").port();
         let mut number = 0;
@@ -129,18 +149,19 @@ mod tests {
             number += 1;
             let spec = ContainerConfig {
                 name: number.to_string(),
-                image: builtin::sandbox(),
+                image: image.clone(),
                 labels: own.chain(labels(&desired)).collect::<BTreeMap<_, _>>(),
-                network: ContainerNetworkMode::Host,
+
                 ..ContainerConfig::default()
             };
-            let id = runtime.create(&spec).await.expect("created");
-            runtime.start(&id).await.expect("started");
-            let all = runtime.list(None).await.expect("a list");
+            let id = runtime.create_container(&spec).await.expect("created");
+            runtime.start_container(&id).await.expect("started");
+            let all = runtime.list_containers(None).await.expect("a list");
             let container = all.iter().find(|container| container.id == id).expect("it is there");
             run(&runtime, LifecycleHookKind::PreStop, container, "127.0.0.1", Duration::from_secs(20))
                 .await
                 .err()
+                .map(|error| error.to_string())
                 .unwrap_or_default()
         };
         assert_eq!(ran(json!({"exec": {"command": ["true"]}})).await, "");

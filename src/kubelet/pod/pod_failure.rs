@@ -1,32 +1,22 @@
-//! Fails a pod on the node's own decision: admission rejection, eviction or node shutdown.
+//! Describes a pod that fails on the node's own decision: admission rejection, eviction or node shutdown.
 //!
 //! Other modules decide which pod to fail. **Invariant:** such a pod stays `Failed` and never runs again; its
 //! controller creates a replacement.
-
-use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
-
-use crate::context::KubeletContext;
-use crate::pod::checkpoint::PodCheckpoint;
-use crate::runtime::{self, RuntimeContainerState};
 
 const EVICTED: &str = "Evicted";
 const TERMINATED: &str = "Terminated";
 /// Grace period of an evicted pod, in seconds. It is short because the pod's resources are needed immediately.
 const EVICTION_GRACE_SECONDS: i64 = 1;
-/// Time beyond its grace period that a pod may take to stop before its containers are killed without its worker.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Describes why and when the kubelet failed a pod, by rejecting it, evicting it or shutting down.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodFailure {
-    /// Value for the pod's `status.reason`, such as `EvictedOutcomes`.
+    /// Value for the pod's `status.reason`, such as `Evicted`.
     pub reason: String,
     /// Value for the pod's `status.message`.
     pub message: String,
@@ -89,47 +79,6 @@ impl PodFailure {
         }
         status
     }
-}
-
-/// Evicts a pod and waits until its containers have stopped.
-///
-/// # Errors
-/// Fails if a call to the container runtime fails.
-pub async fn evict(shared: &KubeletContext, uid: &str, message: String) -> runtime::Result<()> {
-    tracing::warn!(pod = uid, message, "evicting pod");
-    fail_pod(shared, uid, PodFailure::evicted(message)).await
-}
-
-/// Asks the pod's worker to fail the pod, and waits until the containers have stopped and their final states are
-/// recorded.
-///
-/// # Errors
-/// Fails if a call to the container runtime fails.
-pub async fn fail_pod(shared: &KubeletContext, uid: &str, failure: PodFailure) -> runtime::Result<()> {
-    let deadline = Instant::now() + Duration::from_secs(failure.grace_seconds.unsigned_abs()) + STOP_TIMEOUT;
-    shared.request_pod_failure(uid, failure);
-    loop {
-        let containers = shared.runtime.list(Some(uid)).await?;
-        let running: Vec<_> =
-            containers.iter().filter(|one| one.state == RuntimeContainerState::Running && !one.is_sandbox()).collect();
-        if containers.is_empty() || (running.is_empty() && is_terminated(&shared.pod_checkpoint(uid))) {
-            return Ok(());
-        }
-        if Instant::now() >= deadline {
-            for container in running {
-                shared.runtime.signal(&container.id, "SIGKILL").await?;
-            }
-            return Ok(());
-        }
-        tokio::time::sleep(STOP_POLL_INTERVAL).await;
-    }
-}
-
-/// Returns whether the pod has finished and its last computed status shows no running container.
-pub fn is_terminated(record: &PodCheckpoint) -> bool {
-    let runs = |one: &core::ContainerStatus| one.state.as_ref().is_some_and(|state| state.running.is_some());
-    let mut statuses = record.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
-    record.finished && !statuses.any(runs)
 }
 
 #[cfg(test)]

@@ -12,19 +12,21 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
 use objects::kinds::annotations::MIRROR;
-use objects::{Kinds, meta};
+use objects::kinds::builtin;
+use objects::meta;
 use rpc::pb;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::Config;
-use crate::context::KubeletContext;
-use crate::pod::checkpoint::CachedObject;
+use crate::client::events::KubeletEventRecorder;
+use crate::client::outbox::StatusOutbox;
+use crate::config::Config;
+use crate::pod::checkpoint::{CachedObject, STATIC_PODS};
+use crate::store::KubeletStore;
 use crate::util::blocking;
 
-/// Pseudo resource name under which static pods are stored among the node's assigned objects.
-pub const RESOURCE: &str = "staticpods";
 const MIRROR_PODS_RESOURCE: &str = "mirrorpods";
 /// The annotation that names a pod's file.
 const FILE_ANNOTATION: &str = "hactl.io/static-pod-file";
@@ -40,15 +42,23 @@ pub fn is_static(pod: &core::Pod) -> bool {
 }
 
 /// Returns the UIDs of static pods whose manifest was removed or changed and that are still terminating.
-pub fn terminating_uids(shared: &KubeletContext) -> Vec<String> {
-    let current = shared.objects_of(RESOURCE);
+pub fn terminating_uids(store: &KubeletStore) -> Vec<String> {
+    let current = store.objects_of(STATIC_PODS);
     let is_leaving = |uid: &&String| uid.ends_with(UID_SUFFIX) && current.iter().all(|pod| pod.uid != **uid);
-    shared.read_checkpoint(|checkpoint| checkpoint.pods.keys().filter(is_leaving).cloned().collect())
+    store.read_checkpoint(|checkpoint| checkpoint.pods.keys().filter(is_leaving).cloned().collect())
 }
 
-/// Watches the manifest directory and keeps the static pods and their mirror pods in sync, until shutdown.
-pub async fn run(shared: Arc<KubeletContext>, config: Config, shutdown: CancellationToken) {
-    let (mut files, mut desired) = (None, shared.objects_of(RESOURCE));
+/// Watches the manifest directory, publishes the pods that should run on `static_pods`, and keeps their mirror pods in
+/// sync, until shutdown.
+pub async fn run(
+    store: Arc<KubeletStore>,
+    outbox: Arc<StatusOutbox>,
+    recorder: Arc<KubeletEventRecorder>,
+    static_pods: watch::Sender<Vec<CachedObject>>,
+    config: Config,
+    shutdown: CancellationToken,
+) {
+    let (mut files, mut desired) = (None, store.objects_of(STATIC_PODS));
     let mut mirrors = MirrorPodReconciler::default();
     loop {
         let found = match config.static_pods.clone() {
@@ -60,18 +70,18 @@ pub async fn run(shared: Arc<KubeletContext>, config: Config, shutdown: Cancella
             (desired, errors) = pods(files.insert(found), desired, &config);
             for error in errors {
                 tracing::warn!("{error}");
-                shared.recorder.record_node_event(&config.node_uid, "Warning", "InvalidStaticPod", &error);
+                recorder.record_node_event(&config.node_uid, "Warning", "InvalidStaticPod", &error);
             }
         }
-        let current = shared.objects_of(RESOURCE);
+        let current = store.objects_of(STATIC_PODS);
         let staying: Vec<CachedObject> =
             current.iter().filter(|old| desired.iter().any(|new| new.uid == old.uid)).cloned().collect();
         if staying.len() < current.len() {
-            shared.static_pods.send_replace(staying);
-        } else if staying.len() < desired.len() && terminating_uids(&shared).is_empty() {
-            shared.static_pods.send_replace(desired.clone());
+            static_pods.send_replace(staying);
+        } else if staying.len() < desired.len() && terminating_uids(&store).is_empty() {
+            static_pods.send_replace(desired.clone());
         }
-        mirrors.reconcile(&shared, &current);
+        mirrors.reconcile(&store, &outbox, &current);
         tokio::select! {
             () = shutdown.cancelled() => return,
             () = tokio::time::sleep(if config.static_pods.is_some() { FILE_CHECK_INTERVAL } else { MIRROR_RETRY_INTERVAL }) => {}
@@ -79,10 +89,34 @@ pub async fn run(shared: Arc<KubeletContext>, config: Config, shutdown: Cancella
     }
 }
 
-/// The contents or the read error of each static pod manifest, by file name.
-type ManifestFiles = BTreeMap<String, Result<String, String>>;
+/// The reason why a manifest gives no static pod. Errors are compared, so that each is reported once.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+enum ManifestError {
+    /// The directory cannot be listed.
+    #[error("pod-manifest-path: cannot read {path}: {reason}")]
+    Directory { path: PathBuf, reason: String },
+    /// The file cannot be read.
+    #[error("{0}")]
+    Unreadable(String),
+    /// The manifest has another kind.
+    #[error("it must have apiVersion v1 and kind Pod")]
+    NotAPod,
+    /// The manifest has fields that a Pod does not have.
+    #[error("unknown fields: {}", .0.join(", "))]
+    UnknownFields(Vec<String>),
+    /// The manifest cannot be parsed, or is not a valid Pod.
+    #[error("{0}")]
+    Invalid(String),
+}
 
-fn read(directory: PathBuf) -> Result<ManifestFiles, String> {
+fn invalid(reason: impl ToString) -> ManifestError {
+    ManifestError::Invalid(reason.to_string())
+}
+
+/// The contents or the read error of each static pod manifest, by file name.
+type ManifestFiles = BTreeMap<String, Result<String, ManifestError>>;
+
+fn read(directory: PathBuf) -> Result<ManifestFiles, ManifestError> {
     let text = |path: &Path| match std::fs::metadata(path)? {
         meta if meta.is_file() && meta.len() <= MAX_MANIFEST_BYTES => {
             io::read_to_string(std::fs::File::open(path)?.take(MAX_MANIFEST_BYTES))
@@ -90,23 +124,28 @@ fn read(directory: PathBuf) -> Result<ManifestFiles, String> {
         _ => Err(io::Error::other("it is not a regular file of at most 1 MiB")),
     };
     let entries = std::fs::read_dir(&directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-    let entries = entries.map_err(|error| format!("static-pods: cannot read {}: {error}", directory.display()))?;
+    let entries =
+        entries.map_err(|error| ManifestError::Directory { path: directory.clone(), reason: error.to_string() })?;
     let names = entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok());
     // Skip hidden files and editor backups.
     let names =
         names.filter(|name| !name.starts_with('.') && [".yaml", ".yml", ".json"].iter().any(|end| name.ends_with(end)));
-    Ok(names.map(|name| (name.clone(), text(&directory.join(name)).map_err(|error| error.to_string()))).collect())
+    Ok(names
+        .map(|name| {
+            (name.clone(), text(&directory.join(name)).map_err(|error| ManifestError::Unreadable(error.to_string())))
+        })
+        .collect())
 }
 
 /// Returns the static pods that should run, and an error message for each invalid manifest.
 fn pods(
-    files: &Result<ManifestFiles, String>,
+    files: &Result<ManifestFiles, ManifestError>,
     before: Vec<CachedObject>,
     config: &Config,
 ) -> (Vec<CachedObject>, Vec<String>) {
     let files = match files {
         Ok(files) => files,
-        Err(reason) => return (before, vec![reason.clone()]),
+        Err(reason) => return (before, vec![reason.to_string()]),
     };
     let (mut pods, mut errors) = (Vec::<CachedObject>::new(), Vec::new());
     for (file, text) in files {
@@ -124,16 +163,16 @@ fn pods(
     (pods, errors)
 }
 
-fn pod(file: &str, text: &str, config: &Config) -> Result<CachedObject, String> {
-    let mut pod: Value = serde_yaml::from_str(text).map_err(|error| error.to_string())?;
-    let kind = Kinds::builtin().by_api_version(meta::text(&pod, &["apiVersion"]), meta::text(&pod, &["kind"]));
-    let kind = kind.filter(|kind| kind.kind == "Pod").ok_or("it must have apiVersion v1 and kind Pod")?;
+fn pod(file: &str, text: &str, config: &Config) -> Result<CachedObject, ManifestError> {
+    let mut pod: Value = serde_yaml::from_str(text).map_err(invalid)?;
+    let is_pod = !meta::text(&pod, &["apiVersion"]).contains('/') && meta::text(&pod, &["kind"]) == "Pod";
+    let kind = is_pod.then(|| &*builtin::POD).ok_or(ManifestError::NotAPod)?;
     // Hash the manifest before defaulting, because an upgrade may change the defaults.
     let digest = ring::digest::digest(&ring::digest::SHA256, format!("{}/{file}/{pod}", config.node_uid).as_bytes());
     let uid = hex::encode(&digest.as_ref()[..16]) + UID_SUFFIX;
-    let unknown = kind.decode(&mut pod).map_err(|error| error.to_string())?;
+    let unknown = kind.decode(&mut pod).map_err(invalid)?;
     if !unknown.is_empty() {
-        return Err(format!("unknown fields: {}", unknown.join(", ")));
+        return Err(ManifestError::UnknownFields(unknown));
     }
     let name = format!("{}-{}", meta::name(&pod), config.node_name);
     meta::set(&mut pod, &["metadata", "name"], name.as_str().into());
@@ -151,11 +190,11 @@ fn pod(file: &str, text: &str, config: &Config) -> Result<CachedObject, String> 
     kind.prepare_create(&mut pod);
     let errors = kind.validate(&pod, None);
     if !errors.is_empty() {
-        return Err(objects::aggregate(&errors));
+        return Err(invalid(objects::aggregate(&errors)));
     }
-    let json = serde_json::value::to_raw_value(&pod).map_err(|error| error.to_string())?.into();
+    let json = serde_json::value::to_raw_value(&pod).map_err(invalid)?.into();
     let namespace = meta::namespace(&pod).into();
-    Ok(CachedObject { resource: RESOURCE.into(), namespace, name, uid, revision: 0, json, node_fit: None })
+    Ok(CachedObject { resource: STATIC_PODS.into(), namespace, name, uid, revision: 0, json, node_fit: None })
 }
 
 fn parse(object: &CachedObject) -> Value {
@@ -172,9 +211,9 @@ struct MirrorPodReconciler(BTreeMap<(Option<String>, Option<u64>), Instant>);
 
 impl MirrorPodReconciler {
     /// Asks the masters to have mirror pods for exactly these static pods. The masters skip writes that change nothing.
-    fn reconcile(&mut self, shared: &KubeletContext, pods: &[CachedObject]) {
+    fn reconcile(&mut self, store: &KubeletStore, outbox: &StatusOutbox, pods: &[CachedObject]) {
         self.0.retain(|_, sent_at| sent_at.elapsed() < MIRROR_RETRY_INTERVAL);
-        let mirrors = shared.objects_of(MIRROR_PODS_RESOURCE);
+        let mirrors = store.objects_of(MIRROR_PODS_RESOURCE);
         for named in pods.iter().chain(&mirrors) {
             let [pod, mirror] = [pods, &mirrors].map(|all| all.iter().find(|one| name(one) == name(named)));
             let seen = (pod.map(|pod| pod.uid.clone()), mirror.map(|mirror| mirror.revision));
@@ -185,13 +224,13 @@ impl MirrorPodReconciler {
             self.0.insert(seen, Instant::now());
             let (namespace, name) = (named.namespace.clone(), named.name.clone());
             let pod_json = pod.map(|pod| pod.json.get().to_owned()).unwrap_or_default().into();
-            shared.outbox.push_mirror_pod(pb::Mirror { namespace: namespace.clone(), name: name.clone(), pod_json });
+            outbox.push_mirror_pod(pb::Mirror { namespace: namespace.clone(), name: name.clone(), pod_json });
             // Resend the status, because the worker may have reported it before the mirror pod existed.
             if let Some(pod) = pod.filter(|_| mirror.is_some())
-                && let Some(status) = shared.pod_checkpoint(&pod.uid).status
+                && let Some(status) = store.pod_checkpoint(&pod.uid).status
             {
                 let status_json = json!(status).to_string().into();
-                shared.outbox.push_pod_status(pb::PodStatus { namespace, name, uid: pod.uid.clone(), status_json });
+                outbox.push_pod_status(pb::PodStatus { namespace, name, uid: pod.uid.clone(), status_json });
             }
         }
     }

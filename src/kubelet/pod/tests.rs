@@ -16,7 +16,7 @@ use crate::pod::plan::{self, DesiredPodState, PodPlanInputs, PodWorkerState};
 use crate::pod::status;
 use crate::runtime::{ContainerConfig, RuntimeContainer, RuntimeContainerState};
 use crate::spec::env::{self, DownwardApiValues, NodeResourceAmounts, PodObjectSource};
-use crate::spec::{dns, podspec, roles, security};
+use crate::spec::{container, dns, roles, security};
 
 struct ExtremeObjectSource(Vec<ExtremeObject>);
 
@@ -45,9 +45,9 @@ fn specs(pod: &core::Pod, scene: &ExtremeObjectSource) -> Vec<ContainerConfig> {
     let node = NodeResourceAmounts { cpu_millis: 2000, memory_bytes: 1 << 30, disk_bytes: 1 << 30 };
     let (facts, address) = (DownwardApiValues { node, ..DownwardApiValues::default() }, Some([10, 1, 0, 5].into()));
     drop((security::admit(pod, true), PodAllocation::from_pod(pod)));
-    drop((dns::hosts_file(pod, address, ""), dns::resolv_conf(pod, "", None)));
+    drop((dns::hosts_file(pod, address, ""), dns::resolv_conf(pod, "", None, "")));
     let container = |desired: &core::Container| {
-        let place = podspec::ContainerCreateContext {
+        let place = container::ContainerCreateContext {
             hash: "abcd",
             sandbox_id: "0",
             target_id: None,
@@ -57,10 +57,13 @@ fn specs(pod: &core::Pod, scene: &ExtremeObjectSource) -> Vec<ContainerConfig> {
             mounts: Vec::new(),
             security: security::SecurityContextInputs { image_user: "1000", ..Default::default() },
         };
-        podspec::container_config(pod, desired, place, &env::build(pod, desired, &facts, scene)?, scene)
+        container::container_config(pod, desired, place, &env::build(pod, desired, &facts, scene).ok()?, scene).ok()
     };
-    let sandbox = podspec::sandbox_config("abcd", pod, "bridge", address, 0, scene);
-    std::iter::once(sandbox).chain(security::containers(pod).map(container)).flatten().collect()
+    let network = address.map(|address| crate::runtime::SandboxNetwork { bridge: "bridge".into(), address });
+    let sandbox = container::sandbox_config("abcd", pod, network, 0, scene);
+    let sandbox =
+        sandbox.map(|sandbox| ContainerConfig { name: sandbox.name, labels: sandbox.labels, ..Default::default() });
+    sandbox.into_iter().chain(security::containers(pod).filter_map(container)).collect()
 }
 
 fn created(index: usize, spec: &ContainerConfig, state: RuntimeContainerState) -> RuntimeContainer {
@@ -95,6 +98,7 @@ fn plan_and_report(pod: &core::Pod, containers: &[RuntimeContainer]) {
             now: NOW,
         });
         status::generate_pod_status(&status::PodStatusInputs {
+            runtime: &crate::runtime::docker::PROFILE,
             pod,
             desired_state: order,
             containers,

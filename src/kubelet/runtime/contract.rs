@@ -1,13 +1,18 @@
-//! Contract tests that every container runtime must pass, run against the hollow runtime and Docker.
+//! Contract tests that every container runtime must pass.
 
+use std::collections::BTreeMap;
+use std::io::Seek;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{StreamExt, TryStreamExt};
+use futures::StreamExt;
 
-use super::docker::DockerRuntime;
 use super::hollow::HollowRuntime;
 use super::*;
 use crate::image::builtin;
+
+const MISSING_IMAGE: &str = "hactl.local/none:1";
 
 /// Derives a subnet from `of`, so that parallel tests do not share one. It lies in the range reserved for benchmarks.
 pub fn subnet(of: &str) -> ipnet::Ipv4Net {
@@ -16,17 +21,18 @@ pub fn subnet(of: &str) -> ipnet::Ipv4Net {
     format!("198.{}.{a}.{}/28", 18 + (b & 1), b & 0xf0).parse().expect("a network")
 }
 
-fn labels(pod: &str, container: &str) -> BTreeMap<String, String> {
+/// Returns the labels of the first attempt of a container or sandbox.
+pub fn labels(pod: &str, container: &str) -> BTreeMap<String, String> {
     [(label::POD_UID, pod), (label::CONTAINER, container), (label::ATTEMPT, "0")]
         .into_iter()
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
         .collect()
 }
 
-async fn until(runtime: &dyn ContainerRuntime, id: &str, state: RuntimeContainerState) -> RuntimeContainer {
-    let mut events = runtime.events().await.expect("events");
+async fn until(runtime: &dyn RuntimeService, id: &str, state: RuntimeContainerState) -> RuntimeContainer {
+    let mut events = runtime.get_container_events().await.expect("events");
     loop {
-        let all = runtime.list(None).await.expect("a list");
+        let all = runtime.list_containers(None).await.expect("a list");
         if let Some(found) = all.into_iter().find(|c| c.id == id && c.state == state) {
             return found;
         }
@@ -35,220 +41,137 @@ async fn until(runtime: &dyn ContainerRuntime, id: &str, state: RuntimeContainer
     }
 }
 
-async fn contract(runtime: &dyn ContainerRuntime, hash: &str) {
-    assert_eq!(runtime.list(None).await.expect("a list"), []);
-    let sample = "hactl.local/sample:1";
-    for image in [builtin::sandbox(), sample.to_owned()] {
-        builtin::load(runtime, &image).await.expect("loaded");
-        builtin::load(runtime, &image).await.expect("loaded again");
-        let found = runtime.image(&image).await.expect("an answer").expect("it is there");
-        assert!(runtime.images().await.expect("all").iter().any(|one| one.id == found.id && one.tags.contains(&image)));
-    }
-    assert_eq!(runtime.image("hactl.local/none:1").await.expect("an answer"), None);
-    assert!(runtime.pull("hactl.invalid/none:1", None, &mut |_, _| {}).await.is_err());
+/// Checks the rules that the kubelet relies on. `hash` makes the names and the subnet unique.
+pub async fn contract(services: RuntimeServices, hash: &str) {
+    assert_eq!(services.runtime.list_containers(None).await.expect("a list"), []);
+    let image = image_contract(&*services.images, hash).await;
+    let missing = services.volumes.volume_path("hactl-no-such-volume").await;
+    assert!(matches!(missing, Err(Error::NotFound(_))), "{missing:?}");
+    services.volumes.remove_volume("hactl-no-such-volume").await.expect("nothing to remove");
 
+    let (runtime, network) = (&*services.runtime, &*services.network);
     let bridge = crate::network::bridge(hash, hash, subnet(hash));
-    runtime.ensure_bridge(&bridge).await.expect("a bridge");
-    runtime.ensure_bridge(&bridge).await.expect("the same bridge");
+    network.ensure_bridge(&bridge).await.expect("a bridge");
+    network.ensure_bridge(&bridge).await.expect("the same bridge");
     let address = Ipv4Addr::from(u32::from(bridge.subnet.network()) + 5);
-    let sandbox = ContainerConfig {
-        name: format!("{hash}_sandbox"),
-        image: builtin::sandbox(),
-        labels: labels("pod-a", label::SANDBOX),
-        hostname: "pod-a".to_owned(),
-        network: ContainerNetworkMode::Bridge { name: bridge.name.clone(), address },
-        ..ContainerConfig::default()
+    let sandbox = |pod: &str| PodSandboxConfig {
+        name: format!("{hash}_{pod}"),
+        labels: labels(pod, label::SANDBOX),
+        hostname: pod.to_owned(),
+        network: Some(SandboxNetwork { bridge: bridge.name.clone(), address }),
+        ..PodSandboxConfig::default()
     };
-    let id = runtime.create(&sandbox).await.expect("created");
-    assert!(matches!(runtime.create(&sandbox).await, Err(Error::Conflict(_))), "a name is taken once");
-    let app = ContainerConfig {
-        name: format!("{hash}_app"),
-        image: sample.to_owned(),
-        labels: labels("pod-a", "app"),
-        network: ContainerNetworkMode::Container(id.clone()),
-        resources: CgroupResources { memory: Some(64 << 20), cpu_shares: Some(100), cpu_quota: None },
-        ..ContainerConfig::default()
-    };
-    let app_id = runtime.create(&app).await.expect("created");
-    assert!(runtime.start(&app_id).await.is_err(), "no network before the sandbox runs");
-    let files =
-        runtime.archive_path(&app_id, "/sample").await.expect("files").try_collect::<Vec<_>>().await.expect("a tar");
-    let mut files = tar::Archive::new(std::io::Cursor::new(files.concat()));
-    let file = files.entries().expect("entries").next().expect("one").expect("a file");
-    assert_eq!(file.path().expect("a path").as_os_str(), "sample");
-    assert!(matches!(runtime.archive_path("none", "/sample").await, Err(Error::NotFound(_))));
-    runtime.remove(&app_id).await.expect("removed");
-    let events = runtime.events().await.expect("events");
-    runtime.start(&id).await.expect("started");
-    runtime.start(&id).await.expect("started once more");
+
+    let deny: SandboxStartHook<'_> = Box::new(|id| Box::pin(async { Err(Error::Rejected(id)) }));
+    let denied = runtime.run_pod_sandbox(&sandbox("pod-a"), Some(deny)).await;
+    let Err(RunSandboxError::Prepare(Error::Rejected(denied))) = denied else { panic!("{denied:?}") };
+    assert_eq!(until(runtime, &denied, RuntimeContainerState::Created).await.started, None, "the hook runs first");
+    runtime.remove_pod_sandbox(&denied).await.expect("removed");
+
+    let events = runtime.get_container_events().await.expect("events");
+    let id = runtime.run_pod_sandbox(&sandbox("pod-a"), None).await.expect("running");
     // Events from just before the subscription may be replayed.
     let reported = events.filter(|event| futures::future::ready(event.action == "start"));
     let event = tokio::time::timeout(Duration::from_secs(10), Box::pin(reported).next()).await;
     assert_eq!(event.expect("an event in time").expect("an event").pod_uid, "pod-a");
-    let app_id = runtime.create(&app).await.expect("created anew");
-    runtime.start(&app_id).await.expect("started");
-    let seen = until(runtime, &app_id, RuntimeContainerState::Running).await;
-    assert_eq!((seen.label(label::CONTAINER), seen.attempt()), ("app", 0));
-    assert!(seen.started.is_some() && seen.finished.is_none());
-    let used = runtime.usage(&[id.clone(), app_id.clone()]).await.expect("counted");
-    assert!(used.len() == 2 && used.values().all(|used| used.memory_bytes > 0 && used.processes > 0), "{used:?}");
-    let more = CgroupResources { memory: Some(128 << 20), cpu_shares: Some(200), cpu_quota: Some(50_000) };
-    runtime.update(&app_id, more).await.expect("resized");
-    assert_eq!(until(runtime, &app_id, RuntimeContainerState::Running).await.started, seen.started, "in place");
-    assert!(matches!(runtime.update("none", more).await, Err(Error::NotFound(_))));
-    assert!(matches!(runtime.volume_path("hactl-no-such-volume").await, Err(Error::NotFound(_))));
+    assert!(until(runtime, &id, RuntimeContainerState::Running).await.is_sandbox());
+    let again = runtime.run_pod_sandbox(&sandbox("pod-a"), None).await;
+    assert!(matches!(again, Err(RunSandboxError::Create(Error::NameInUse(_)))), "{again:?}");
+    let second = runtime.run_pod_sandbox(&sandbox("pod-b"), None).await;
+    assert!(matches!(second, Err(RunSandboxError::Start(Error::AddressInUse(_)))), "{second:?}");
+    assert_eq!(runtime.list_containers(Some("pod-b")).await.expect("a list"), [], "a failed sandbox is removed");
+    assert!(!network.free_address(&bridge.name, address).await.expect("a response"), "its holder runs");
 
-    assert!(runtime.layer_size(&app_id).await.expect("counted").is_some());
-    assert!(runtime.storage(&app_id).await.expect("located").volumes.is_empty());
-
-    let second =
-        ContainerConfig { name: format!("{hash}_second"), labels: labels("pod-b", label::SANDBOX), ..sandbox.clone() };
-    let second_id = runtime.create(&second).await.expect("created");
-    let refused = runtime.start(&second_id).await.expect_err("an address is used once");
-    assert!(refused.to_string().contains("Address already in use"), "{refused}");
-    assert!(!runtime.free_address(&bridge.name, address).await.expect("an answer"), "its holder runs");
-    runtime.remove(&second_id).await.expect("removed");
-
-    let missing =
-        ContainerConfig { image: "hactl.local/none:1".to_owned(), name: format!("{hash}_missing"), ..app.clone() };
-    assert!(matches!(runtime.create(&missing).await, Err(Error::NotFound(_))));
-    runtime.remove_image("hactl.local/none:1").await.expect("nothing to remove");
-    assert_eq!(runtime.list(Some("pod-a")).await.expect("a list").len(), 2);
-    assert_eq!(runtime.list(Some("pod-b")).await.expect("a list").len(), 0);
-
-    runtime.signal(&app_id, "SIGTERM").await.expect("signalled");
-    let ended = until(runtime, &app_id, RuntimeContainerState::Exited).await;
-    assert_eq!(ended.exit_code, 0);
-    assert!(runtime.layer_size(&app_id).await.expect("counted").is_some(), "what it wrote is still there");
-    assert_eq!(runtime.usage(std::slice::from_ref(&app_id)).await.expect("counted").len(), 0, "it has ended");
-    runtime.signal(&app_id, "SIGTERM").await.expect("nothing to signal");
-    runtime.signal(&id, "SIGKILL").await.expect("killed");
-    assert_eq!(until(runtime, &id, RuntimeContainerState::Exited).await.exit_code, 137);
-    for id in [&app_id, &id, &app_id] {
-        runtime.remove(id).await.expect("removed");
-    }
-    runtime.signal(&id, "SIGKILL").await.expect("nothing to kill");
-    assert_eq!(runtime.list(None).await.expect("a list"), []);
-    runtime.remove_networks().await.expect("removed");
-    let lost = match runtime.create(&sandbox).await {
-        Ok(id) => {
-            let started = runtime.start(&id).await.expect_err("there is no network");
-            runtime.remove(&id).await.expect("removed");
-            started
-        }
-        Err(error) => error,
+    let app = ContainerConfig {
+        name: format!("{hash}_app"),
+        image,
+        labels: labels("pod-a", "app"),
+        sandbox_id: Some(id.clone()),
+        resources: CgroupResources { memory: Some(64 << 20), cpu_shares: Some(100), cpu_quota: None },
+        ..ContainerConfig::default()
     };
-    assert!(matches!(&lost, Error::NotFound(message) if message.contains("network")), "{lost:?}");
+    container_contract(runtime, &id, &app).await;
+
+    let late = runtime.create_container(&app).await.expect("created");
+    runtime.stop_pod_sandbox(&id).await.expect("stopped");
+    assert_eq!(until(runtime, &id, RuntimeContainerState::Exited).await.exit_code, 137);
+    assert!(runtime.start_container(&late).await.is_err(), "a stopped sandbox has no network to join");
+    runtime.remove_container(&late).await.expect("removed");
+    for _ in 0..2 {
+        runtime.remove_pod_sandbox(&id).await.expect("removed");
+    }
+    runtime.stop_pod_sandbox(&id).await.expect("nothing to stop");
+
+    network.remove_networks().await.expect("removed");
+    let lost = runtime.run_pod_sandbox(&sandbox("pod-a"), None).await.expect_err("there is no network");
+    assert!(matches!(lost.cause(), Error::NetworkMissing(_)), "{lost:?}");
+    assert_eq!(runtime.list_containers(None).await.expect("a list"), []);
+}
+
+/// Checks the image service, and returns the name of a loaded image.
+async fn image_contract(images: &dyn ImageService, hash: &str) -> String {
+    builtin::load_sample(images).await;
+    let image = builtin::load_sample(images).await;
+    let found = images.image_status(&image).await.expect("a response").expect("it is there");
+    assert!(images.list_images().await.expect("all").iter().any(|one| one.id == found.id && one.tags.contains(&image)));
+    assert_eq!(images.image_status(MISSING_IMAGE).await.expect("a response"), None);
+    assert_eq!(images.sandbox_image("hactl.local/sandbox:other").await, Ok(None));
+    assert!(images.pull_image("hactl.invalid/none:1", None, &mut |_, _| {}).await.is_err());
+    images.remove_image(MISSING_IMAGE).await.expect("nothing to remove");
+
+    let export = async |image: &str| {
+        let request = ImageExportRequest {
+            image: image.to_owned(),
+            path: "/sample".to_owned(),
+            max_bytes: 1 << 20,
+            name: format!("{hash}_files"),
+            labels: labels("pod-a", label::FILES),
+        };
+        images.export_image_path(&request, tempfile::tempfile().expect("a file")).await
+    };
+    let mut spool = export(&image).await.expect("exported");
+    spool.rewind().expect("rewound");
+    let mut files = tar::Archive::new(spool);
+    let file = files.entries().expect("entries").next().expect("one").expect("a file");
+    assert_eq!(file.path().expect("a path").as_os_str(), "sample");
+    assert!(matches!(export(MISSING_IMAGE).await, Err(Error::NotFound(_))));
+    image
+}
+
+/// Checks the life of the container `app` in a running sandbox, and removes it.
+async fn container_contract(runtime: &dyn RuntimeService, sandbox: &str, app: &ContainerConfig) {
+    let missing = ContainerConfig { image: MISSING_IMAGE.to_owned(), ..app.clone() };
+    assert!(matches!(runtime.create_container(&missing).await, Err(Error::NotFound(_))));
+    let id = runtime.create_container(app).await.expect("created");
+    assert!(matches!(runtime.create_container(app).await, Err(Error::NameInUse(_))), "a name is taken once");
+    runtime.start_container(&id).await.expect("started");
+    runtime.start_container(&id).await.expect("started once more");
+    let running = until(runtime, &id, RuntimeContainerState::Running).await;
+    assert_eq!((running.label(label::CONTAINER), running.attempt()), ("app", 0));
+    assert!(running.started.is_some() && running.finished.is_none());
+    assert_eq!(runtime.list_containers(Some("pod-a")).await.expect("a list").len(), 2);
+    let used = runtime.list_container_stats(&[sandbox.to_owned(), id.clone()]).await.expect("counted");
+    assert!(used.len() == 2 && used.values().all(|used| used.memory_bytes > 0 && used.processes > 0), "{used:?}");
+
+    let more = CgroupResources { memory: Some(128 << 20), cpu_shares: Some(200), cpu_quota: Some(50_000) };
+    runtime.update_container_resources(&id, more).await.expect("resized");
+    assert_eq!(until(runtime, &id, RuntimeContainerState::Running).await.started, running.started, "in place");
+    assert!(matches!(runtime.update_container_resources("none", more).await, Err(Error::NotFound(_))));
+    assert!(runtime.writable_layer_size(&id).await.expect("counted").is_some());
+    assert!(runtime.container_storage(&id).await.expect("located").volumes.is_empty());
+
+    runtime.signal_container(&id, "SIGTERM").await.expect("signalled");
+    assert_eq!(until(runtime, &id, RuntimeContainerState::Exited).await.exit_code, 0);
+    assert!(runtime.writable_layer_size(&id).await.expect("counted").is_some(), "what it wrote is still there");
+    assert_eq!(runtime.list_container_stats(std::slice::from_ref(&id)).await.expect("counted").len(), 0);
+    runtime.signal_container(&id, "SIGTERM").await.expect("nothing to signal");
+    for _ in 0..2 {
+        runtime.remove_container(&id).await.expect("removed");
+    }
+    runtime.signal_container(&id, "SIGKILL").await.expect("nothing to kill");
 }
 
 #[tokio::test]
 async fn hollow_runtime_meets_the_contract() {
-    contract(&HollowRuntime::new("c", "n"), "00000001").await;
-}
-
-#[tokio::test]
-async fn docker_runtime_meets_the_contract() {
-    let cluster = uuid::Uuid::new_v4().to_string();
-    let docker = DockerRuntime::new("", &cluster, "contract");
-    contract(&docker, &crate::spec::podspec::short_hash(&cluster, "contract")).await;
-    let logs = docker.logs("hactl-no-such-container", &ContainerLogQuery::default()).await;
-    let first = logs.expect("a stream").next().await;
-    assert!(matches!(first, Some(Err(Error::NotFound(_)))), "{first:?}");
-}
-
-#[tokio::test]
-async fn unavailable_docker_error_names_the_socket_and_the_fix() {
-    let docker = DockerRuntime::new("unix:///nonexistent/docker.sock", "c", "n");
-    let Err(Error::Unavailable(text)) = docker.list(None).await else { panic!("an engine where none is") };
-    assert!(text.contains("/nonexistent/docker.sock") && text.contains("systemctl start docker"), "{text}");
-}
-
-#[tokio::test]
-async fn overlapping_pod_network_is_rejected_with_advice() {
-    let clusters = [uuid::Uuid::new_v4().to_string(), uuid::Uuid::new_v4().to_string()];
-    let engines = clusters.each_ref().map(|cluster| DockerRuntime::new("", cluster, "n"));
-    let hashes = clusters.each_ref().map(|cluster| crate::spec::podspec::short_hash(cluster, "n"));
-    let shared = subnet(&clusters[0]);
-    let bridge = |at: usize| crate::network::bridge(&clusters[at], &hashes[at], shared);
-    engines[0].ensure_bridge(&bridge(0)).await.expect("the first");
-    let refused = engines[1].ensure_bridge(&bridge(1)).await;
-    let foreign = engines[1].ensure_bridge(&PodBridgeConfig { name: bridge(0).name, ..bridge(1) }).await;
-    for runtime in &engines {
-        runtime.remove_networks().await.expect("removed");
-    }
-    let Err(Error::Rejected(text)) = refused else { panic!("{refused:?}") };
-    assert!(text.contains("overlaps") && text.contains("--cluster-cidr"), "{text}");
-    assert!(matches!(foreign, Err(Error::Conflict(_))), "a network of another cluster is left alone: {foreign:?}");
-}
-
-/// Counts the processes in the container's cgroup.
-fn processes(id: &str) -> usize {
-    let all = std::fs::read_dir("/proc").expect("/proc").flatten();
-    let groups = all.filter_map(|entry| std::fs::read_to_string(entry.path().join("cgroup")).ok());
-    groups.filter(|groups| groups.contains(id)).count()
-}
-
-#[tokio::test]
-async fn exec_that_times_out_is_killed() {
-    let cluster = uuid::Uuid::new_v4().to_string();
-    let docker = DockerRuntime::new("", &cluster, "n");
-    builtin::load(&docker, &builtin::sandbox()).await.expect("loaded");
-    let name = format!("{}_probed", crate::spec::podspec::short_hash(&cluster, "n"));
-    let spec = ContainerConfig {
-        name,
-        image: builtin::sandbox(),
-        labels: labels("p", label::SANDBOX),
-        ..ContainerConfig::default()
-    };
-    let id = docker.create(&spec).await.expect("created");
-    docker.start(&id).await.expect("started");
-    let refused = docker.exec(&id, &["/pause".to_owned()], Duration::from_secs(1)).await;
-    let ended = async {
-        while processes(&id) != 1 {
-            tokio::task::yield_now().await;
-        }
-    };
-    let ended = tokio::time::timeout(Duration::from_secs(20), ended).await;
-    let alive = docker.list(None).await.expect("a list").first().map(|container| container.state);
-    docker.remove(&id).await.expect("removed");
-    assert!(matches!(&refused, Err(Error::Rejected(text)) if text.contains("timed out")), "{refused:?}");
-    assert!(ended.is_ok(), "the command runs on");
-    assert_eq!(alive, Some(RuntimeContainerState::Running), "its container is left alone");
-}
-
-#[tokio::test]
-async fn exec_keeps_running_without_its_streams_until_killed() {
-    let cluster = uuid::Uuid::new_v4().to_string();
-    let docker = DockerRuntime::new("", &cluster, "n");
-    builtin::load(&docker, &builtin::sandbox()).await.expect("loaded");
-    let name = format!("{}_spoken_to", crate::spec::podspec::short_hash(&cluster, "n"));
-    let spec = ContainerConfig {
-        name,
-        image: builtin::sandbox(),
-        labels: labels("p", label::SANDBOX),
-        ..ContainerConfig::default()
-    };
-    let id = docker.create(&spec).await.expect("created");
-    docker.start(&id).await.expect("started");
-    let stdio = ContainerStdio { stdin: true, stdout: true, ..ContainerStdio::default() };
-    let exec = docker.create_exec(&id, &["/pause".to_owned()], stdio).await.expect("prepared");
-    drop(docker.start_exec(&exec, stdio).await.expect("started"));
-    let until = |count: usize| {
-        let id = id.clone();
-        let reached = async move {
-            while processes(&id) != count {
-                tokio::task::yield_now().await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(20), reached)
-    };
-    let ran = until(2).await;
-    docker.kill_exec(&id, &exec).await.expect("ended");
-    let ended = until(1).await;
-    let code = tokio::time::timeout(Duration::from_secs(20), docker.wait_exec(&exec)).await;
-    docker.kill_exec(&id, &exec).await.expect("nothing to end");
-    docker.remove(&id).await.expect("removed");
-    assert!(ran.is_ok(), "it runs on without its streams");
-    assert!(ended.is_ok(), "and no longer once it was ended");
-    assert_eq!(code.expect("it has ended"), Ok(137));
+    contract(RuntimeServices::new(Arc::new(HollowRuntime::new("c", "n"))), "00000001").await;
 }

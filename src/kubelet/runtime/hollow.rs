@@ -6,6 +6,7 @@
 //! loopback interface. An init container exits at once unless it runs `cat`.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -17,10 +18,22 @@ use jiff::Timestamp;
 use tokio::sync::{broadcast, watch};
 
 use super::{
-    AttachedStreams, CgroupResources, ContainerConfig, ContainerEvent, ContainerLogQuery, ContainerNetworkMode,
-    ContainerRole, ContainerRuntime, ContainerRuntimeInfo, ContainerStats, ContainerStdio, Error, ExecResult,
-    PodBridgeConfig, PodConnection, ProcessOutputChunk, PullProgressCallback, RegistryCredentials, Result,
-    RuntimeContainer, RuntimeContainerState, RuntimeImage, TerminalTarget, label,
+    AttachedStreams, CgroupResources, ContainerConfig, ContainerEvent, ContainerLogQuery, ContainerRole,
+    ContainerRuntimeInfo, ContainerStats, ContainerStdio, Error, ExecResult, ImageExportRequest, ImageService,
+    PodBridgeConfig, PodConnection, PodNetwork, PodSandboxConfig, ProcessOutputChunk, PullProgressCallback,
+    RegistryCredentials, Result, RunSandboxError, RuntimeContainer, RuntimeContainerState, RuntimeImage,
+    RuntimeProfile, RuntimeService, RuntimeVolumeService, SandboxNetwork, SandboxStartHook, TerminalTarget, label,
+};
+
+/// The hollow runtime's names and conventions.
+pub static PROFILE: RuntimeProfile = RuntimeProfile {
+    name: "hollow",
+    product: "hollow",
+    daemon: "hollow runtime",
+    volume_driver: "hollow.hactl.io",
+    fallback_resolver: "127.0.0.1",
+    added_paths: &[],
+    configuration_problem: None,
 };
 
 /// Buffer size of the echo streams, in bytes.
@@ -30,7 +43,9 @@ pub const PRIVATE_PORT: u16 = 1;
 
 struct HollowContainer {
     container: RuntimeContainer,
-    network: ContainerNetworkMode,
+    /// The network of a sandbox that has its own.
+    network: Option<SandboxNetwork>,
+    sandbox_id: Option<String>,
     command: Vec<String>,
 }
 
@@ -64,6 +79,19 @@ impl HollowRuntimeState {
     /// Finds an image by name or id.
     fn image(&self, name: &str) -> Option<RuntimeImage> {
         self.images.get(name).or_else(|| self.images.values().find(|image| image.id == name)).cloned()
+    }
+
+    /// Returns the ID of an image that must exist.
+    fn require_image(&self, name: &str) -> Result<String> {
+        self.image(name).map(|image| image.id).ok_or_else(|| Error::NotFound(format!("No such image: {name}")))
+    }
+
+    /// Checks that the bridge of a sandbox exists.
+    fn require_bridge(&self, network: Option<&SandboxNetwork>) -> Result<()> {
+        match network.filter(|network| !self.bridges.contains_key(&network.bridge)) {
+            Some(SandboxNetwork { bridge, .. }) => Err(Error::NetworkMissing(format!("network {bridge} not found"))),
+            None => Ok(()),
+        }
     }
 }
 
@@ -145,6 +173,43 @@ impl HollowRuntime {
         self.lock().execs.len()
     }
 
+    /// Adds a container or sandbox that has not been started, and returns its ID.
+    fn insert(&self, spec: &ContainerConfig, image_id: String, network: Option<SandboxNetwork>) -> Result<String> {
+        let mut state = self.lock();
+        if state.containers.values().any(|entry| entry.container.name == spec.name) {
+            return Err(Error::NameInUse(format!("the name {} is taken", spec.name)));
+        }
+        state.require_bridge(network.as_ref())?;
+        if let Some(id) = spec.sandbox_id.as_ref().filter(|id| !state.containers.contains_key(*id)) {
+            return Err(Error::NotFound(format!("No such container: {id}")));
+        }
+        state.last_id += 1;
+        let id = format!("hollow{:010}", state.last_id);
+        let mut labels = spec.labels.clone();
+        labels.insert(label::CLUSTER.to_owned(), self.cluster_id.clone());
+        labels.insert(label::NODE.to_owned(), self.node_uid.clone());
+        let container = RuntimeContainer {
+            id: id.clone(),
+            name: spec.name.clone(),
+            labels,
+            state: RuntimeContainerState::Created,
+            exit_code: 0,
+            oom_killed: false,
+            error: String::new(),
+            created: Timestamp::now(),
+            started: None,
+            finished: None,
+            image: spec.image.clone(),
+            image_id,
+            stop_signal: spec.stop_signal.clone().unwrap_or_default(),
+        };
+        let command = [spec.entrypoint.clone(), spec.args.clone()].into_iter().flatten().flatten().collect();
+        state
+            .containers
+            .insert(id.clone(), HollowContainer { container, network, sandbox_id: spec.sandbox_id.clone(), command });
+        Ok(id)
+    }
+
     /// Checks that a container exists and is running.
     fn running(&self, id: &str) -> Result<()> {
         match self.lock().containers.get(id) {
@@ -181,10 +246,15 @@ fn echo() -> AttachedStreams {
 }
 
 #[async_trait]
-impl ContainerRuntime for HollowRuntime {
-    async fn info(&self) -> Result<ContainerRuntimeInfo> {
+impl RuntimeService for HollowRuntime {
+    fn profile(&self) -> &'static RuntimeProfile {
+        &PROFILE
+    }
+
+    async fn version(&self) -> Result<ContainerRuntimeInfo> {
         self.wait_until_responsive().await;
         Ok(ContainerRuntimeInfo {
+            name: PROFILE.name,
             version: "0".to_owned(),
             api_version: "0".to_owned(),
             os_image: "hollow".to_owned(),
@@ -194,12 +264,12 @@ impl ContainerRuntime for HollowRuntime {
         })
     }
 
-    async fn ping(&self) -> Result<()> {
+    async fn status(&self) -> Result<()> {
         self.wait_until_responsive().await;
         Ok(())
     }
 
-    async fn list(&self, pod_uid: Option<&str>) -> Result<Vec<RuntimeContainer>> {
+    async fn list_containers(&self, pod_uid: Option<&str>) -> Result<Vec<RuntimeContainer>> {
         self.wait_until_responsive().await;
         let state = self.lock();
         #[cfg(test)]
@@ -208,70 +278,53 @@ impl ContainerRuntime for HollowRuntime {
         Ok(all.filter(|c| pod_uid.is_none_or(|uid| c.label(label::POD_UID) == uid)).cloned().collect())
     }
 
-    async fn create(&self, spec: &ContainerConfig) -> Result<String> {
+    async fn run_pod_sandbox(
+        &self,
+        config: &PodSandboxConfig,
+        before_start: Option<SandboxStartHook<'_>>,
+    ) -> std::result::Result<String, RunSandboxError> {
         self.wait_until_responsive().await;
-        let mut state = self.lock();
-        if state.containers.values().any(|entry| entry.container.name == spec.name) {
-            return Err(Error::Conflict(format!("the name {} is taken", spec.name)));
+        let spec = ContainerConfig { name: config.name.clone(), labels: config.labels.clone(), ..Default::default() };
+        let id = self.insert(&spec, String::new(), config.network.clone()).map_err(RunSandboxError::Create)?;
+        if let Some(hook) = before_start {
+            hook(id.clone()).await.map_err(RunSandboxError::Prepare)?;
         }
-        let Some(image) = state.image(spec.image_id.as_ref().unwrap_or(&spec.image)) else {
-            return Err(Error::NotFound(format!("No such image: {}", spec.image)));
-        };
-        match &spec.network {
-            ContainerNetworkMode::Bridge { name, .. } if !state.bridges.contains_key(name) => {
-                return Err(Error::NotFound(format!("network {name} not found")));
-            }
-            ContainerNetworkMode::Container(id) if !state.containers.contains_key(id) => {
-                return Err(Error::NotFound(format!("No such container: {id}")));
-            }
-            _ => {}
+        if let Err(error) = self.start_container(&id).await {
+            self.remove_container(&id).await.map_err(RunSandboxError::Start)?;
+            return Err(RunSandboxError::Start(error));
         }
-        state.last_id += 1;
-        let id = format!("hollow{:010}", state.last_id);
-        let mut labels = spec.labels.clone();
-        labels.insert(label::CLUSTER.to_owned(), self.cluster_id.clone());
-        labels.insert(label::NODE.to_owned(), self.node_uid.clone());
-        let container = RuntimeContainer {
-            id: id.clone(),
-            name: spec.name.clone(),
-            labels,
-            state: RuntimeContainerState::Created,
-            exit_code: 0,
-            oom_killed: false,
-            error: String::new(),
-            created: Timestamp::now(),
-            started: None,
-            finished: None,
-            image: spec.image.clone(),
-            image_id: image.id,
-            stop_signal: spec.stop_signal.clone().unwrap_or_default(),
-        };
-        let command = [spec.entrypoint.clone(), spec.args.clone()].into_iter().flatten().flatten().collect();
-        state.containers.insert(id.clone(), HollowContainer { container, network: spec.network.clone(), command });
         Ok(id)
     }
 
-    async fn start(&self, id: &str) -> Result<()> {
+    async fn stop_pod_sandbox(&self, id: &str) -> Result<()> {
+        self.signal_container(id, "SIGKILL").await
+    }
+
+    async fn remove_pod_sandbox(&self, id: &str) -> Result<()> {
+        self.remove_container(id).await
+    }
+
+    async fn create_container(&self, spec: &ContainerConfig) -> Result<String> {
+        self.wait_until_responsive().await;
+        let image_id = self.lock().require_image(spec.image_id.as_ref().unwrap_or(&spec.image))?;
+        self.insert(spec, image_id, None)
+    }
+
+    async fn start_container(&self, id: &str) -> Result<()> {
         self.wait_until_responsive().await;
         let (started, end) = {
             let mut state = self.lock();
-            let network = match state.containers.get(id) {
+            let (network, sandbox_id) = match state.containers.get(id) {
                 None => return Err(Error::NotFound(format!("No such container: {id}"))),
                 Some(entry) if entry.container.state == RuntimeContainerState::Running => return Ok(()),
-                Some(entry) => entry.network.clone(),
+                Some(entry) => (entry.network.clone(), entry.sandbox_id.clone()),
             };
             let running = |entry: &HollowContainer| entry.container.state == RuntimeContainerState::Running;
-            if let ContainerNetworkMode::Bridge { name, .. } = &network
-                && !state.bridges.contains_key(name)
-            {
-                return Err(Error::NotFound(format!("network {name} not found")));
+            state.require_bridge(network.as_ref())?;
+            if network.is_some() && state.containers.values().any(|entry| running(entry) && entry.network == network) {
+                return Err(Error::AddressInUse("Address already in use".to_owned()));
             }
-            if let ContainerNetworkMode::Bridge { .. } = &network
-                && state.containers.values().any(|entry| running(entry) && entry.network == network)
-            {
-                return Err(Error::Rejected("Address already in use".to_owned()));
-            }
-            if let ContainerNetworkMode::Container(sandbox) = &network
+            if let Some(sandbox) = &sandbox_id
                 && !state.containers.get(sandbox).is_some_and(running)
             {
                 return Err(Error::Conflict(format!("cannot join network of a non running container: {sandbox}")));
@@ -290,36 +343,12 @@ impl ContainerRuntime for HollowRuntime {
         Ok(())
     }
 
-    async fn update(&self, id: &str, _resources: CgroupResources) -> Result<()> {
+    async fn update_container_resources(&self, id: &str, _resources: CgroupResources) -> Result<()> {
         self.running(id)
     }
 
-    async fn volume_path(&self, name: &str) -> Result<PathBuf> {
-        Err(Error::NotFound(format!("get {name}: no such volume")))
-    }
-
-    async fn remove_volume(&self, _: &str) -> Result<()> {
-        Ok(())
-    }
-
-    /// Returns an archive with an empty file or directory, whatever path is requested.
-    async fn archive_path(&self, id: &str, path: &str) -> Result<BoxStream<'static, Result<Bytes>>> {
-        if !self.lock().containers.contains_key(id) {
-            return Err(Error::NotFound(format!("No such container: {id}")));
-        }
-        let name = path.rsplit('/').next().unwrap_or_default();
-        let mut header = tar::Header::new_gnu();
-        header.set_entry_type(if name == "." { tar::EntryType::Directory } else { tar::EntryType::Regular });
-        header.set_size(0);
-        header.set_mode(0o755);
-        let mut tar = tar::Builder::new(Vec::new());
-        let made = tar.append_data(&mut header, name, std::io::empty()).and_then(|()| tar.into_inner());
-        let made = made.map(Bytes::from).map_err(|error| Error::Rejected(error.to_string()));
-        Ok(futures::stream::iter([made]).boxed())
-    }
-
     /// Reports a tenth of a core and 1 MiB of memory for every running container.
-    async fn usage(&self, ids: &[String]) -> Result<BTreeMap<String, ContainerStats>> {
+    async fn list_container_stats(&self, ids: &[String]) -> Result<BTreeMap<String, ContainerStats>> {
         self.wait_until_responsive().await;
         let used = ContainerStats { cpu: self.created_at.elapsed() / 10, memory_bytes: 1 << 20, processes: 1 };
         let state = self.lock();
@@ -329,21 +358,21 @@ impl ContainerRuntime for HollowRuntime {
         Ok(ids.iter().filter(runs).map(|id| (id.clone(), used)).collect())
     }
 
-    async fn storage(&self, _id: &str) -> Result<super::ContainerStorage> {
+    async fn container_storage(&self, _id: &str) -> Result<super::ContainerStorage> {
         Ok(super::ContainerStorage::default())
     }
 
-    async fn layer_size(&self, id: &str) -> Result<Option<u64>> {
+    async fn writable_layer_size(&self, id: &str) -> Result<Option<u64>> {
         let exists = self.lock().containers.contains_key(id);
         if exists { Ok(Some(1 << 20)) } else { Err(Error::NotFound(format!("No such container: {id}"))) }
     }
 
-    async fn signal(&self, id: &str, signal: &str) -> Result<()> {
+    async fn signal_container(&self, id: &str, signal: &str) -> Result<()> {
         self.exit_container(id, if signal == "SIGKILL" { 137 } else { 0 });
         Ok(())
     }
 
-    async fn remove(&self, id: &str) -> Result<()> {
+    async fn remove_container(&self, id: &str) -> Result<()> {
         let removed = self.lock().containers.remove(id);
         if let Some(entry) = removed {
             let _ = self.events.send(event(&entry.container, "destroy"));
@@ -351,75 +380,12 @@ impl ContainerRuntime for HollowRuntime {
         Ok(())
     }
 
-    async fn image(&self, name: &str) -> Result<Option<RuntimeImage>> {
-        Ok(self.lock().image(name))
-    }
-
-    async fn images(&self) -> Result<Vec<RuntimeImage>> {
-        Ok(self.lock().images.values().cloned().collect())
-    }
-
-    async fn pull(
-        &self,
-        name: &str,
-        _credentials: Option<RegistryCredentials>,
-        _progress: PullProgressCallback<'_>,
-    ) -> Result<()> {
-        let mut state = self.lock();
-        if !state.registry.iter().any(|known| known == name || known == "*") {
-            return Err(Error::NotFound(format!("pull access denied for {name}, repository does not exist")));
-        }
-        let image = RuntimeImage {
-            id: format!("sha256:{name}"),
-            tags: vec![name.to_owned()],
-            digest: Some(format!("{name}@sha256:0")),
-            size: 1,
-            ..RuntimeImage::default()
-        };
-        state.images.insert(name.to_owned(), image);
-        Ok(())
-    }
-
-    async fn remove_image(&self, name: &str) -> Result<()> {
-        let mut state = self.lock();
-        let id = state.images.get(name).map(|image| image.id.clone());
-        if !state.containers.values().any(|entry| Some(&entry.container.image_id) == id.as_ref()) {
-            state.images.remove(name);
-        }
-        Ok(())
-    }
-
-    async fn load(&self, tar: Bytes) -> Result<()> {
-        let bad = |e: std::io::Error| Error::Rejected(format!("reading the archive: {e}"));
-        let mut archive = tar::Archive::new(tar.as_ref());
-        for entry in archive.entries().map_err(bad)? {
-            let entry = entry.map_err(bad)?;
-            if entry.path().map_err(bad)?.as_os_str() != "manifest.json" {
-                continue;
-            }
-            let manifest: serde_json::Value =
-                serde_json::from_reader(entry).map_err(|e| Error::Rejected(e.to_string()))?;
-            let name = manifest[0]["RepoTags"][0].as_str().unwrap_or_default().to_owned();
-            let config = manifest[0]["Config"].as_str().unwrap_or_default();
-            let image = RuntimeImage {
-                id: format!("sha256:{}", config.trim_end_matches(".json")),
-                tags: vec![name.clone()],
-                digest: None,
-                size: tar.len() as u64,
-                ..RuntimeImage::default()
-            };
-            self.lock().images.insert(name, image);
-            return Ok(());
-        }
-        Err(Error::Rejected("the archive has no manifest.json".to_owned()))
-    }
-
-    async fn exec(&self, id: &str, command: &[String], _timeout: Duration) -> Result<ExecResult> {
+    async fn exec_sync(&self, id: &str, command: &[String], _timeout: Duration) -> Result<ExecResult> {
         self.running(id)?;
         Ok(ExecResult { code: i64::from(code(command)), output: String::new() })
     }
 
-    async fn create_exec(&self, id: &str, command: &[String], _stdio: ContainerStdio) -> Result<String> {
+    async fn exec(&self, id: &str, command: &[String], _stdio: ContainerStdio) -> Result<String> {
         self.running(id)?;
         let mut state = self.lock();
         state.last_id += 1;
@@ -453,11 +419,11 @@ impl ContainerRuntime for HollowRuntime {
         Ok(echo())
     }
 
-    async fn resize(&self, _terminal: TerminalTarget<'_>, _width: u16, _height: u16) -> Result<()> {
+    async fn resize_terminal(&self, _terminal: TerminalTarget<'_>, _width: u16, _height: u16) -> Result<()> {
         Ok(())
     }
 
-    async fn connect(
+    async fn port_forward(
         &self,
         sandbox: &RuntimeContainer,
         address: Option<&str>,
@@ -473,7 +439,7 @@ impl ContainerRuntime for HollowRuntime {
         Ok(Box::new(near))
     }
 
-    async fn logs(&self, id: &str, _query: &ContainerLogQuery) -> Result<BoxStream<'static, Result<Bytes>>> {
+    async fn container_logs(&self, id: &str, _query: &ContainerLogQuery) -> Result<BoxStream<'static, Result<Bytes>>> {
         if self.lock().containers.contains_key(id) {
             Ok(futures::stream::empty().boxed())
         } else {
@@ -481,7 +447,7 @@ impl ContainerRuntime for HollowRuntime {
         }
     }
 
-    async fn events(&self) -> Result<BoxStream<'static, ContainerEvent>> {
+    async fn get_container_events(&self) -> Result<BoxStream<'static, ContainerEvent>> {
         self.wait_until_responsive().await;
         let events = tokio_stream::wrappers::BroadcastStream::new(self.events.subscribe());
         // End the stream of a lagging subscriber. It has lost events and must resync, as after a broken connection.
@@ -490,7 +456,89 @@ impl ContainerRuntime for HollowRuntime {
             .filter_map(|e| futures::future::ready(e.ok()))
             .boxed())
     }
+}
 
+#[async_trait]
+impl ImageService for HollowRuntime {
+    async fn image_status(&self, name: &str) -> Result<Option<RuntimeImage>> {
+        Ok(self.lock().image(name))
+    }
+
+    async fn list_images(&self) -> Result<Vec<RuntimeImage>> {
+        Ok(self.lock().images.values().cloned().collect())
+    }
+
+    async fn pull_image(
+        &self,
+        name: &str,
+        _credentials: Option<RegistryCredentials>,
+        _progress: PullProgressCallback<'_>,
+    ) -> Result<()> {
+        let mut state = self.lock();
+        if !state.registry.iter().any(|known| known == name || known == "*") {
+            return Err(Error::NotFound(format!("pull access denied for {name}, repository does not exist")));
+        }
+        let image = RuntimeImage {
+            id: format!("sha256:{name}"),
+            tags: vec![name.to_owned()],
+            digest: Some(format!("{name}@sha256:0")),
+            size: 1,
+            ..RuntimeImage::default()
+        };
+        state.images.insert(name.to_owned(), image);
+        Ok(())
+    }
+
+    async fn remove_image(&self, name: &str) -> Result<()> {
+        let mut state = self.lock();
+        let id = state.images.get(name).map(|image| image.id.clone());
+        if !state.containers.values().any(|entry| Some(&entry.container.image_id) == id.as_ref()) {
+            state.images.remove(name);
+        }
+        Ok(())
+    }
+
+    async fn load_image(&self, tar: Bytes) -> Result<()> {
+        let bad = |e: std::io::Error| Error::Rejected(format!("reading the archive: {e}"));
+        let mut archive = tar::Archive::new(tar.as_ref());
+        for entry in archive.entries().map_err(bad)? {
+            let entry = entry.map_err(bad)?;
+            if entry.path().map_err(bad)?.as_os_str() != "manifest.json" {
+                continue;
+            }
+            let manifest: serde_json::Value =
+                serde_json::from_reader(entry).map_err(|e| Error::Rejected(e.to_string()))?;
+            let name = manifest[0]["RepoTags"][0].as_str().unwrap_or_default().to_owned();
+            let config = manifest[0]["Config"].as_str().unwrap_or_default();
+            let image = RuntimeImage {
+                id: format!("sha256:{}", config.trim_end_matches(".json")),
+                tags: vec![name.clone()],
+                digest: None,
+                size: tar.len() as u64,
+                ..RuntimeImage::default()
+            };
+            self.lock().images.insert(name, image);
+            return Ok(());
+        }
+        Err(Error::Rejected("the archive has no manifest.json".to_owned()))
+    }
+
+    /// Writes an archive with an empty file or directory, whatever path is requested.
+    async fn export_image_path(&self, request: &ImageExportRequest, spool: File) -> Result<File> {
+        self.lock().require_image(&request.image)?;
+        let name = request.path.rsplit('/').next().unwrap_or_default();
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(if name == "." { tar::EntryType::Directory } else { tar::EntryType::Regular });
+        header.set_size(0);
+        header.set_mode(0o755);
+        let mut tar = tar::Builder::new(spool);
+        let written = tar.append_data(&mut header, name, std::io::empty()).and_then(|()| tar.into_inner());
+        written.map_err(Error::reading_image)
+    }
+}
+
+#[async_trait]
+impl PodNetwork for HollowRuntime {
     async fn ensure_bridge(&self, bridge: &PodBridgeConfig) -> Result<()> {
         self.lock().bridges.insert(bridge.name.clone(), bridge.clone());
         Ok(())
@@ -503,6 +551,17 @@ impl ContainerRuntime for HollowRuntime {
 
     async fn remove_networks(&self) -> Result<()> {
         self.lock().bridges.clear();
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl RuntimeVolumeService for HollowRuntime {
+    async fn volume_path(&self, name: &str) -> Result<PathBuf> {
+        Err(Error::NotFound(format!("get {name}: no such volume")))
+    }
+
+    async fn remove_volume(&self, _: &str) -> Result<()> {
         Ok(())
     }
 }

@@ -1,8 +1,8 @@
-//! Signals the processes of containers directly, without Docker. It kills abandoned exec commands, for which Docker has
-//! no API, and whole containers for the fencing guard.
+//! Signals the processes of containers directly, without the runtime. It kills abandoned exec commands, for which it
+//! has no API, and whole containers for the fencing guard.
 //!
-//! The kubelet must share Docker's PID namespace. A PID is signalled only while it is in the container's cgroup, so
-//! that a reused PID is left alone.
+//! The kubelet must share the runtime's PID namespace. A PID is signalled only while it is in the container's cgroup,
+//! so that a reused PID is left alone.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -49,7 +49,8 @@ pub fn kill_containers(ids: &[&String]) -> usize {
     count
 }
 
-/// Sends each container's main process the given signal, as the container runtime would. Processes started by `exec` get it too.
+/// Sends each container's main process the given signal, as the container runtime would. Processes started by `exec`
+/// get it too.
 pub fn terminate_containers(signals: &[(String, Signal)]) {
     for (pid, parent) in parents() {
         let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();

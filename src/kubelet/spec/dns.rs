@@ -1,7 +1,7 @@
 //! Generates a pod's hostname, `/etc/hosts` and `/etc/resolv.conf`, like `pkg/kubelet/network/dns`. Does no IO.
 //!
 //! The DNS policy `Default` uses the node's name servers. A pod with its own network namespace cannot reach those with
-//! a loopback or an IPv6 address, so Docker's embedded resolver replaces them.
+//! a loopback or an IPv6 address, so a resolver of the runtime replaces them.
 
 use std::net::Ipv4Addr;
 
@@ -20,8 +20,6 @@ const MAX_NAMESERVERS: usize = 3;
 const MAX_SEARCHES: usize = 32;
 const MAX_SEARCH_LIST_BYTES: usize = 2048;
 const MAX_DOMAIN_BYTES: usize = 253;
-/// Address of Docker's embedded DNS resolver in user-defined networks.
-const DOCKER_RESOLVER: &str = "127.0.0.11";
 
 /// Returns the pod's hostname and domain. The domain is empty if the pod has no subdomain.
 fn hostname_and_domain(pod: &core::Pod) -> (String, String) {
@@ -38,11 +36,20 @@ fn hostname_and_domain(pod: &core::Pod) -> (String, String) {
     (host, domain.unwrap_or_default())
 }
 
+/// The error for a pod whose FQDN is too long to be its hostname.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "failed to construct FQDN from pod hostname and cluster domain, FQDN {0} is too long ({MAX_HOSTNAME_BYTES} \
+     characters is the max, {length} characters requested)",
+    length = .0.len()
+)]
+pub struct HostnameTooLong(String);
+
 /// Returns the hostname that the pod's processes see.
 ///
 /// # Errors
 /// Fails if `setHostnameAsFQDN` is set and the FQDN exceeds the kernel's limit.
-pub fn hostname(pod: &core::Pod) -> Result<String, String> {
+pub fn hostname(pod: &core::Pod) -> Result<String, HostnameTooLong> {
     let (host, domain) = hostname_and_domain(pod);
     let whole = pod.spec.as_ref().and_then(|spec| spec.set_hostname_as_fqdn) == Some(true);
     if !whole || domain.is_empty() {
@@ -50,10 +57,7 @@ pub fn hostname(pod: &core::Pod) -> Result<String, String> {
     }
     let whole = format!("{host}.{domain}");
     if whole.len() > MAX_HOSTNAME_BYTES {
-        return Err(format!(
-            "failed to construct FQDN from pod hostname and cluster domain, FQDN {whole} is too long ({MAX_HOSTNAME_BYTES} characters is the max, {} characters requested)",
-            whole.len()
-        ));
+        return Err(HostnameTooLong(whole));
     }
     Ok(whole)
 }
@@ -170,11 +174,12 @@ impl ResolvConf {
 }
 
 /// Generates the pod's `/etc/resolv.conf`, plus a warning if entries were omitted. Returns `None` if the runtime's
-/// default file is sufficient.
+/// default file is sufficient. `fallback` replaces the node's name servers that the pod cannot reach.
 pub fn resolv_conf(
     pod: &core::Pod,
     node_resolv_conf: &str,
     cluster: Option<std::net::IpAddr>,
+    fallback: &str,
 ) -> Option<(String, Option<String>)> {
     let spec = pod.spec.as_ref()?;
     let specified = spec.dns_config.clone();
@@ -184,7 +189,7 @@ pub fn resolv_conf(
         Some("ClusterFirst") | None => !host_network(pod),
         Some(other) => other == "ClusterFirstWithHostNet",
     });
-    // Docker's own file would name its embedded resolver and set `ndots:0`.
+    // The runtime's own file may name its resolver and set `ndots:0`.
     let inherits = spec.dns_policy.as_deref() == Some("Default") && !host_network(pod);
     if !is_policy_none && !has_dns_config && !inherits && cluster.is_none() {
         return None;
@@ -198,10 +203,10 @@ pub fn resolv_conf(
         let is_reachable =
             |server: &str| server.parse::<Ipv4Addr>().is_ok_and(|ip| !ip.is_loopback() && !ip.is_unspecified());
         for server in resolver.servers.iter_mut().filter(|server| !is_reachable(server.as_str())) {
-            DOCKER_RESOLVER.clone_into(server);
+            fallback.clone_into(server);
         }
         if resolver.servers.is_empty() {
-            resolver.servers.push(DOCKER_RESOLVER.to_owned());
+            resolver.servers.push(fallback.to_owned());
         }
     }
     resolver.add(&specified.unwrap_or_default());
@@ -249,8 +254,10 @@ mod tests {
         ] {
             let pod = pod(spec.clone());
             match expected {
-                Ok(expected) => assert_eq!(hostname(&pod).as_deref(), Ok(expected), "{spec}"),
-                Err(reason) => assert!(hostname(&pod).is_err_and(|reported| reported.contains(reason)), "{spec}"),
+                Ok(expected) => assert_eq!(hostname(&pod).expect("a hostname"), expected, "{spec}"),
+                Err(reason) => {
+                    assert!(hostname(&pod).is_err_and(|reported| reported.to_string().contains(reason)), "{spec}")
+                }
             }
             let hosts = hosts_file(&pod, Some(Ipv4Addr::new(10, 1, 0, 5)), "").expect("a file");
             assert!(hosts.contains(line), "{hosts}");
@@ -294,12 +301,12 @@ mod tests {
                 Some("search example.com\nnameserver 10.0.0.53\noptions ndots:2 rotate edns0\n"),
             ),
         ] {
-            let made = resolv_conf(&pod(spec.clone()), node, Some([10, 96, 0, 10].into()));
+            let made = resolv_conf(&pod(spec.clone()), node, Some([10, 96, 0, 10].into()), "127.0.0.11");
             assert_eq!(made.as_ref().map(|(text, _)| text.as_str()), expected, "{spec}");
             assert!(made.is_none_or(|(_, left_out)| left_out.is_none()));
         }
         let many = json!({"dnsConfig": {"nameservers": ["192.0.2.1", "192.0.2.2", "192.0.2.3"]}});
-        let (text, left_out) = resolv_conf(&pod(many), node, None).expect("a file");
+        let (text, left_out) = resolv_conf(&pod(many), node, None, "127.0.0.11").expect("a file");
         assert!(
             !text.contains("192.0.2.3")
                 && left_out.is_some_and(|reported| reported.ends_with("10.0.0.53 192.0.2.1 192.0.2.2"))
@@ -321,11 +328,12 @@ mod tests {
             ("search .corp.example a..b my_lan. my_lan # note", "search corp.example my_lan\nnameserver 127.0.0.11\n"),
             ("search a\ndomain b\nnameserver 192.0.2.1;note", "search b\nnameserver 192.0.2.1\n"),
         ] {
-            assert_eq!(resolv_conf(&default, node, None), Some((expected.to_owned(), None)), "{node}");
+            assert_eq!(resolv_conf(&default, node, None, "127.0.0.11"), Some((expected.to_owned(), None)), "{node}");
         }
         for (label, kept) in [("a".to_owned(), 32), (format!("{0}.{0}", "a".repeat(60)), 18)] {
             let node = format!("search {}", Vec::from_iter((10..50).map(|n| format!("{n}.{label}"))).join(" "));
-            let (text, event) = resolv_conf(&pod(json!({})), &node, Some([10, 96, 0, 10].into())).expect("a file");
+            let (text, event) =
+                resolv_conf(&pod(json!({})), &node, Some([10, 96, 0, 10].into()), "127.0.0.11").expect("a file");
             assert_eq!(text.lines().next().map(|line| line.split(' ').count() - 1), Some(kept));
             assert!(event.is_some_and(|message| message.starts_with("Search Line limits were exceeded")));
         }
@@ -335,7 +343,7 @@ mod tests {
     fn an_option_cannot_add_a_line() {
         let options = json!([{"name": "a\nnameserver 192.0.2.9"}, {"name": "ndots", "value": "2"}]);
         let spec = json!({"dnsPolicy": "None", "dnsConfig": {"options": options}});
-        let (text, event) = resolv_conf(&pod(spec), "", None).expect("a file");
+        let (text, event) = resolv_conf(&pod(spec), "", None, "127.0.0.11").expect("a file");
         assert_eq!((text.as_str(), event.is_some()), ("options ndots:2\n", true));
     }
 }

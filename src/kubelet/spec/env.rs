@@ -7,7 +7,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1 as core;
-use objects::quantity::Quantity;
+use objects::quantity::{Quantity, QuantityError};
 
 use crate::spec::podspec;
 use crate::volumes::tokens::ProjectedTokenSpec;
@@ -34,6 +34,40 @@ const MAX_PROBE_GROWTH_BYTES: usize = 16 << 10;
 /// The kernel's `PATH_MAX`.
 const MAX_PATH_BYTES: usize = 4096;
 
+/// The reason why a container's environment, command or downward API value cannot be built.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum EnvError {
+    /// A required ConfigMap or Secret is missing. It may arrive later.
+    #[error("{} {name:?} not found", .kind.to_lowercase())]
+    ObjectNotFound { kind: &'static str, name: String },
+    /// A required key is missing. It may arrive later.
+    #[error("couldn't find key {key} in {kind} {namespace}/{name}")]
+    KeyNotFound { key: String, kind: &'static str, namespace: String, name: String },
+    /// A `subPathExpr` refers to variables that are missing or empty.
+    #[error("missing value for {}", .0.join(", "))]
+    MissingVariables(Vec<String>),
+    /// An expansion exceeds its limit in bytes.
+    #[error("{subject} exceeds the limit of {limit} bytes")]
+    TooLarge { subject: String, limit: usize },
+    /// One variable exceeds the kernel's limit.
+    #[error(
+        "variable {name} has {bytes} bytes, and Linux starts no program with one beyond 128 KiB: mount it as a file"
+    )]
+    VariableTooLarge { name: String, bytes: usize },
+    /// A `fieldRef` names an unsupported field.
+    #[error("unsupported fieldPath: {0}")]
+    UnsupportedFieldPath(String),
+    /// A `resourceFieldRef` names an unsupported resource.
+    #[error("unsupported resource {0}")]
+    UnsupportedResource(String),
+    /// A `resourceFieldRef` names an unknown container.
+    #[error("container {0} not found")]
+    ContainerNotFound(String),
+    /// A request or limit is not a quantity.
+    #[error("{0}")]
+    InvalidQuantity(#[from] QuantityError),
+}
+
 /// Looks up the API objects that a pod's environment variables and volumes refer to.
 pub trait PodObjectSource {
     /// Returns the ConfigMap with this name in the pod's namespace.
@@ -45,10 +79,6 @@ pub trait PodObjectSource {
     /// Returns the PersistentVolume that a claim is bound to.
     fn volume(&self, _claim: &str) -> Option<core::PersistentVolume> {
         None
-    }
-    /// Returns the name of this node.
-    fn node_name(&self) -> &str {
-        ""
     }
     /// Returns the runtime handler of a RuntimeClass.
     fn runtime_handler(&self, _class: &str) -> Option<String> {
@@ -98,6 +128,17 @@ pub struct ContainerEnvironment {
     pub args: Option<Vec<String>>,
 }
 
+/// The error for text beyond an [`ExpansionBudget`], with the budget's limit in bytes.
+#[derive(Debug, PartialEq, Eq)]
+struct BudgetExceeded(usize);
+
+impl BudgetExceeded {
+    /// Names the text that was too large.
+    fn by(self, subject: impl Into<String>) -> EnvError {
+        EnvError::TooLarge { subject: subject.into(), limit: self.0 }
+    }
+}
+
 /// Limits the bytes that variable expansion may produce. Text is charged before it is copied.
 struct ExpansionBudget {
     limit: usize,
@@ -109,12 +150,12 @@ impl ExpansionBudget {
         Self { limit, used: 0 }
     }
 
-    fn charge(&mut self, bytes: usize) -> Result<(), String> {
+    fn charge(&mut self, bytes: usize) -> Result<(), BudgetExceeded> {
         self.used = self.used.saturating_add(bytes);
-        if self.used > self.limit { Err(format!("exceeds the limit of {} bytes", self.limit)) } else { Ok(()) }
+        if self.used > self.limit { Err(BudgetExceeded(self.limit)) } else { Ok(()) }
     }
 
-    fn append(&mut self, out: &mut String, text: &str) -> Result<(), String> {
+    fn append(&mut self, out: &mut String, text: &str) -> Result<(), BudgetExceeded> {
         self.charge(text.len()).map(|()| out.push_str(text))
     }
 }
@@ -123,7 +164,7 @@ impl ExpansionBudget {
 ///
 /// # Errors
 /// When a variable is missing or empty, or the result is longer than a path can be.
-pub fn expand_sub_path_expr(text: &str, variables: &BTreeMap<String, String>) -> Result<String, String> {
+pub fn expand_sub_path_expr(text: &str, variables: &BTreeMap<String, String>) -> Result<String, EnvError> {
     let mut missing = BTreeSet::new();
     let lookup = |name: &str| {
         let value = variables.get(name).filter(|value| !value.is_empty());
@@ -133,29 +174,33 @@ pub fn expand_sub_path_expr(text: &str, variables: &BTreeMap<String, String>) ->
         value.map(String::as_str)
     };
     let whole = expand_by(text, &mut ExpansionBudget::new(MAX_PATH_BYTES), lookup)
-        .map_err(|reason| format!("subPathExpr {reason}"))?;
+        .map_err(|reason| reason.by("subPathExpr"))?;
     if missing.is_empty() {
         return Ok(whole);
     }
-    Err(format!("missing value for {}", missing.into_iter().collect::<Vec<_>>().join(", ")))
+    Err(EnvError::MissingVariables(missing.into_iter().collect()))
 }
 
 /// Expands the command of an exec probe. As in a kubelet, only variables with a literal value count.
 ///
 /// # Errors
 /// Fails if the result is more than `MAX_PROBE_GROWTH_BYTES` longer than the command and the variables together.
-pub fn probe_command(container: &core::Container, command: &[String]) -> Result<Vec<String>, String> {
+pub fn probe_command(container: &core::Container, command: &[String]) -> Result<Vec<String>, EnvError> {
     let variables = container.env.iter().flatten();
     let variables: BTreeMap<&str, &str> =
         variables.map(|one| (one.name.as_str(), one.value.as_deref().unwrap_or_default())).collect();
     let literal: usize = command.iter().map(String::as_str).chain(variables.values().copied()).map(str::len).sum();
     let mut budget = ExpansionBudget::new(literal + MAX_PROBE_GROWTH_BYTES);
     let words = command.iter().map(|word| expand_by(word, &mut budget, |name| variables.get(name).copied()));
-    words.collect::<Result<_, _>>().map_err(|reason| format!("the expanded exec.command {reason}"))
+    words.collect::<Result<_, _>>().map_err(|reason| reason.by("the expanded exec.command"))
 }
 
 /// Replaces `$(NAME)` with the variable's value and `$$` with `$`. A reference to an unknown name is left unchanged.
-fn expand(text: &str, variables: &BTreeMap<String, String>, budget: &mut ExpansionBudget) -> Result<String, String> {
+fn expand(
+    text: &str,
+    variables: &BTreeMap<String, String>,
+    budget: &mut ExpansionBudget,
+) -> Result<String, BudgetExceeded> {
     expand_by(text, budget, |name| variables.get(name).map(String::as_str))
 }
 
@@ -164,7 +209,7 @@ fn expand_by<'a>(
     text: &str,
     budget: &mut ExpansionBudget,
     mut value: impl FnMut(&str) -> Option<&'a str>,
-) -> Result<String, String> {
+) -> Result<String, BudgetExceeded> {
     let mut out = String::new();
     let mut rest = text;
     // Length of the suffix that contains no `)`. No reference can end within it.
@@ -193,7 +238,7 @@ struct EnvVarBuilder {
 
 impl EnvVarBuilder {
     /// Defines a variable whose value is already charged. One that is overwritten counts too, which bounds the time.
-    fn insert(&mut self, name: String, value: String) -> Result<(), String> {
+    fn insert(&mut self, name: String, value: String) -> Result<(), BudgetExceeded> {
         self.budget.charge(name.len() + ENTRY_OVERHEAD_BYTES)?;
         if self.values.insert(name.clone(), value).is_none() {
             self.order.push(name);
@@ -201,12 +246,12 @@ impl EnvVarBuilder {
         Ok(())
     }
 
-    fn set(&mut self, name: String, value: &str) -> Result<(), String> {
+    fn set(&mut self, name: String, value: &str) -> Result<(), BudgetExceeded> {
         self.budget.charge(value.len())?;
         self.insert(name, value.to_owned())
     }
 
-    fn expand_words(&mut self, words: Option<&[String]>) -> Result<Option<Vec<String>>, String> {
+    fn expand_words(&mut self, words: Option<&[String]>) -> Result<Option<Vec<String>>, BudgetExceeded> {
         let words = words.filter(|words| !words.is_empty());
         words.map(|words| words.iter().map(|word| expand(word, &self.values, &mut self.budget)).collect()).transpose()
     }
@@ -216,17 +261,18 @@ impl EnvVarBuilder {
 /// `MAX_POD_ENV_BYTES` if that is less.
 ///
 /// # Errors
-/// The message of CreateContainerConfigError.
+/// Fails if a required object or key is missing, a reference is invalid, or a limit is exceeded.
 pub fn build(
     pod: &core::Pod,
     container: &core::Container,
     facts: &DownwardApiValues,
     source: &dyn PodObjectSource,
-) -> Result<ContainerEnvironment, String> {
+) -> Result<ContainerEnvironment, EnvError> {
     let limit = MAX_CONTAINER_ENV_BYTES.min(MAX_POD_ENV_BYTES / podspec::container_count(pod).max(1));
     let mut all = EnvVarBuilder { order: Vec::new(), values: BTreeMap::new(), budget: ExpansionBudget::new(limit) };
-    let too_large =
-        |field: &str, reason: String| format!("{field}: the container's environment with its command {reason}");
+    let too_large = |field: &str, reason: BudgetExceeded| {
+        reason.by(format!("{field}: the container's environment with its command"))
+    };
     let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
     let namespace = podspec::namespace(pod);
     for service in source.services() {
@@ -266,15 +312,13 @@ pub fn build(
         defined.map_err(|reason| too_large(&format!("env[{index}]"), reason))?;
     }
     if let Some((name, value)) = all.values.iter().find(|(name, value)| name.len() + value.len() > MAX_VARIABLE_BYTES) {
-        let bytes = value.len();
-        return Err(format!(
-            "variable {name} has {bytes} bytes, and Linux starts no program with one beyond 128 KiB: mount it as a file"
-        ));
+        return Err(EnvError::VariableTooLarge { name: name.clone(), bytes: value.len() });
     }
     let literal: usize = container.command.iter().chain(&container.args).flatten().map(String::len).sum();
     let growth = MAX_POD_COMMAND_GROWTH_BYTES / podspec::container_count(pod).max(1);
     all.budget = ExpansionBudget::new((limit - all.budget.used).min(literal + growth));
-    let too_large = |field: &str, reason: String| format!("{field}: the expanded command with its arguments {reason}");
+    let too_large =
+        |field: &str, reason: BudgetExceeded| reason.by(format!("{field}: the expanded command with its arguments"));
     let command = all.expand_words(container.command.as_deref()).map_err(|reason| too_large("command", reason))?;
     let args = all.expand_words(container.args.as_deref()).map_err(|reason| too_large("args", reason))?;
     let variables = all.order.iter().filter_map(|name| all.values.remove_entry(name)).collect();
@@ -300,7 +344,7 @@ impl EnvSourceCache<'_> {
         kind: &'static str,
         name: &str,
         optional: Option<bool>,
-    ) -> Result<Option<&EnvSourceData>, String> {
+    ) -> Result<Option<&EnvSourceData>, EnvError> {
         let data = match self.data.entry((kind, name.to_owned())) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
@@ -312,13 +356,12 @@ impl EnvSourceCache<'_> {
                 };
                 let sizes = data.iter().flatten().map(|(key, value)| key.len() + value.len() + CACHED_OVERHEAD_BYTES);
                 let charged = self.budget.charge(sizes.sum());
-                charged
-                    .map_err(|reason| format!("the data of the ConfigMaps and Secrets in env and envFrom {reason}"))?;
+                charged.map_err(|reason| reason.by("the data of the ConfigMaps and Secrets in env and envFrom"))?;
                 entry.insert(data)
             }
         };
         if data.is_none() && optional != Some(true) {
-            return Err(format!("{} {name:?} not found", kind.to_lowercase()));
+            return Err(EnvError::ObjectNotFound { kind, name: name.to_owned() });
         }
         Ok(data.as_ref())
     }
@@ -330,7 +373,7 @@ fn resolve_value_from(
     from: &core::EnvVarSource,
     facts: &DownwardApiValues,
     objects: &mut EnvSourceCache<'_>,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, EnvError> {
     if let Some(reference) = &from.field_ref {
         return resolve_field_ref(pod, &reference.field_path, facts).map(Some);
     }
@@ -344,7 +387,8 @@ fn resolve_value_from(
     };
     match objects.get(kind, name, optional)?.and_then(|data| data.get(key)) {
         None if optional != Some(true) => {
-            Err(format!("couldn't find key {key} in {kind} {}/{name}", podspec::namespace(pod)))
+            let namespace = podspec::namespace(pod).to_owned();
+            Err(EnvError::KeyNotFound { key: key.clone(), kind, namespace, name: name.clone() })
         }
         value => Ok(value.cloned()),
     }
@@ -354,7 +398,7 @@ fn resolve_value_from(
 ///
 /// # Errors
 /// Fails if the field path is not supported.
-pub fn resolve_field_ref(pod: &core::Pod, path: &str, facts: &DownwardApiValues) -> Result<String, String> {
+pub fn resolve_field_ref(pod: &core::Pod, path: &str, facts: &DownwardApiValues) -> Result<String, EnvError> {
     let keyed = |prefix: &str| path.strip_prefix(prefix).and_then(|rest| rest.strip_suffix("']"));
     if let Some(key) = keyed("metadata.labels['") {
         return Ok(pod.metadata.labels.as_ref().and_then(|labels| labels.get(key)).cloned().unwrap_or_default());
@@ -371,7 +415,7 @@ pub fn resolve_field_ref(pod: &core::Pod, path: &str, facts: &DownwardApiValues)
         "spec.serviceAccountName" => spec.and_then(|spec| spec.service_account_name.clone()).unwrap_or_default(),
         "status.podIP" | "status.podIPs" => facts.pod_ip.clone(),
         "status.hostIP" | "status.hostIPs" => facts.host_ip.clone(),
-        other => return Err(format!("unsupported fieldPath: {other}")),
+        other => return Err(EnvError::UnsupportedFieldPath(other.to_owned())),
     })
 }
 
@@ -385,19 +429,22 @@ pub fn resolve_resource_ref(
     own: Option<&core::Container>,
     reference: &core::ResourceFieldSelector,
     node: NodeResourceAmounts,
-) -> Result<String, String> {
+) -> Result<String, EnvError> {
     let named = reference.container_name.as_deref().filter(|name| !name.is_empty());
     let resources = match named {
         Some(name) => {
             let ephemeral = podspec::ephemeral(pod).iter().map(|one| (&one.name, &one.resources));
             let mut all =
                 crate::spec::security::containers(pod).map(|one| (&one.name, &one.resources)).chain(ephemeral);
-            all.find(|(found, _)| *found == name).ok_or_else(|| format!("container {name} not found"))?.1.as_ref()
+            all.find(|(found, _)| *found == name)
+                .ok_or_else(|| EnvError::ContainerNotFound(name.to_owned()))?
+                .1
+                .as_ref()
         }
         None => own.and_then(|container| container.resources.as_ref()),
     };
     let (kind, name) =
-        reference.resource.split_once('.').ok_or_else(|| format!("unsupported resource {}", reference.resource))?;
+        reference.resource.split_once('.').ok_or_else(|| EnvError::UnsupportedResource(reference.resource.clone()))?;
     let stated = resources.and_then(|all| if kind == "limits" { all.limits.as_ref() } else { all.requests.as_ref() });
     let stated = stated.and_then(|all| all.get(name).map(|q| Quantity::parse(&q.0))).transpose()?;
     // A limit of zero means no limit.
@@ -415,7 +462,7 @@ pub fn resolve_resource_ref(
     Ok(milli.unsigned_abs().div_ceil(divisor.unsigned_abs()).to_string())
 }
 
-/// Returns `NAME_SERVICE_HOST` and the Docker-link style variables of a Service. A headless Service has none.
+/// Returns `NAME_SERVICE_HOST` and the legacy container link variables of a Service. A headless Service has none.
 fn service_variables(service: &core::Service) -> Vec<(String, String)> {
     let Some(spec) = &service.spec else { return Vec::new() };
     let ip = match spec.cluster_ip.as_deref() {
@@ -509,7 +556,9 @@ mod tests {
             node: NodeResourceAmounts { cpu_millis: 2000, memory_bytes: 1 << 30, disk_bytes: 5000 },
         };
         let container = &pod.spec.as_ref().expect("spec").containers[0];
-        let got = build(&pod, container, &facts, &FixedObjectSource).map(|built| built.variables);
+        let got = build(&pod, container, &facts, &FixedObjectSource)
+            .map(|built| built.variables)
+            .map_err(|error| error.to_string());
         let got = got
             .as_ref()
             .map(|all| all.iter().map(|(a, b)| (a.as_str(), b.as_str())).collect::<Vec<_>>())
@@ -613,7 +662,10 @@ mod tests {
             pod.metadata.annotations = Some([("a".to_owned(), "x".repeat(100_000))].into());
             pod.spec.get_or_insert_default().containers = vec![container.clone(); count];
             let source = LargeConfigMaps::default();
-            let found = build(&pod, &container, &DownwardApiValues::default(), &source).err().unwrap_or_default();
+            let found = build(&pod, &container, &DownwardApiValues::default(), &source)
+                .err()
+                .map(|error| error.to_string())
+                .unwrap_or_default();
             assert!(found.contains(error) && found.is_empty() == error.is_empty(), "{found:?}, not {error:?}");
             assert_eq!(source.0.get(), parsed, "{error}");
         }
@@ -626,7 +678,7 @@ mod tests {
         assert_eq!(expand_sub_path_expr("$(A)", &variables).as_ref(), Ok(&value));
         assert_eq!(
             expand_sub_path_expr("$(A)$(A)", &variables),
-            Err("subPathExpr exceeds the limit of 4096 bytes".to_owned())
+            Err(EnvError::TooLarge { subject: "subPathExpr".into(), limit: 4096 })
         );
         let variable = core::EnvVar { name: "A".to_owned(), value: Some(value), value_from: None };
         let container = core::Container { env: Some(vec![variable]), ..Default::default() };

@@ -1,5 +1,6 @@
 //! Translates pod specs into container configurations: environment, DNS, security contexts and resources. Does no IO.
 
+pub(crate) mod container;
 pub(crate) mod dns;
 pub(crate) mod env;
 pub(crate) mod podspec;

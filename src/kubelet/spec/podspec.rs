@@ -1,22 +1,10 @@
-//! Translates a pod spec into sandbox and container configurations for the container runtime. Does no IO.
-//!
-//! The volume modules prepare the mounts, and `plan` decides when containers are created.
-
-use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+//! Reads the fields of a pod, and derives its names, resources and QoS class from them. Does no IO.
 
 use k8s_openapi::api::core::v1 as core;
 use objects::quantity;
 
-use crate::pod::hook;
-use crate::pod::plan::spec_hash;
-use crate::runtime::{
-    CgroupResources, ContainerConfig, ContainerHostPort, ContainerMount, ContainerNetworkMode, PidNamespaceMode, label,
-};
-use crate::spec::dns;
-use crate::spec::env::{ContainerEnvironment, DownwardApiValues, PodObjectSource};
+use crate::runtime::{CgroupResources, ContainerHostPort};
 use crate::spec::roles;
-use crate::spec::security::{self, SecurityContextInputs};
 
 /// Upper bound for CPU requests and limits, in millicores. It exceeds any real machine, so clamping to it has no
 /// effect.
@@ -47,7 +35,8 @@ pub fn host_network(pod: &core::Pod) -> bool {
     flag(pod, |spec| spec.host_network)
 }
 
-fn flag(pod: &core::Pod, of: impl Fn(&core::PodSpec) -> Option<bool>) -> bool {
+/// Returns a Boolean field of the pod spec, which is false by default.
+pub fn flag(pod: &core::Pod, of: impl Fn(&core::PodSpec) -> Option<bool>) -> bool {
     pod.spec.as_ref().and_then(of).unwrap_or(false)
 }
 
@@ -61,6 +50,12 @@ pub fn find_container(pod: &core::Pod, name: &str) -> Option<core::Container> {
     own.or_else(|| ephemeral(pod).iter().find(|container| container.name == name).map(as_container))
 }
 
+/// Returns a hash of the container's name and image. A change of the hash restarts the container.
+pub fn spec_hash(container: &core::Container) -> String {
+    let text = format!("{}\0{}", container.name, container.image.as_deref().unwrap_or_default());
+    hex::encode(&ring::digest::digest(&ring::digest::SHA256, text.as_bytes()).as_ref()[..8])
+}
+
 /// Returns the number of the pod's containers of all kinds.
 pub fn container_count(pod: &core::Pod) -> usize {
     roles::main_containers(pod).len() + roles::init_containers(pod).len() + ephemeral(pod).len()
@@ -69,7 +64,7 @@ pub fn container_count(pod: &core::Pod) -> usize {
 /// Returns the maximum number of processes and threads for one container of the pod, on a node that allows
 /// `node_threads`.
 ///
-/// Docker has no cgroup for a pod, so the containers that can run at the same time share the pod's limit equally.
+/// There is no cgroup for a pod, so the containers that can run at the same time share the pod's limit equally.
 pub fn pids_limit(pod: &core::Pod, node_threads: u64) -> i64 {
     let containers = (roles::long_running_containers(pod).count() + ephemeral(pod).len()).max(1) as u64;
     i64::try_from(node_threads.saturating_mul(POD_THREADS_PERCENT) / 100 / containers).unwrap_or(i64::MAX).max(1)
@@ -109,62 +104,6 @@ pub fn target_container<'a>(pod: &'a core::Pod, name: &str) -> Option<&'a str> {
     found.and_then(|container| container.target_container_name.as_deref()).filter(|target| !target.is_empty())
 }
 
-fn container_name(hash: &str, pod: &core::Pod, container: &str, attempt: u32) -> String {
-    let uid: String = uid(pod).chars().filter(char::is_ascii_alphanumeric).take(12).collect();
-    format!("{hash}_{container}_{}_{}_{uid}_{attempt}", name(pod), namespace(pod))
-}
-
-fn labels(pod: &core::Pod, container: &str, attempt: u32) -> BTreeMap<String, String> {
-    let grace = roles::grace_seconds(pod);
-    [
-        (label::POD_UID, uid(pod).to_owned()),
-        (label::POD_NAME, name(pod).to_owned()),
-        (label::POD_NAMESPACE, namespace(pod).to_owned()),
-        (label::CONTAINER, container.to_owned()),
-        (label::ATTEMPT, attempt.to_string()),
-        (label::GRACE, grace.to_string()),
-    ]
-    .into_iter()
-    .map(|(name, value)| (name.to_owned(), value))
-    .collect()
-}
-
-/// Builds the configuration of the pod's sandbox, which owns the network namespace, the pod IP and the host ports.
-///
-/// # Errors
-/// Returns the message for a `FailedCreatePodSandBox` Event.
-pub fn sandbox_config(
-    hash: &str,
-    pod: &core::Pod,
-    bridge: &str,
-    address: Option<Ipv4Addr>,
-    attempt: u32,
-    source: &dyn PodObjectSource,
-) -> Result<ContainerConfig, String> {
-    let mut labels = labels(pod, label::SANDBOX, attempt);
-    let network = match address {
-        Some(address) => {
-            labels.insert(label::ADDRESS.to_owned(), address.to_string());
-            ContainerNetworkMode::Bridge { name: bridge.to_owned(), address }
-        }
-        None => ContainerNetworkMode::Host,
-    };
-    Ok(ContainerConfig {
-        name: container_name(hash, pod, "POD", attempt),
-        image: crate::image::builtin::sandbox(),
-        labels,
-        hostname: if address.is_some() { dns::hostname(pod)? } else { String::new() },
-        ports: if address.is_some() { host_ports(pod).collect() } else { Vec::new() },
-        network,
-        processes: if flag(pod, |spec| spec.host_pid) { PidNamespaceMode::Host } else { PidNamespaceMode::Private },
-        host_ipc: flag(pod, |spec| spec.host_ipc),
-        resources: CgroupResources { cpu_shares: Some(2), ..CgroupResources::default() },
-        sysctls: security::sysctls(pod),
-        runtime: runtime_handler(pod, source)?,
-        ..ContainerConfig::default()
-    })
-}
-
 /// Returns the host ports of the pod's main and sidecar containers.
 pub fn host_ports(pod: &core::Pod) -> impl Iterator<Item = ContainerHostPort> {
     roles::long_running_containers(pod).flat_map(|container| container.ports.iter().flatten()).filter_map(|port| {
@@ -177,107 +116,8 @@ pub fn host_ports(pod: &core::Pod) -> impl Iterator<Item = ContainerHostPort> {
     })
 }
 
-/// Returns the runtime handler of the pod's RuntimeClass, or an empty string for the default handler.
-fn runtime_handler(pod: &core::Pod, source: &dyn PodObjectSource) -> Result<String, String> {
-    let class = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref()).filter(|name| !name.is_empty());
-    class.map_or(Ok(String::new()), |name| {
-        source.runtime_handler(name).ok_or_else(|| format!("RuntimeClass {name:?} not found"))
-    })
-}
-
-/// Builds the configuration of a container that is never started and only serves to read the files of an image.
-pub fn image_reader_config(hash: &str, pod: &core::Pod, image: &str) -> ContainerConfig {
-    let name = format!("{}_{:08x}", container_name(hash, pod, "FILES", 0), rand::random::<u32>());
-    let program = Some(vec!["/none".to_owned()]);
-    ContainerConfig {
-        name,
-        image: image.to_owned(),
-        labels: labels(pod, label::FILES, 0),
-        entrypoint: program,
-        ..ContainerConfig::default()
-    }
-}
-
-/// The node-local inputs, besides the pod spec, that are needed to configure one container.
-pub struct ContainerCreateContext<'a> {
-    /// Short hash of cluster and node that prefixes the container's name.
-    pub hash: &'a str,
-    /// ID of the sandbox whose namespaces the container joins.
-    pub sandbox_id: &'a str,
-    /// ID of the container whose PID namespace an ephemeral container joins.
-    pub target_id: Option<&'a str>,
-    /// Attempt number of the container, which is its restart count.
-    pub attempt: u32,
-    /// Position in the crash loop back-off sequence, stored in a container label.
-    pub back_off_step: u32,
-    /// Downward API values, including the node's allocatable memory for the OOM score.
-    pub downward_api: &'a DownwardApiValues,
-    /// The container's prepared volume and file mounts.
-    pub mounts: Vec<ContainerMount>,
-    /// Node-local inputs for the container's security context.
-    pub security: SecurityContextInputs<'a>,
-}
-
-/// Builds the configuration of a main, init or ephemeral container.
-///
-/// # Errors
-/// Returns the message of a `CreateContainerConfigError`.
-pub fn container_config(
-    pod: &core::Pod,
-    desired: &core::Container,
-    context: ContainerCreateContext<'_>,
-    environment: &ContainerEnvironment,
-    source: &dyn PodObjectSource,
-) -> Result<ContainerConfig, String> {
-    let mut labels = labels(pod, &desired.name, context.attempt);
-    labels.insert(label::SPEC_HASH.to_owned(), spec_hash(desired));
-    labels.insert(label::BACK_OFF_STEP.to_owned(), context.back_off_step.to_string());
-    labels.insert(label::SANDBOX_ID.to_owned(), context.sandbox_id.to_owned());
-    labels.extend(roles::role(pod, &desired.name).label().map(|role| (label::ROLE.to_owned(), role)));
-    labels.extend(hook::labels(desired));
-    labels.insert(
-        label::RESOURCES.to_owned(),
-        serde_json::json!(desired.resources.clone().unwrap_or_default()).to_string(),
-    );
-    let memory_request = amount(desired, "requests", "memory").map_or(0, quantity::value);
-    let mut spec = ContainerConfig {
-        name: container_name(context.hash, pod, &desired.name, context.attempt),
-        image: desired.image.clone().unwrap_or_default(),
-        labels,
-        entrypoint: environment.command.clone(),
-        args: environment.args.clone(),
-        env: environment.variables.iter().map(|(name, value)| format!("{name}={value}")).collect(),
-        working_dir: desired.working_dir.clone().filter(|dir| !dir.is_empty()),
-        mounts: context.mounts,
-        network: ContainerNetworkMode::Container(context.sandbox_id.to_owned()),
-        processes: match context.target_id {
-            Some(target) => PidNamespaceMode::Container(target.to_owned()),
-            None if flag(pod, |spec| spec.host_pid) => PidNamespaceMode::Host,
-            None if flag(pod, |spec| spec.share_process_namespace) => {
-                PidNamespaceMode::Container(context.sandbox_id.to_owned())
-            }
-            None => PidNamespaceMode::Private,
-        },
-        host_ipc: flag(pod, |spec| spec.host_ipc),
-        host_uts: host_network(pod),
-        resources: resources(desired),
-        oom_score_adj: Some(oom_score(qos_class(pod), memory_request, context.downward_api.node.memory_bytes)),
-        tty: desired.tty.unwrap_or(false),
-        stdin: desired.stdin.unwrap_or(false),
-        stdin_once: desired.stdin_once.unwrap_or(false),
-        runtime: runtime_handler(pod, source)?,
-        stop_signal: desired.lifecycle.as_ref().and_then(|hooks| hooks.stop_signal.clone()),
-        ..ContainerConfig::default()
-    };
-    // Docker keeps an image's CMD when only the entrypoint is replaced; Kubernetes drops it.
-    if spec.entrypoint.is_some() && spec.args.is_none() {
-        spec.args = Some(Vec::new());
-    }
-    security::apply(pod, desired, context.security, &mut spec)?;
-    Ok(spec)
-}
-
-fn amount<'a>(container: &'a core::Container, kind: &str, name: &str) -> Option<&'a str> {
+/// Returns the container's quantity of one resource. `kind` is `requests` or `limits`.
+pub fn amount<'a>(container: &'a core::Container, kind: &str, name: &str) -> Option<&'a str> {
     let resources = container.resources.as_ref()?;
     let all = if kind == "limits" { &resources.limits } else { &resources.requests };
     all.as_ref()?.get(name).map(|quantity| quantity.0.as_str())
@@ -314,23 +154,13 @@ pub fn qos_class(pod: &core::Pod) -> &'static str {
     }
 }
 
-/// Returns the container's `oom_score_adj`, ordered by QoS class as in Kubernetes. It is never negative, because a
-/// runtime without `CAP_SYS_RESOURCE` could not start such a container.
-fn oom_score(class: &str, request: i64, capacity: i64) -> i64 {
-    match class {
-        "Guaranteed" => 0,
-        "BestEffort" => 1000,
-        _ if capacity <= 0 => 999,
-        _ => (1000 - (1000 * i128::from(request) / i128::from(capacity)) as i64).clamp(3, 999),
-    }
-}
-
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use serde_json::json;
 
-    fn pod(resources: serde_json::Value) -> core::Pod {
+    /// Returns a pod with one container that has these resources.
+    pub fn pod(resources: serde_json::Value) -> core::Pod {
         serde_json::from_value(json!({
             "metadata": {"name": "web-1", "namespace": "shop", "uid": "11112222-3333-4444-5555-666677778888"},
             "spec": {"containers": [{"name": "web", "image": "i:1", "resources": resources,
@@ -338,19 +168,6 @@ mod tests {
                 "ports": [{"containerPort": 80, "hostPort": 8080}, {"containerPort": 81}]}]}
         }))
         .expect("a pod")
-    }
-
-    struct EmptyObjectSource;
-    impl PodObjectSource for EmptyObjectSource {
-        fn config_map(&self, _: &str) -> Option<core::ConfigMap> {
-            None
-        }
-        fn secret(&self, _: &str) -> Option<core::Secret> {
-            None
-        }
-        fn services(&self) -> Vec<core::Service> {
-            Vec::new()
-        }
     }
 
     #[test]
@@ -367,69 +184,6 @@ mod tests {
         ] {
             assert_eq!(qos_class(&pod(resources.clone())), expect, "{resources}");
         }
-    }
-
-    #[test]
-    fn sandbox_and_container_configs_follow_the_pod_spec() {
-        let pod = pod(json!({"limits": {"cpu": "500m", "memory": "64Mi"}}));
-        let address = Ipv4Addr::new(10, 1, 0, 5);
-        let box_spec = sandbox_config("abcd", &pod, "abcd-pods", Some(address), 2, &EmptyObjectSource).expect("a spec");
-        assert_eq!(box_spec.name, "abcd_POD_web-1_shop_111122223333_2");
-        assert_eq!(box_spec.ports.len(), 1);
-        assert_eq!(box_spec.labels[label::ADDRESS], "10.1.0.5");
-        let facts = DownwardApiValues::default();
-        let context = ContainerCreateContext {
-            hash: "abcd",
-            sandbox_id: "s",
-            target_id: None,
-            attempt: 1,
-            back_off_step: 3,
-            downward_api: &facts,
-            mounts: Vec::new(),
-            security: SecurityContextInputs::default(),
-        };
-        let desired = &pod.spec.as_ref().expect("spec").containers[0];
-        let environment = crate::spec::env::build(&pod, desired, &facts, &EmptyObjectSource).expect("an environment");
-        let spec = container_config(&pod, desired, context, &environment, &EmptyObjectSource).expect("a spec");
-        assert_eq!(spec.entrypoint, Some(vec!["run".to_owned(), "x".to_owned()]));
-        assert_eq!(spec.args, Some(Vec::new()));
-        assert_eq!(
-            (spec.resources.cpu_shares, spec.resources.cpu_quota, spec.resources.memory),
-            (Some(512), Some(50_000), Some(64 << 20))
-        );
-        assert_eq!(spec.labels[label::BACK_OFF_STEP], "3");
-        assert_eq!(spec.processes, PidNamespaceMode::Private);
-    }
-
-    #[test]
-    fn pid_namespace_follows_the_pod_spec() {
-        let mut pod = pod(json!({}));
-        let mut seen = |change: fn(&mut core::PodSpec), target_id| {
-            let spec = pod.spec.as_mut().expect("spec");
-            (spec.host_pid, spec.share_process_namespace) = (None, None);
-            change(spec);
-            let facts = DownwardApiValues::default();
-            let context = ContainerCreateContext {
-                hash: "abcd",
-                sandbox_id: "s",
-                target_id,
-                attempt: 0,
-                back_off_step: 0,
-                downward_api: &facts,
-                mounts: Vec::new(),
-                security: SecurityContextInputs::default(),
-            };
-            let desired = pod.spec.as_ref().expect("spec").containers[0].clone();
-            let made = container_config(&pod, &desired, context, &ContainerEnvironment::default(), &EmptyObjectSource)
-                .expect("a spec");
-            let sandbox = sandbox_config("abcd", &pod, "b", None, 0, &EmptyObjectSource).expect("a spec");
-            (sandbox.processes, made.processes)
-        };
-        let of = |id: &str| PidNamespaceMode::Container(id.to_owned());
-        assert_eq!(seen(|_| {}, None), (PidNamespaceMode::Private, PidNamespaceMode::Private));
-        assert_eq!(seen(|_| {}, Some("t")), (PidNamespaceMode::Private, of("t")));
-        assert_eq!(seen(|spec| spec.host_pid = Some(true), None), (PidNamespaceMode::Host, PidNamespaceMode::Host));
-        assert_eq!(seen(|spec| spec.share_process_namespace = Some(true), None), (PidNamespaceMode::Private, of("s")));
     }
 
     #[test]

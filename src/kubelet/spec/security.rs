@@ -29,6 +29,34 @@ const SAFE_SYSCTLS: &[&str] = &[
     "net.ipv4.tcp_wmem",
 ];
 
+/// The reason why a container cannot be created with its security context.
+#[derive(Debug, thiserror::Error)]
+pub enum SecurityContextError {
+    /// The `Localhost` AppArmor profile would lift the confinement.
+    #[error("appArmorProfile.localhostProfile must not be \"unconfined\": use type Unconfined")]
+    UnconfinedLocalhostProfile,
+    /// The container has `runAsNonRoot`, and may run as root. `pod` is `name_namespace(uid)`.
+    #[error("{violation} (pod: \"{pod}\", container: {container})")]
+    RunAsNonRoot { violation: NonRootViolation, pod: String, container: String },
+}
+
+/// The way in which a container violates `runAsNonRoot`.
+#[derive(Debug, thiserror::Error)]
+pub enum NonRootViolation {
+    /// `runAsUser` is 0.
+    #[error("container's runAsUser breaks non-root policy")]
+    RootUser,
+    /// The image runs as root.
+    #[error("container has runAsNonRoot and image will run as root")]
+    RootImage,
+    /// The image's user is not a valid UID.
+    #[error("container has runAsNonRoot and image's user ({0}) is not in 1..={max}", max = i32::MAX)]
+    UserOutOfRange(String),
+    /// The image's user is a name.
+    #[error("container has runAsNonRoot and image has non-numeric user ({0}), cannot verify user is non-root")]
+    NonNumericUser(String),
+}
+
 fn pod_security_context(pod: &core::Pod) -> core::PodSecurityContext {
     pod.spec.as_ref().and_then(|spec| spec.security_context.clone()).unwrap_or_default()
 }
@@ -126,18 +154,18 @@ pub struct SecurityContextInputs<'a> {
 /// Sets the user, groups, capabilities and security profiles in a container configuration.
 ///
 /// # Errors
-/// Returns the message of a `CreateContainerConfigError`.
+/// Fails if the container violates `runAsNonRoot` or names an invalid AppArmor profile.
 pub fn apply(
     pod: &core::Pod,
     desired: &core::Container,
     inputs: SecurityContextInputs<'_>,
     spec: &mut ContainerConfig,
-) -> Result<(), String> {
+) -> Result<(), SecurityContextError> {
     let (pod_context, own) = (pod_security_context(pod), container_security_context(desired));
     let verified_uid = verify_run_as_non_root(pod, desired, inputs.image_user)?;
     let specified = own.run_as_user.or(pod_context.run_as_user).is_some();
     let user = verified_uid.map_or_else(|| user(pod, desired, inputs.image_user), |uid| uid.to_string());
-    // When a group is given, Docker omits the supplemental groups that the image defines for the user.
+    // When a group is given, the runtime omits the supplemental groups that the image defines for the user.
     spec.user = match own.run_as_group.or(pod_context.run_as_group).or(inputs.primary_group) {
         Some(group) => Some(format!("{}:{group}", if user.is_empty() { "0" } else { &user })),
         // The runtime gets the number that was verified, so it cannot read the image's text in another way.
@@ -170,7 +198,7 @@ pub fn apply(
     }
     if let Some(desired) = own.app_armor_profile.or(pod_context.app_armor_profile) {
         if desired.localhost_profile.as_deref().is_some_and(objects::names::is_unconfined_profile) {
-            return Err("appArmorProfile.localhostProfile must not be \"unconfined\": use type Unconfined".to_owned());
+            return Err(SecurityContextError::UnconfinedLocalhostProfile);
         }
         spec.apparmor = profile(&desired.type_, desired.localhost_profile.as_deref());
     }
@@ -182,28 +210,31 @@ pub fn apply(
 }
 
 /// Enforces `runAsNonRoot`. Returns the uid if it comes from the image's `USER`.
-fn verify_run_as_non_root(pod: &core::Pod, desired: &core::Container, image_user: &str) -> Result<Option<i32>, String> {
+fn verify_run_as_non_root(
+    pod: &core::Pod,
+    desired: &core::Container,
+    image_user: &str,
+) -> Result<Option<i32>, SecurityContextError> {
     let (pod_context, own) = (pod_security_context(pod), container_security_context(desired));
     if own.run_as_non_root.or(pod_context.run_as_non_root) != Some(true) {
         return Ok(None);
     }
-    let reject = |reason: &str| {
+    let reject = |violation| {
         let (name, namespace, uid) = (podspec::name(pod), podspec::namespace(pod), podspec::uid(pod));
-        Err(format!("{reason} (pod: \"{name}_{namespace}({uid})\", container: {})", desired.name))
+        let (pod, container) = (format!("{name}_{namespace}({uid})"), desired.name.clone());
+        Err(SecurityContextError::RunAsNonRoot { violation, pod, container })
     };
     match own.run_as_user.or(pod_context.run_as_user) {
-        Some(0) => return reject("container's runAsUser breaks non-root policy"),
+        Some(0) => return reject(NonRootViolation::RootUser),
         Some(_) => return Ok(None),
         None => {}
     }
     let user = image_user.split(':').next().unwrap_or_default();
     match if user.is_empty() { Ok(0) } else { user.parse::<i64>() }.map(i32::try_from) {
-        Ok(Ok(0)) => reject("container has runAsNonRoot and image will run as root"),
+        Ok(Ok(0)) => reject(NonRootViolation::RootImage),
         Ok(Ok(uid @ 1..)) => Ok(Some(uid)),
-        Ok(_) => reject(&format!("container has runAsNonRoot and image's user ({user}) is not in 1..={}", i32::MAX)),
-        Err(_) => reject(&format!(
-            "container has runAsNonRoot and image has non-numeric user ({user}), cannot verify user is non-root"
-        )),
+        Ok(_) => reject(NonRootViolation::UserOutOfRange(user.to_owned())),
+        Err(_) => reject(NonRootViolation::NonNumericUser(user.to_owned())),
     }
 }
 
@@ -221,7 +252,11 @@ mod tests {
         .expect("a pod")
     }
 
-    fn applied(context: Value, own: Value, inputs: SecurityContextInputs<'_>) -> Result<ContainerConfig, String> {
+    fn applied(
+        context: Value,
+        own: Value,
+        inputs: SecurityContextInputs<'_>,
+    ) -> Result<ContainerConfig, SecurityContextError> {
         let pod = pod(context, own);
         let mut spec = ContainerConfig::default();
         apply(&pod, &pod.spec.as_ref().expect("a spec").containers[0], inputs, &mut spec).map(|()| spec)
@@ -264,9 +299,12 @@ mod tests {
                 SecurityContextInputs { image_user, ..SecurityContextInputs::default() },
             );
             match expected {
-                Ok(user) => assert_eq!(made.map(|spec| spec.user), Ok(user.map(str::to_owned)), "{context} {own}"),
+                Ok(user) => assert_eq!(made.expect("allowed").user.as_deref(), user, "{context} {own}"),
                 Err(reason) => {
-                    assert!(made.as_ref().is_err_and(|reported| reported.contains(reason)), "{reason}, not {made:?}")
+                    assert!(
+                        made.as_ref().is_err_and(|reported| reported.to_string().contains(reason)),
+                        "{reason}, not {made:?}"
+                    )
                 }
             }
         }

@@ -17,17 +17,17 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
 use rustix::fs::{AtFlags, CWD, StatxFlags};
+use tokio::sync::Semaphore;
 
-use crate::context::KubeletContext;
-use crate::runtime::{Error, Result, RuntimeContainer};
+use crate::runtime::{Error, RuntimeContainer, RuntimeService};
 use crate::spec::podspec;
 use crate::util::blocking;
 use crate::util::tree::{DirWalkError, DirWalker};
 use crate::volumes::subpath;
-use crate::volumes::{self, PodDir};
+use crate::volumes::{self, PodDir, VolumeError};
 
 /// Maximum number of disk usage measurement slices that run concurrently on a node.
-pub const MAX_CONCURRENT_SLICES: usize = 2;
+const MAX_CONCURRENT_SLICES: usize = 2;
 const SLICE_ENTRIES: usize = 2048;
 /// A measurement gives up after this many entries: a pod can create entries ahead of a walk for ever.
 const MAX_ENTRIES: u64 = 50_000_000;
@@ -37,6 +37,43 @@ const MAX_LINKED_FILES: usize = 100_000;
 const MAX_MOUNT_TABLE_BYTES: u64 = 4 << 20;
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
+
+/// The reason why a pod's local storage cannot be measured or freed.
+#[derive(Debug, thiserror::Error)]
+pub enum StorageError {
+    /// A call to the container runtime failed.
+    #[error(transparent)]
+    Runtime(#[from] Error),
+    /// The pod's volumes cannot be removed.
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
+    /// The node cannot read a file, which is not the pod's fault.
+    #[error("failed to measure disk usage: {0}")]
+    Measurement(io::Error),
+    /// The assigned pod is not valid.
+    #[error("failed to parse the pod: {0}")]
+    InvalidPod(serde_json::Error),
+    /// The blocking work panicked.
+    #[error(transparent)]
+    Panicked(#[from] tokio::task::JoinError),
+}
+
+/// The result of measuring or freeing a pod's local storage.
+pub type Result<T> = std::result::Result<T, StorageError>;
+
+/// Locates the files of pods, and limits the measurements that run on the node at the same time.
+pub struct DiskUsageMeter {
+    runtime: Arc<dyn RuntimeService>,
+    data_dir: PathBuf,
+    slices: Semaphore,
+}
+
+impl DiskUsageMeter {
+    /// Creates the meter for the pods in this data directory.
+    pub fn new(runtime: Arc<dyn RuntimeService>, data_dir: PathBuf) -> Self {
+        Self { runtime, data_dir, slices: Semaphore::new(MAX_CONCURRENT_SLICES) }
+    }
+}
 
 /// The part of a pod that a file's disk usage is charged to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -123,12 +160,12 @@ impl DiskUsageMeasurement {
     /// # Errors
     /// Fails if a call to the container runtime fails.
     pub async fn prepare(
-        shared: &KubeletContext,
+        meter: &DiskUsageMeter,
         pod: &core::Pod,
         containers: &[RuntimeContainer],
         scope: DiskUsageScope,
     ) -> Result<Self> {
-        let pod_dir = volumes::dir_for_pod(&shared.data_dir, pod);
+        let pod_dir = volumes::dir_for_pod(&meter.data_dir, pod);
         let volumes = volumes_on_disk(pod, &pod_dir, scope).await?;
         // Each volume is a root of its own, because a volume with mount propagation is a mount point.
         let mut pending: Vec<DiskScanSteps> = volumes
@@ -141,7 +178,7 @@ impl DiskUsageMeasurement {
         let mut usage = PodDiskUsage::default();
         for container in containers {
             let account = DiskUsageOwner::Container(container.id.as_str().into());
-            let storage = match shared.runtime.storage(&container.id).await {
+            let storage = match meter.runtime.container_storage(&container.id).await {
                 Err(Error::NotFound(_)) => continue,
                 storage => storage?,
             };
@@ -155,11 +192,11 @@ impl DiskUsageMeasurement {
                 continue;
             }
             if storage.layer.is_none() && !container.is_sandbox() {
-                match shared.runtime.layer_size(&container.id).await {
+                match meter.runtime.writable_layer_size(&container.id).await {
                     Ok(Some(bytes)) => usage.accounts.entry(account.clone()).or_default().bytes = bytes,
                     Ok(None) => usage.is_incomplete = true,
                     Err(Error::NotFound(_)) => continue,
-                    Err(error) => return Err(error),
+                    Err(error) => return Err(error.into()),
                 }
             }
             let paths = storage.layer.into_iter().chain(storage.volumes).chain(storage.files);
@@ -175,14 +212,14 @@ impl DiskUsageMeasurement {
     /// When the node cannot read a file, which is not the pod's fault.
     pub async fn run(
         mut self,
-        shared: &KubeletContext,
+        meter: &DiskUsageMeter,
         is_enough: impl Fn(&PodDiskUsage) -> bool,
     ) -> Result<PodDiskUsage> {
         while !self.pending.is_empty() && !is_enough(&self.usage) {
-            let _turn = shared.measurements.acquire().await;
+            let _turn = meter.slices.acquire().await;
             let slice = blocking::call(move || self.run_slice().map(|()| self)).await;
             let slice = slice.map_err(io::Error::other).flatten();
-            self = slice.map_err(|error| Error::Rejected(format!("failed to measure disk usage: {error}")))?;
+            self = slice.map_err(StorageError::Measurement)?;
         }
         Ok(self.usage)
     }
@@ -229,7 +266,7 @@ async fn volumes_on_disk(pod: &core::Pod, pod_dir: &PodDir, scope: DiskUsageScop
     let Some(spec) = &pod.spec else {
         let paths = list(pod_dir.volumes()).filter(|path| volumes::tmpfs_bytes(path).is_none());
         let names = paths.filter_map(|path| Some(path.file_name()?.to_str()?.to_owned()));
-        return blocking::call(move || names.collect()).await.map_err(|error| Error::Rejected(error.to_string()));
+        return Ok(blocking::call(move || names.collect()).await?);
     };
     let is_limited = |volume: &core::Volume| volume.empty_dir.as_ref().is_some_and(|dir| dir.size_limit.is_some());
     let is_measured = |volume: &&core::Volume| {
@@ -269,7 +306,7 @@ impl MountAttribution {
             if let Some(volume) = source.ancestors().find(is_in_volumes) {
                 return Some((id, DiskUsageOwner::Volume(volume.file_name()?.to_str()?.into())));
             }
-            // Docker keeps a volume in `<name>/_data`.
+            // The runtime keeps a volume in `<name>/_data`.
             let name = source.parent().and_then(Path::file_name);
             let is_source = |path: &PathBuf| path.parent().and_then(Path::file_name) == name;
             (target == "/" || self.image_volumes.iter().any(is_source)).then(|| (id, self.container.clone()))

@@ -13,11 +13,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::NodeCapacity;
-use crate::context::KubeletContext;
+use crate::config::NodeCapacity;
 use crate::node::host::{HostMachine, HostStats};
-use crate::pod::manager::with_runtime_timeout;
-use crate::runtime::{self, ContainerStats, RuntimeContainer, RuntimeContainerState, label};
+use crate::runtime::{self, ContainerStats, RuntimeContainer, RuntimeContainerState, RuntimeService, label};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of samples per usage report. A pod whose CPU usage rises sharply is reported at once, because autoscalers
@@ -41,7 +39,7 @@ pub struct UsageSample {
 
 /// Samples resource usage until shutdown, and publishes each report for the session to send.
 pub async fn run(
-    shared: Arc<KubeletContext>,
+    runtime: Arc<dyn RuntimeService>,
     host: Arc<dyn HostMachine>,
     capacity: NodeCapacity,
     data_dir: PathBuf,
@@ -60,7 +58,7 @@ pub async fn run(
         }
         samples += 1;
         let stats = host.stats(&data_dir);
-        match take_sample(&shared, stats).await {
+        match take_sample(&*runtime, stats).await {
             Ok(sample) => {
                 if let Some(usage) = last.as_ref().map(|last| usage_between(last, &sample, divided))
                     && (samples % SAMPLES_PER_REPORT == 0
@@ -85,11 +83,11 @@ fn has_cpu_surge(before: &pb::NodeUsage, now: &pb::NodeUsage) -> bool {
     })
 }
 
-async fn take_sample(shared: &KubeletContext, stats: HostStats) -> runtime::Result<UsageSample> {
-    let mut containers = with_runtime_timeout(shared.runtime.list(None)).await?;
+async fn take_sample(runtime: &dyn RuntimeService, stats: HostStats) -> runtime::Result<UsageSample> {
+    let mut containers = runtime.profile().with_timeout(runtime.list_containers(None)).await?;
     containers.retain(|container| container.state == RuntimeContainerState::Running);
     let ids: Vec<String> = containers.iter().map(|container| container.id.clone()).collect();
-    let used = with_runtime_timeout(shared.runtime.usage(&ids)).await?;
+    let used = runtime.profile().with_timeout(runtime.list_container_stats(&ids)).await?;
     Ok(UsageSample { at: Instant::now(), stats, containers, used })
 }
 

@@ -8,6 +8,17 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 const MAX_STREAMS: usize = 256;
 const MAX_STREAMS_PER_USER: usize = MAX_STREAMS / 2;
 
+/// The limit that rejects a new stream.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StreamLimitError {
+    /// The node has too many streams.
+    #[error("node has {MAX_STREAMS} streams open; try again later")]
+    Node,
+    /// This user has too many streams.
+    #[error("user {0:?} has {MAX_STREAMS_PER_USER} streams open on this node; end some first")]
+    User(String),
+}
+
 /// Counts the open streams of each user on this node and enforces their limits.
 #[derive(Default)]
 pub struct NodeStreamLimiter(Mutex<BTreeMap<String, usize>>);
@@ -23,16 +34,16 @@ impl NodeStreamLimiter {
     ///
     /// # Errors
     /// Fails if the node's or the user's limit is reached.
-    pub fn try_acquire(&self, user: &str) -> Result<NodeStreamPermit<'_>, String> {
+    pub fn try_acquire(&self, user: &str) -> Result<NodeStreamPermit<'_>, StreamLimitError> {
         let account = user.strip_prefix("system:serviceaccount:").and_then(|_| user.rsplit_once(':'));
         let user = account.map_or(user, |(namespace, _)| namespace);
         let mut open = self.open();
         if open.values().sum::<usize>() >= MAX_STREAMS {
-            return Err(format!("node has {MAX_STREAMS} streams open; try again later"));
+            return Err(StreamLimitError::Node);
         }
         let own = open.entry(user.to_owned()).or_default();
         if *own >= MAX_STREAMS_PER_USER {
-            return Err(format!("user {user:?} has {MAX_STREAMS_PER_USER} streams open on this node; end some first"));
+            return Err(StreamLimitError::User(user.to_owned()));
         }
         *own += 1;
         Ok(NodeStreamPermit { limiter: self, user: user.to_owned() })
@@ -72,7 +83,11 @@ mod tests {
         assert_eq!(one.len(), MAX_STREAMS_PER_USER);
         let other: Vec<_> = std::iter::from_fn(|| limiter.try_acquire("other").ok()).collect();
         assert_eq!((other.len(), limiter.open_count()), (MAX_STREAMS - MAX_STREAMS_PER_USER, MAX_STREAMS));
-        assert!(limiter.try_acquire("third").is_err_and(|reason| reason.starts_with("node has 256 streams open")));
+        assert!(
+            limiter
+                .try_acquire("third")
+                .is_err_and(|reason| reason.to_string().starts_with("node has 256 streams open"))
+        );
         drop((one, other));
         assert!(limiter.open().is_empty(), "nothing is kept of those who left");
     }

@@ -3,7 +3,7 @@
 //!
 //! The API server authorizes the requests. **Invariant:** a stream accesses only the pod whose UID the request names.
 
-mod limiter;
+pub(crate) mod limiter;
 mod sessions;
 
 use std::sync::Arc;
@@ -13,22 +13,40 @@ use futures::StreamExt;
 use jiff::Timestamp;
 use rpc::pb;
 use rpc::pb::node_session_client::NodeSessionClient;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
-use crate::context::KubeletContext;
-use crate::runtime::{ContainerLogQuery, ContainerLogStream, Error, RuntimeContainer, label};
+use crate::network::proxy::NodeProxyClient;
+use crate::runtime::{ContainerLogQuery, ContainerLogStream, Error, RuntimeContainer, RuntimeService, label};
+use crate::stats::endpoint::StatsSources;
+use crate::store::KubeletStore;
 
-pub use limiter::NodeStreamLimiter;
+use limiter::NodeStreamLimiter;
 use sessions::StreamFrameChannels;
 
 const MAX_QUEUED_FRAMES: usize = 16;
 const MAX_FRAME_BYTES: usize = 32 * 1024;
 const LINGER: std::time::Duration = std::time::Duration::from_secs(30);
 
+/// The parts of the kubelet that serve streams.
+pub struct StreamServer {
+    /// Connects to the containers.
+    pub runtime: Arc<dyn RuntimeService>,
+    /// Provides the pods' last statuses and their removed containers.
+    pub store: Arc<KubeletStore>,
+    /// The address that the node announces, at which host network pods are reached.
+    pub host_ip: watch::Receiver<String>,
+    /// Provides the report of the network probe.
+    pub proxy: NodeProxyClient,
+    /// Limits concurrent exec, attach, log and port-forward streams.
+    pub streams: Arc<NodeStreamLimiter>,
+    /// The data of the kubelet's HTTP API.
+    pub stats: Arc<StatsSources>,
+}
+
 /// Serves one stream request from a master until the stream ends.
-pub async fn serve(shared: Arc<KubeletContext>, channel: Channel, request: pb::StreamRequest) {
+pub async fn serve(server: Arc<StreamServer>, channel: Channel, request: pb::StreamRequest) {
     let Some(open) = request.open else { return };
     let (up, outgoing) = mpsc::channel(MAX_QUEUED_FRAMES);
     let (incoming, down) = mpsc::channel(MAX_QUEUED_FRAMES);
@@ -38,7 +56,7 @@ pub async fn serve(shared: Arc<KubeletContext>, channel: Channel, request: pb::S
     let mut client = NodeSessionClient::new(channel);
     let taken = up.clone();
     let sending = async {
-        let last = dispatch(&shared, &open, StreamFrameChannels { up: up.clone(), down }).await;
+        let last = dispatch(&server, &open, StreamFrameChannels { up: up.clone(), down }).await;
         let last = last.unwrap_or_else(|error| pb::StreamFrame { error: Some(error), eof: true, ..Default::default() });
         // The reader may have disconnected already.
         let _ = up.send(last).await;
@@ -67,24 +85,26 @@ pub async fn serve(shared: Arc<KubeletContext>, channel: Channel, request: pb::S
 
 /// Runs the requested kind of stream, and returns its final frame.
 async fn dispatch(
-    shared: &Arc<KubeletContext>,
+    server: &Arc<StreamServer>,
     open: &pb::StreamOpen,
     frames: StreamFrameChannels,
 ) -> Result<pb::StreamFrame, pb::StreamError> {
-    let _place =
-        shared.streams.try_acquire(&open.user).map_err(|reason| stream_error(503, "ServiceUnavailable", reason))?;
+    let _place = server
+        .streams
+        .try_acquire(&open.user)
+        .map_err(|reason| stream_error(503, "ServiceUnavailable", reason.to_string()))?;
     match open {
         pb::StreamOpen { probe_report: true, .. } => {
-            let report = shared.proxy.0.as_ref().and_then(|link| link.probe_report.borrow().clone());
+            let report = server.proxy.0.as_ref().and_then(|link| link.probe_report.borrow().clone());
             let data = report.as_ref().map(prost::Message::encode_to_vec).unwrap_or_default().into();
             Ok(pb::StreamFrame { started: report.is_some(), data, eof: true, ..Default::default() })
         }
-        pb::StreamOpen { exec: Some(request), .. } => sessions::exec(shared, open, request, frames).await,
-        pb::StreamOpen { attach: Some(request), .. } => sessions::attach(shared, open, request, frames).await,
-        pb::StreamOpen { connect: Some(request), .. } => sessions::connect(shared, open, request, frames).await,
-        pb::StreamOpen { itself: Some(_), .. } => sessions::serve_kubelet_api(shared, frames).await,
+        pb::StreamOpen { exec: Some(request), .. } => sessions::exec(server, open, request, frames).await,
+        pb::StreamOpen { attach: Some(request), .. } => sessions::attach(server, open, request, frames).await,
+        pb::StreamOpen { connect: Some(request), .. } => sessions::connect(server, open, request, frames).await,
+        pb::StreamOpen { itself: Some(_), .. } => sessions::serve_kubelet_api(server, frames).await,
         _ => {
-            logs(shared, open, &frames.up).await?;
+            logs(server, open, &frames.up).await?;
             Ok(pb::StreamFrame { eof: true, ..Default::default() })
         }
     }
@@ -119,8 +139,8 @@ fn pick<'a>(
 }
 
 /// Returns the reason why a container has no log yet, in the wording of Kubernetes.
-fn waiting_reason(shared: &KubeletContext, open: &pb::StreamOpen) -> String {
-    let status = shared.pod_checkpoint(&open.uid).status.unwrap_or_default();
+fn waiting_reason(server: &StreamServer, open: &pb::StreamOpen) -> String {
+    let status = server.store.pod_checkpoint(&open.uid).status.unwrap_or_default();
     let statuses = [status.container_statuses, status.init_container_statuses, status.ephemeral_container_statuses];
     let own = statuses.into_iter().flatten().flatten().find(|status| status.name == open.container);
     let reason = own.and_then(|status| status.state?.waiting?.reason).unwrap_or_default();
@@ -133,26 +153,27 @@ fn waiting_reason(shared: &KubeletContext, open: &pb::StreamOpen) -> String {
 }
 
 async fn logs(
-    shared: &KubeletContext,
+    server: &StreamServer,
     open: &pb::StreamOpen,
     frames: &mpsc::Sender<pb::StreamFrame>,
 ) -> Result<(), pb::StreamError> {
     let options = open.logs.clone().unwrap_or_default();
-    let mut containers = shared.runtime.list(Some(&open.uid)).await.map_err(|e| internal_error(&e))?;
-    let removed = shared.pod_checkpoint(&open.uid).containers.removed(&containers);
+    let mut containers = server.runtime.list_containers(Some(&open.uid)).await.map_err(|e| internal_error(&e))?;
+    let removed = server.store.pod_checkpoint(&open.uid).containers.removed(&containers);
     containers.extend(removed.iter().cloned());
-    let waiting = waiting_reason(shared, open);
+    let waiting = waiting_reason(server, open);
     // During a back-off, the newest container is the one that `lastState` names.
     let container = pick(&containers, open, options.previous && waiting != "CrashLoopBackOff", &waiting)?;
     if removed.contains(container) {
         // A kubelet sends this text in place of the log.
-        let data = format!("unable to retrieve container logs for docker://{}", container.id).into();
+        let data =
+            format!("unable to retrieve container logs for {}", server.runtime.profile().qualify(&container.id)).into();
         // The reader may have disconnected.
         let _ = frames.send(pb::StreamFrame { data, ..Default::default() }).await;
         return Ok(());
     }
     let query = query(&options, Timestamp::now());
-    let mut parts = shared.runtime.logs(&container.id, &query).await.map_err(|e| internal_error(&e))?;
+    let mut parts = server.runtime.container_logs(&container.id, &query).await.map_err(|e| internal_error(&e))?;
     let mut left = options.limit_bytes.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(usize::MAX);
     while let Some(part) = parts.next().await {
         let mut part = part.map_err(|error| match error {

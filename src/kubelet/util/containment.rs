@@ -13,15 +13,26 @@ use tokio_util::sync::CancellationToken;
 const MAX_MESSAGE_BYTES: usize = 12 << 10;
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 
+/// A panic that was contained. The panic's own text may hold secrets, so only the panic hook prints it.
+#[derive(Debug, thiserror::Error)]
+#[error("internal error in the node's {}; see the node's log", .component.replace('_', " "))]
+pub struct ContainedPanic {
+    component: &'static str,
+}
+
 /// Runs `work`. A panic is logged with `key` and counted in `hactl_panics_total{component}`.
 ///
 /// # Errors
-/// A message for the user if `work` panicked. The panic's own text may hold secrets, so only the panic hook prints it.
-pub async fn catch_panic<T>(component: &'static str, key: &str, work: impl Future<Output = T>) -> Result<T, String> {
+/// Fails if `work` panicked.
+pub async fn catch_panic<T>(
+    component: &'static str,
+    key: &str,
+    work: impl Future<Output = T>,
+) -> Result<T, ContainedPanic> {
     AssertUnwindSafe(work).catch_unwind().await.map_err(|_| {
         tracing::error!(component, key, "contained a panic");
         metrics::counter!("hactl_panics_total", "component" => component).increment(1);
-        format!("internal error in the node's {}; see the node's log", component.replace('_', " "))
+        ContainedPanic { component }
     })
 }
 

@@ -5,6 +5,12 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
+/// Maximum number of concurrent container runtime operations for one namespace. The runtime gets no faster with more.
+pub const MAX_NAMESPACE_OPERATIONS: usize = 8;
+/// Maximum number of concurrent container runtime operations on the node. It leaves capacity next to a namespace whose
+/// calls hang.
+pub const MAX_NODE_OPERATIONS: usize = 12;
+
 /// A semaphore with a lower limit for each namespace.
 ///
 /// A namespace's waiters queue behind its own limit first, so its backlog never delays another namespace.

@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1 as core;
 
-use super::{PodDir, has_sub_path, is_kubelet_managed, is_linked, is_on_disk, propagation};
 use crate::spec::security;
 use crate::util::tree::DirWalker;
+use crate::volumes::error::{ProjectedSizeLimit, VolumeError};
+use crate::volumes::pod_dir::PodDir;
 use crate::volumes::projected::{ProjectedFiles, ProjectionBudget, allocated_bytes};
+use crate::volumes::sources::{has_sub_path, is_kubelet_managed, is_linked, is_on_disk, propagation};
 
 const MAX_VOLUMES: usize = 1024;
 const MAX_PROJECTED_SOURCES: usize = 1024;
@@ -29,7 +31,7 @@ pub fn is_projected(volume: &core::Volume) -> bool {
 }
 
 /// Checks the numbers of the pod's volumes and mounts.
-pub fn check_counts(pod: &core::Pod) -> Result<(), String> {
+pub fn check_counts(pod: &core::Pod) -> Result<(), VolumeError> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let mounts: Vec<_> =
         security::containers(pod).flat_map(|container| container.volume_mounts.iter().flatten()).collect();
@@ -50,12 +52,12 @@ pub fn check_counts(pod: &core::Pod) -> Result<(), String> {
 }
 
 /// Checks a number of `volumeMounts`. An ephemeral container adds its own after the pod was checked.
-pub fn check_volume_mounts(count: usize) -> Result<(), String> {
+pub fn check_volume_mounts(count: usize) -> Result<(), VolumeError> {
     check("volumeMounts", count, MAX_VOLUME_MOUNTS)
 }
 
-fn check(field: &str, count: usize, limit: usize) -> Result<(), String> {
-    if count > limit { Err(format!("the pod has {count} {field}, more than the limit of {limit}")) } else { Ok(()) }
+fn check(field: &'static str, count: usize, limit: usize) -> Result<(), VolumeError> {
+    if count > limit { Err(VolumeError::TooMany { field, count, limit }) } else { Ok(()) }
 }
 
 /// Tracks the size of a pod's projected volumes against their limits. It starts from the existing files, because a
@@ -73,14 +75,14 @@ impl PodVolumeBudget {
     ///
     /// # Errors
     /// Fails if a volume's files cannot be read.
-    pub fn measure(pod: &core::Pod, pod_dir: &PodDir) -> Result<Self, String> {
+    pub fn measure(pod: &core::Pod, pod_dir: &PodDir) -> Result<Self, VolumeError> {
         let mut budget = Self::default();
         for volume in
             pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).filter(|volume| is_projected(volume))
         {
             let mut bytes = 0;
             for entry in DirWalker::new(pod_dir.volume(&volume.name).join("..data/.")).skip(1) {
-                let entry = entry.map_err(|error| format!("failed to measure volume {:?}: {error}", volume.name))?;
+                let entry = entry.map_err(|cause| VolumeError::Measure { volume: volume.name.clone(), cause })?;
                 bytes += allocated_bytes(entry.metadata.len());
             }
             budget.record(volume, bytes);
@@ -92,19 +94,15 @@ impl PodVolumeBudget {
     pub fn build(
         &mut self,
         volume: &core::Volume,
-        build: impl FnOnce(&mut ProjectionBudget) -> Result<Option<ProjectedFiles>, String>,
-    ) -> Result<Option<ProjectedFiles>, String> {
+        build: impl FnOnce(&mut ProjectionBudget) -> Result<Option<ProjectedFiles>, VolumeError>,
+    ) -> Result<Option<ProjectedFiles>, VolumeError> {
         let (used, limit, kinds) = match is_on_disk(volume) {
             true => (self.on_disk, MAX_DISK_BYTES, "configMap and downwardAPI"),
             false => (self.in_memory, MAX_MEMORY_BYTES, "secret and projected"),
         };
         let current = self.by_volume.get(&volume.name).copied().unwrap_or(0);
         let allowed = limit.saturating_sub(used - current).min(MAX_VOLUME_BYTES).max(current);
-        let exceeded = format!(
-            "its files exceed the limit of {} MiB for one volume or {} MiB for all {kinds} volumes of a pod",
-            MAX_VOLUME_BYTES >> 20,
-            limit >> 20
-        );
+        let exceeded = ProjectedSizeLimit { volume_mib: MAX_VOLUME_BYTES >> 20, pod_mib: limit >> 20, kinds };
         self.files.allow(allowed, exceeded);
         let files = build(&mut self.files)?;
         self.record(volume, allowed - self.files.bytes_left());
@@ -142,7 +140,7 @@ mod tests {
         for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
             let failed = budget.build(volume, |budget| {
                 allowed.push(budget.bytes_left() >> 20);
-                Err("the source is gone".to_owned())
+                Err(VolumeError::TokenPending)
             });
             assert!(failed.is_err());
         }

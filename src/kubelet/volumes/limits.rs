@@ -21,13 +21,15 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::context::KubeletContext;
-use crate::pod::{plan, pod_failure};
-use crate::runtime::{Error, Result, RuntimeContainer, RuntimeContainerState, label};
+use crate::pod::{eviction, plan};
+use crate::runtime::{RuntimeContainer, RuntimeContainerState, RuntimeService, label};
 use crate::spec::{podspec, roles};
-use crate::stats::disk_usage::{DiskUsageMeasurement, DiskUsageOwner, DiskUsageScope, PodDiskUsage};
+use crate::stats::disk_usage::{
+    DiskUsageMeasurement, DiskUsageMeter, DiskUsageOwner, DiskUsageScope, PodDiskUsage, Result, StorageError,
+};
+use crate::store::KubeletStore;
 use crate::util::blocking;
-use crate::volumes::{self, PodDir};
+use crate::volumes::{self, manager::VolumeManager};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// After a slow check, the interval is this many times its duration, up to `MAX_CHECK_INTERVAL`.
@@ -43,90 +45,143 @@ struct StorageLimitMonitor {
     task: AbortOnDropHandle<()>,
 }
 
-/// Starts a storage monitor for each pod that has a storage limit or has finished. Runs until shutdown.
-pub async fn run(shared: Arc<KubeletContext>, shutdown: CancellationToken) {
-    let mut monitors: BTreeMap<String, StorageLimitMonitor> = BTreeMap::new();
-    loop {
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(CHECK_INTERVAL) => {}
-        }
-        // A pod that was deleted by force keeps its record, and its limits, until its containers are gone.
-        monitors.retain(|uid, monitor| {
-            !monitor.task.is_finished() && shared.read_checkpoint(|checkpoint| checkpoint.pods.contains_key(uid))
-        });
-        for object in shared.objects_of("pods") {
-            // Most pods have no such limit, and are not parsed.
-            let may_have_limit =
-                || [STORAGE, "\"sizeLimit\"", "\"Memory\""].iter().any(|key| object.json.get().contains(key));
-            if let Some(monitor) = monitors.get(&object.uid) {
-                monitor.pod.send_replace(object.json);
-            } else if may_have_limit() || is_finished(&shared, &object.uid) {
-                let (pod, receiver) = watch::channel(object.json);
-                let task = AbortOnDropHandle::new(tokio::spawn(monitor(shared.clone(), object.uid.clone(), receiver)));
-                monitors.insert(object.uid, StorageLimitMonitor { pod, task });
+/// Enforces the local storage limits of this node's pods.
+pub struct StorageLimitEnforcer {
+    /// Lists, kills and removes the pods' containers.
+    pub runtime: Arc<dyn RuntimeService>,
+    /// Provides the pods, and passes evictions to their workers.
+    pub store: Arc<KubeletStore>,
+    /// Frees the volumes of finished pods.
+    pub volumes: Arc<VolumeManager>,
+    /// Measures the pods' disk usage.
+    pub meter: DiskUsageMeter,
+}
+
+impl StorageLimitEnforcer {
+    /// Starts a storage monitor for each pod that has a storage limit or has finished. Runs until shutdown.
+    pub async fn run(self: Arc<Self>, shutdown: CancellationToken) {
+        let mut monitors: BTreeMap<String, StorageLimitMonitor> = BTreeMap::new();
+        loop {
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            }
+            // A pod that was deleted by force keeps its record, and its limits, until its containers are gone.
+            monitors.retain(|uid, monitor| {
+                !monitor.task.is_finished()
+                    && self.store.read_checkpoint(|checkpoint| checkpoint.pods.contains_key(uid))
+            });
+            for object in self.store.objects_of("pods") {
+                // Most pods have no such limit, and are not parsed.
+                let may_have_limit =
+                    || [STORAGE, "\"sizeLimit\"", "\"Memory\""].iter().any(|key| object.json.get().contains(key));
+                if let Some(monitor) = monitors.get(&object.uid) {
+                    monitor.pod.send_replace(object.json);
+                } else if may_have_limit() || self.is_finished(&object.uid) {
+                    let (pod, receiver) = watch::channel(object.json);
+                    let task = AbortOnDropHandle::new(tokio::spawn(self.clone().monitor(object.uid.clone(), receiver)));
+                    monitors.insert(object.uid, StorageLimitMonitor { pod, task });
+                }
             }
         }
     }
-}
 
-fn is_finished(shared: &KubeletContext, uid: &str) -> bool {
-    shared.read_checkpoint(|checkpoint| checkpoint.pods.get(uid).is_some_and(|record| record.finished))
-}
+    fn is_finished(&self, uid: &str) -> bool {
+        self.store.read_checkpoint(|checkpoint| checkpoint.pods.get(uid).is_some_and(|record| record.finished))
+    }
 
-async fn monitor(shared: Arc<KubeletContext>, uid: String, pod: watch::Receiver<Arc<RawValue>>) {
-    let (mut obstructed_checks, mut is_freed) = (0, false);
-    loop {
-        let started = Instant::now();
-        let result = if !is_finished(&shared, &uid) {
-            is_freed = false;
-            let json = pod.borrow().clone();
-            enforce(&shared, &json, &mut obstructed_checks).await
-        } else if is_freed {
-            Ok(())
-        } else {
-            drop_volumes(&shared, &uid).await.map(|freed| is_freed = freed)
-        };
-        if let Err(error) = result {
-            tracing::warn!(pod = uid, %error, "failed to check or free the pod's local storage");
-        }
-        tokio::time::sleep((started.elapsed() * INTERVAL_FACTOR).clamp(CHECK_INTERVAL, MAX_CHECK_INTERVAL)).await;
-    }
-}
-
-/// Measures one pod, and evicts it if it exceeds a limit.
-async fn enforce(shared: &KubeletContext, json: &RawValue, obstructed_checks: &mut u32) -> Result<()> {
-    let invalid = |error: serde_json::Error| Error::Rejected(format!("failed to parse the pod: {error}"));
-    let value: Value = serde_json::from_str(json.get()).map_err(invalid)?;
-    let pod = core::Pod::deserialize(&value).map_err(invalid)?;
-    let uid = podspec::uid(&pod);
-    if let Some(message) = memory_violation(shared, &pod).await? {
-        return pod_failure::evict(shared, uid, message).await;
-    }
-    let total = pod_amounts(&value, "limits").get(STORAGE).copied();
-    if total.is_none() && volume_limits(&pod).next().is_none() {
-        return Ok(());
-    }
-    let mut containers = shared.runtime.list(Some(uid)).await?;
-    containers.retain(|container| container.label(label::CONTAINER) != label::FILES);
-    let limits = PodStorageLimits::new(&pod, total, &containers);
-    let scope = if total.is_some() { DiskUsageScope::Everything } else { DiskUsageScope::LimitedVolumes };
-    let measurement = DiskUsageMeasurement::prepare(shared, &pod, &containers, scope).await?;
-    let usage = measurement.run(shared, |usage| limits.violation(usage).is_some()).await?;
-    *obstructed_checks = if usage.is_incomplete { *obstructed_checks + 1 } else { 0 };
-    let obstruction = (*obstructed_checks >= MAX_INCOMPLETE_CHECKS).then(|| {
-        "Pod ephemeral local storage usage cannot be measured: too many files or nested directories. ".to_owned()
-    });
-    if let Some(message) = limits.violation(&usage).or(obstruction) {
-        return pod_failure::evict(shared, uid, message).await;
-    }
-    // Kubernetes does not evict a pod for the files of its replaced containers, so these are removed instead.
-    if limits.exceeds_total(usage.accounts.values().map(|usage| usage.bytes)) {
-        for id in &limits.replaced {
-            shared.runtime.remove(id).await?;
+    async fn monitor(self: Arc<Self>, uid: String, pod: watch::Receiver<Arc<RawValue>>) {
+        let (mut obstructed_checks, mut is_freed) = (0, false);
+        loop {
+            let started = Instant::now();
+            let result = if !self.is_finished(&uid) {
+                is_freed = false;
+                let json = pod.borrow().clone();
+                self.enforce(&json, &mut obstructed_checks).await
+            } else if is_freed {
+                Ok(())
+            } else {
+                self.drop_volumes(&uid).await.map(|freed| is_freed = freed)
+            };
+            if let Err(error) = result {
+                tracing::warn!(pod = uid, %error, "failed to check or free the pod's local storage");
+            }
+            tokio::time::sleep((started.elapsed() * INTERVAL_FACTOR).clamp(CHECK_INTERVAL, MAX_CHECK_INTERVAL)).await;
         }
     }
-    Ok(())
+
+    /// Measures one pod, and evicts it if it exceeds a limit.
+    async fn enforce(&self, json: &RawValue, obstructed_checks: &mut u32) -> Result<()> {
+        let value: Value = serde_json::from_str(json.get()).map_err(StorageError::InvalidPod)?;
+        let pod = core::Pod::deserialize(&value).map_err(StorageError::InvalidPod)?;
+        let uid = podspec::uid(&pod);
+        if let Some(message) = self.memory_violation(&pod).await? {
+            return Ok(eviction::evict(&*self.runtime, &self.store, uid, message).await?);
+        }
+        let total = pod_amounts(&value, "limits").get(STORAGE).copied();
+        if total.is_none() && volume_limits(&pod).next().is_none() {
+            return Ok(());
+        }
+        let mut containers = self.runtime.list_containers(Some(uid)).await?;
+        containers.retain(|container| container.label(label::CONTAINER) != label::FILES);
+        let limits = PodStorageLimits::new(&pod, total, &containers);
+        let scope = if total.is_some() { DiskUsageScope::Everything } else { DiskUsageScope::LimitedVolumes };
+        let measurement = DiskUsageMeasurement::prepare(&self.meter, &pod, &containers, scope).await?;
+        let usage = measurement.run(&self.meter, |usage| limits.violation(usage).is_some()).await?;
+        *obstructed_checks = if usage.is_incomplete { *obstructed_checks + 1 } else { 0 };
+        let obstruction = (*obstructed_checks >= MAX_INCOMPLETE_CHECKS).then(|| {
+            "Pod ephemeral local storage usage cannot be measured: too many files or nested directories. ".to_owned()
+        });
+        if let Some(message) = limits.violation(&usage).or(obstruction) {
+            return Ok(eviction::evict(&*self.runtime, &self.store, uid, message).await?);
+        }
+        // Kubernetes does not evict a pod for the files of its replaced containers, so these are removed instead.
+        if limits.exceeds_total(usage.accounts.values().map(|usage| usage.bytes)) {
+            for replaced in containers.iter().filter(|container| limits.replaced.contains(container.id.as_str())) {
+                self.runtime.remove(replaced).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns an eviction message if the pod's memory-backed volumes exceed its memory limit. The pages of a tmpfs
+    /// survive a container restart, and there is no pod-level cgroup that would still count them.
+    async fn memory_violation(&self, pod: &core::Pod) -> Result<Option<String>> {
+        let Some(limit) = volumes::memory_limit(pod) else { return Ok(None) };
+        let exceeds = self.memory_volume_bytes(pod).await? > limit.unsigned_abs();
+        let limit = Quantity::from_bytes(limit.into());
+        Ok(exceeds.then(|| format!("Usage of memory-backed EmptyDir volumes exceeds the pod's memory limit {limit}. ")))
+    }
+
+    /// Returns the bytes in the pod's memory-backed `emptyDir` volumes.
+    pub async fn memory_volume_bytes(&self, pod: &core::Pod) -> Result<u64> {
+        let pod_dir = self.volumes.pod_dir(podspec::uid(pod));
+        let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+        let paths: Vec<_> = volumes
+            .filter(|volume| volumes::is_memory_backed(volume))
+            .map(|volume| pod_dir.volume(&volume.name))
+            .collect();
+        Ok(blocking::call(move || paths.iter().filter_map(|path| volumes::tmpfs_bytes(path)).sum::<u64>()).await?)
+    }
+
+    /// Frees the volumes and files of a finished pod. Its containers stay for their logs. Returns false while one of
+    /// them still runs.
+    ///
+    /// # Errors
+    /// Fails if a call to the container runtime fails or a file cannot be removed.
+    pub async fn drop_volumes(&self, uid: &str) -> Result<bool> {
+        if self
+            .runtime
+            .list_containers(Some(uid))
+            .await?
+            .iter()
+            .any(|container| container.state == RuntimeContainerState::Running)
+        {
+            return Ok(false);
+        }
+        self.volumes.drop_volumes(uid).await?;
+        Ok(true)
+    }
 }
 
 /// The local storage limit of one container or volume.
@@ -195,37 +250,4 @@ fn volume_limits(pod: &core::Pod) -> impl Iterator<Item = StorageLimit> {
             message: format!("Usage of EmptyDir volume \"{name}\" exceeds the limit \"{limit}\". "),
         })
     })
-}
-
-/// Returns an eviction message if the pod's memory-backed volumes exceed its memory limit. The pages of a tmpfs survive
-/// a container restart, and Docker has no pod-level cgroup that would still count them.
-async fn memory_violation(shared: &KubeletContext, pod: &core::Pod) -> Result<Option<String>> {
-    let Some(limit) = volumes::memory_limit(pod) else { return Ok(None) };
-    let exceeds = memory_volume_bytes(shared, pod).await? > limit.unsigned_abs();
-    let limit = Quantity::from_bytes(limit.into());
-    Ok(exceeds.then(|| format!("Usage of memory-backed EmptyDir volumes exceeds the pod's memory limit {limit}. ")))
-}
-
-/// Returns the bytes in the pod's memory-backed `emptyDir` volumes.
-pub async fn memory_volume_bytes(shared: &KubeletContext, pod: &core::Pod) -> Result<u64> {
-    let pod_dir = volumes::dir_for_pod(&shared.data_dir, pod);
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let paths: Vec<_> =
-        volumes.filter(|volume| volumes::is_memory_backed(volume)).map(|volume| pod_dir.volume(&volume.name)).collect();
-    let bytes = blocking::call(move || paths.iter().filter_map(|path| volumes::tmpfs_bytes(path)).sum::<u64>()).await;
-    bytes.map_err(|error| Error::Rejected(error.to_string()))
-}
-
-/// Frees the volumes and files of a finished pod. Its containers stay for their logs. Returns false while one of them
-/// still runs.
-///
-/// # Errors
-/// Fails if a call to the container runtime fails or a file cannot be removed.
-pub async fn drop_volumes(shared: &KubeletContext, uid: &str) -> Result<bool> {
-    if shared.runtime.list(Some(uid)).await?.iter().any(|container| container.state == RuntimeContainerState::Running) {
-        return Ok(false);
-    }
-    let pod_dir = PodDir::new(&shared.data_dir, uid);
-    let dropped = blocking::call(move || volumes::drop_volumes(&pod_dir)).await;
-    dropped.unwrap_or_else(|error| Err(error.to_string())).map(|()| true).map_err(Error::Rejected)
 }

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
 use std::io;
-use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1 as core;
@@ -27,100 +27,45 @@ use crate::spec::env::{self, PodObjectSource};
 use crate::spec::podspec::uid;
 use crate::spec::{roles, security};
 use crate::util::tree;
+use crate::volumes::nested_mounts::normalize;
 use crate::volumes::projected::{ProjectedFiles, validate_relative_path};
 
 mod budget;
-pub(crate) mod cloud_disk;
+mod error;
+mod host_files;
 pub(crate) mod limits;
+pub(crate) mod manager;
 pub(crate) mod nested_mounts;
+pub(crate) mod plugins;
+mod pod_dir;
 pub(crate) mod projected;
-pub(crate) mod pvc;
+mod sources;
 pub(crate) mod subpath;
 pub(crate) mod tokens;
 
 use budget::PodVolumeBudget;
+pub use error::VolumeError;
+use error::io_context;
+use host_files::{READ_WRITE_MASK, prepare_host_path, set_ownership};
+pub use pod_dir::{PodDir, dir_for_pod, images_dir, pods_dir};
+use sources::{has_sub_path, is_kubelet_managed, is_linked, propagation};
+pub use sources::{is_memory_backed, is_on_disk};
 
 /// Maximum number of bytes that are kept from the end of a container's termination message.
 pub const MAX_TERMINATION_MESSAGE_BYTES: u64 = 4096;
 
-/// The directory on the node that holds one pod's volumes and files.
-#[derive(Clone, Debug)]
-pub struct PodDir(PathBuf);
-
-impl PodDir {
-    /// Returns the directory of the pod with this UID. It is not created.
-    pub fn new(data_dir: &Path, uid: &str) -> PodDir {
-        PodDir(pods_dir(data_dir).join(file_name(uid)))
-    }
-    /// Returns the directory that contains the pod's volumes.
-    pub fn volumes(&self) -> PathBuf {
-        self.0.join("volumes")
-    }
-    /// Returns the path of one of the pod's volumes.
-    pub fn volume(&self, name: &str) -> PathBuf {
-        self.volumes().join(file_name(name))
-    }
-    /// The directory of the files that are mounted in `/etc`.
-    pub fn files(&self) -> PathBuf {
-        self.0.join("files")
-    }
-    fn file(&self, name: &str) -> PathBuf {
-        self.files().join(name)
-    }
-    /// Returns the number of mounts in the pod's directory.
-    pub fn mount_count(&self) -> Result<usize, String> {
-        let path = self.0.canonicalize().map_err(io_context("finding", &self.0))?;
-        Ok(subpath::mounts_below(&path)?.len())
-    }
-    /// The directory of the termination logs.
-    pub fn messages(&self) -> PathBuf {
-        self.0.join("messages")
-    }
-    /// The directory of the bind mounts that are prepared for a container.
-    pub fn sub_paths(&self, container: &str) -> PathBuf {
-        self.0.join("subpaths").join(file_name(container))
-    }
-    fn message(&self, container: &str, attempt: u32) -> PathBuf {
-        self.messages().join(format!("{}_{attempt}", file_name(container)))
-    }
-}
-
-/// Returns `name` if it is one ordinary path component, as every valid name and uid is, and otherwise its digest. No
-/// text from an object or a container's label can therefore name another pod's directory, or the directory of all pods.
-fn file_name(name: &str) -> String {
-    if name.is_empty() || name == "." || name.starts_with("..") || name.contains(['/', '\0']) {
-        return format!("invalid-{}", hex::encode(ring::digest::digest(&ring::digest::SHA256, name.as_bytes())));
-    }
-    name.to_owned()
-}
-
-/// Returns the directory that contains the directories of all pods.
-pub fn pods_dir(data_dir: &Path) -> PathBuf {
-    data_dir.join("kubelet").join("pods")
-}
-
-/// Returns the directory that contains the unpacked image volumes, one subdirectory per image ID.
-pub fn images_dir(data_dir: &Path) -> PathBuf {
-    data_dir.join("kubelet").join("images")
-}
-
-fn io_context(what: &str, path: &Path) -> impl FnOnce(io::Error) -> String {
-    let text = format!("{what} {}", path.display());
-    move |error| format!("{text}: {error}")
-}
-
-/// Creates or updates all volumes of the pod.
+/// Creates or updates the volumes of the pod, except for what a plugin provides.
 ///
 /// # Errors
-/// Returns the message for a `FailedMount` Event.
-pub fn prepare(pod: &core::Pod, pod_dir: &PodDir, source: &dyn PodObjectSource) -> Result<(), String> {
+/// Fails if the pod exceeds a limit, and with `SetUp` at the first volume that cannot be created.
+pub fn prepare(pod: &core::Pod, pod_dir: &PodDir, source: &dyn PodObjectSource) -> Result<(), VolumeError> {
     budget::check_counts(pod)?;
     let mut budget = PodVolumeBudget::measure(pod, pod_dir)?;
     for volume in pod.spec.as_ref().and_then(|spec| spec.volumes.as_ref()).into_iter().flatten() {
         budget
             .build(volume, |budget| contents(pod, volume, source, budget))
             .and_then(|files| set_up_volume(pod, volume, files, pod_dir, source))
-            .map_err(|error| format!("MountVolume.SetUp failed for volume {:?} : {error}", volume.name))?;
+            .map_err(|cause| VolumeError::SetUp { volume: volume.name.clone(), cause: Box::new(cause) })?;
     }
     Ok(())
 }
@@ -130,7 +75,7 @@ pub fn prepare(pod: &core::Pod, pod_dir: &PodDir, source: &dyn PodObjectSource) 
 ///
 /// # Errors
 /// Returns the first error from measuring or writing a volume.
-pub fn refresh(pod: &core::Pod, pod_dir: &PodDir, source: &dyn PodObjectSource) -> Result<(), String> {
+pub fn refresh(pod: &core::Pod, pod_dir: &PodDir, source: &dyn PodObjectSource) -> Result<(), VolumeError> {
     let mut first = Ok(());
     let mut budget = PodVolumeBudget::measure(pod, pod_dir)?;
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
@@ -139,7 +84,7 @@ pub fn refresh(pod: &core::Pod, pod_dir: &PodDir, source: &dyn PodObjectSource) 
         match budget.build(volume, |budget| contents(pod, volume, source, budget)) {
             Ok(files) => first = first.and(set_up_volume(pod, volume, files, pod_dir, source)),
             Err(error) => {
-                tracing::warn!(pod = uid(pod), volume = volume.name, error, "keeping a volume's old contents")
+                tracing::warn!(pod = uid(pod), volume = volume.name, %error, "keeping a volume's old contents")
             }
         }
     }
@@ -153,15 +98,13 @@ fn set_up_volume(
     files: Option<ProjectedFiles>,
     pod_dir: &PodDir,
     source: &dyn PodObjectSource,
-) -> Result<(), String> {
+) -> Result<(), VolumeError> {
     let dir = pod_dir.volume(&volume.name);
     let group = security::fs_group(pod);
     if let Some(host) = &volume.host_path {
         return prepare_host_path(host);
     }
-    if let Some(claim) = &volume.persistent_volume_claim {
-        crate::volumes::pvc::ClaimVolume::resolve(claim, source)?.prepare()?;
-    }
+
     if is_linked(volume) {
         // The link is created in this directory before the first container that mounts the volume starts.
         return fs::create_dir_all(pod_dir.volumes()).map_err(io_context("creating", &pod_dir.volumes()));
@@ -178,22 +121,6 @@ fn set_up_volume(
         None => empty_dir(&dir, is_memory_backed(volume).then(|| tmpfs_size(pod, volume, source)), group)?,
     }
     if is_propagated(pod, &volume.name) { subpath::make_shared(&dir) } else { Ok(()) }
-}
-
-/// Returns whether the files of the volume lie outside the pod's directory, which only has a link to them.
-pub fn is_linked(volume: &core::Volume) -> bool {
-    volume.image.is_some() || volume.persistent_volume_claim.is_some()
-}
-
-/// Returns whether the volume is an `emptyDir` with the medium `Memory`.
-pub fn is_memory_backed(volume: &core::Volume) -> bool {
-    volume.empty_dir.as_ref().is_some_and(|source| source.medium.as_deref() == Some("Memory"))
-}
-
-/// Returns whether the volume's files are in the pod's directory on the node's disk.
-pub fn is_on_disk(volume: &core::Volume) -> bool {
-    let is_tmpfs = is_memory_backed(volume) || volume.secret.is_some() || volume.projected.is_some();
-    !is_tmpfs && !is_linked(volume) && volume.host_path.is_none()
 }
 
 /// Returns the bytes of memory that the pod may use at most, if every container has a limit.
@@ -239,21 +166,13 @@ fn is_propagated(pod: &core::Pod, volume: &str) -> bool {
     mounts.any(|mount| mount.name == volume && propagation(mount).is_some())
 }
 
-fn propagation(mount: &core::VolumeMount) -> Option<&'static str> {
-    match mount.mount_propagation.as_deref() {
-        Some("Bidirectional") => Some("rshared"),
-        Some("HostToContainer") => Some("rslave"),
-        _ => None,
-    }
-}
-
 /// Returns the files of a ConfigMap, Secret, downward API or projected volume, or `None` for other volume types.
 fn contents(
     pod: &core::Pod,
     volume: &core::Volume,
     source: &dyn PodObjectSource,
     budget: &mut projected::ProjectionBudget,
-) -> Result<Option<ProjectedFiles>, String> {
+) -> Result<Option<ProjectedFiles>, VolumeError> {
     if let Some(map) = &volume.config_map {
         let optional = map.optional == Some(true);
         return projected::config_map(&map.name, map.items.as_deref(), map.default_mode, optional, source, budget)
@@ -272,7 +191,7 @@ fn contents(
 
 /// Creates an `emptyDir` and sets its permissions once, so that later changes by the pod are preserved. With
 /// `tmpfs_size`, it is a tmpfs.
-fn empty_dir(dir: &Path, tmpfs_size: Option<i64>, group: Option<u32>) -> Result<(), String> {
+fn empty_dir(dir: &Path, tmpfs_size: Option<i64>, group: Option<u32>) -> Result<(), VolumeError> {
     if tmpfs_size.is_some() {
         fs::create_dir_all(dir).map_err(io_context("creating", dir))?;
         if is_mount_point(dir) {
@@ -291,55 +210,14 @@ fn empty_dir(dir: &Path, tmpfs_size: Option<i64>, group: Option<u32>) -> Result<
     fs::rename(&new, dir).map_err(io_context("creating", dir))
 }
 
-/// Permission bits that `fsGroup` adds to the files of a writable volume.
-pub const READ_WRITE_MASK: u32 = 0o660;
 const READ_ONLY_MASK: u32 = 0o440;
-
-/// Sets a path's mode regardless of the umask. With an `fsGroup`, also sets the group, adds `at_least`, and sets the
-/// setgid bit on directories so that new files inherit the group.
-///
-/// # Errors
-/// Fails if the owner or mode cannot be changed.
-pub fn set_ownership(path: &Path, mode: u32, at_least: u32, group: Option<u32>) -> Result<(), String> {
-    let mut mode = mode;
-    if let Some(group) = group {
-        std::os::unix::fs::chown(path, None, Some(group)).map_err(io_context("applying the fsGroup to", path))?;
-        mode |= at_least | if path.is_dir() { 0o2110 } else { 0 };
-    }
-    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(io_context("setting the mode of", path))
-}
-
-/// Checks a `hostPath` against its `type`, and creates it if the type allows that.
-///
-/// # Errors
-/// Fails if the path is invalid, has the wrong type or cannot be created.
-pub fn prepare_host_path(host: &core::HostPathVolumeSource) -> Result<(), String> {
-    let path = Path::new(&host.path);
-    if !path.is_absolute() || path.components().any(|part| part == std::path::Component::ParentDir) {
-        return Err(format!("the host path {:?} must be absolute and must not contain '..'", host.path));
-    }
-    let wrong = |what: &str| Err(format!("hostPath type check failed: {} is not {what}", host.path));
-    let kind = fs::metadata(path).map(|meta| meta.file_type()).ok();
-    let is = |check: fn(&fs::FileType) -> bool| kind.as_ref().is_some_and(check);
-    match (host.type_.as_deref().unwrap_or_default(), kind.is_some()) {
-        // Without a type, a missing path is created as a directory, as Kubernetes does with Docker.
-        ("" | "DirectoryOrCreate", false) => fs::create_dir_all(path).map_err(io_context("creating", path)),
-        ("FileOrCreate", false) => fs::write(path, b"").map_err(io_context("creating", path)),
-        ("Directory" | "DirectoryOrCreate", _) if !is(fs::FileType::is_dir) => wrong("a directory"),
-        ("File" | "FileOrCreate", _) if !is(fs::FileType::is_file) => wrong("a file"),
-        ("Socket", _) if !is(FileTypeExt::is_socket) => wrong("a socket file"),
-        ("CharDevice", _) if !is(FileTypeExt::is_char_device) => wrong("a character device"),
-        ("BlockDevice", _) if !is(FileTypeExt::is_block_device) => wrong("a block device"),
-        _ => Ok(()),
-    }
-}
 
 fn is_mount_point(dir: &Path) -> bool {
     let device = |path: &Path| fs::metadata(path).map(|meta| meta.dev()).ok();
     dir.parent().is_some_and(|parent| device(dir) != device(parent))
 }
 
-fn tmpfs(dir: &Path, bytes: Option<i64>) -> Result<(), String> {
+fn tmpfs(dir: &Path, bytes: Option<i64>) -> Result<(), VolumeError> {
     if is_mount_point(dir) {
         return Ok(());
     }
@@ -348,11 +226,12 @@ fn tmpfs(dir: &Path, bytes: Option<i64>) -> Result<(), String> {
         _ => "mode=0755".to_owned(),
     };
     mount(Some("tmpfs"), dir, Some("tmpfs"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some(options.as_str()))
-        .map_err(|error| format!("mounting a tmpfs on {}: {error} (the kubelet must run as root)", dir.display()))
+        .map_err(|cause| VolumeError::Mount { action: "mounting a tmpfs on", path: dir.to_owned(), cause })
 }
 
-/// Writes the files into a new directory and points `..data` at it with one rename; readers see all of the old or all of the new.
-fn write_atomically(dir: &Path, files: &ProjectedFiles, group: Option<u32>) -> Result<(), String> {
+/// Writes the files into a new directory and points `..data` at it with one rename; readers see all of the old or all
+/// of the new.
+fn write_atomically(dir: &Path, files: &ProjectedFiles, group: Option<u32>) -> Result<(), VolumeError> {
     let data = dir.join("..data");
     let old = fs::read_link(&data).ok();
     let digest = digest(files);
@@ -422,7 +301,7 @@ fn digest(files: &ProjectedFiles) -> String {
 /// contents) unless a volume covers them, and its termination log.
 ///
 /// # Errors
-/// Returns the message of a `CreateContainerConfigError`.
+/// Fails if a volume is missing, a `subPath` is invalid or a file cannot be written.
 pub fn mounts(
     pod: &core::Pod,
     container: &core::Container,
@@ -430,7 +309,7 @@ pub fn mounts(
     attempt: u32,
     etc_files: &[(&str, String)],
     variables: &BTreeMap<String, String>,
-) -> Result<Vec<ContainerMount>, String> {
+) -> Result<Vec<ContainerMount>, VolumeError> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     budget::check_volume_mounts(container.volume_mounts.as_ref().map_or(0, Vec::len))?;
     let mut out = Vec::new();
@@ -440,15 +319,18 @@ pub fn mounts(
         let volume = volumes
             .iter()
             .find(|v| v.name == volume_mount.name)
-            .ok_or_else(|| format!("volume {:?} not found", volume_mount.name))?;
+            .ok_or_else(|| VolumeError::NotFound { kind: "volume", name: volume_mount.name.clone() })?;
         let bind_target = pod_dir.sub_paths(&container.name).join(format!("{attempt}_{number}"));
-        let source = mount_source(volume, volume_mount, pod_dir, bind_target, variables).map_err(|error| {
-            let (volume, container) = (&volume_mount.name, &container.name);
-            format!("failed to prepare subPath for volumeMount {volume:?} of container {container:?}: {error}")
+        let source = mount_source(volume, volume_mount, pod_dir, bind_target, variables).map_err(|cause| {
+            VolumeError::SubPath {
+                volume: volume_mount.name.clone(),
+                container: container.name.clone(),
+                cause: Box::new(cause),
+            }
         })?;
         out.push(ContainerMount {
             source: source.to_string_lossy().into_owned(),
-            target: nested_mounts::normalize(&volume_mount.mount_path),
+            target: normalize(&volume_mount.mount_path),
             read_only: is_kubelet_managed(volume) || volume_mount.read_only.unwrap_or(false),
             propagation: propagation(volume_mount).map(str::to_owned),
         });
@@ -463,7 +345,7 @@ pub fn mounts(
         }
     }
     let message_path = container.termination_message_path.as_deref().unwrap_or("/dev/termination-log");
-    let message_target = nested_mounts::normalize(message_path);
+    let message_target = normalize(message_path);
     if !message_path.is_empty() && !taken(&out, &message_target) {
         // The status shows the last two attempts only, and the files count as the pod's ephemeral storage.
         if let Some(old) = attempt.checked_sub(2) {
@@ -481,7 +363,7 @@ pub fn mounts(
 ///
 /// The mount table shows the present path of each mount's source. A pod can make that path as long as it likes, and
 /// runc starts no container on a node whose table has a line of 64 KiB.
-pub fn unmount_sub_paths(pod: &core::Pod, pod_dir: &PodDir, _: &dyn PodObjectSource) -> Result<(), String> {
+pub fn unmount_sub_paths(pod: &core::Pod, pod_dir: &PodDir) -> Result<(), VolumeError> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let fixed: std::collections::BTreeSet<_> =
         volumes.filter(|volume| is_kubelet_managed(volume)).map(|volume| &volume.name).collect();
@@ -494,7 +376,7 @@ pub fn unmount_sub_paths(pod: &core::Pod, pod_dir: &PodDir, _: &dyn PodObjectSou
             let mount = bind_target
                 .to_str()
                 .and_then(|bind_target| mounts.get(bind_target.split_once('_')?.1.parse::<usize>().ok()?));
-            // The mount point goes too, so that `docker start` fails and does not give the container an empty
+            // The mount point goes too, so that a manual start fails and does not give the container an empty
             // directory.
             if mount.is_none_or(|mount| !fixed.contains(&mount.name) && has_sub_path(mount)) {
                 remove(&directory.join(bind_target))?;
@@ -502,10 +384,6 @@ pub fn unmount_sub_paths(pod: &core::Pod, pod_dir: &PodDir, _: &dyn PodObjectSou
         }
     }
     Ok(())
-}
-
-fn has_sub_path(mount: &core::VolumeMount) -> bool {
-    [&mount.sub_path, &mount.sub_path_expr].into_iter().flatten().any(|path| !path.is_empty())
 }
 
 /// Returns the host path that the container runtime mounts for a volume mount. A `subPath` or a recursively read-only
@@ -516,7 +394,7 @@ fn mount_source(
     pod_dir: &PodDir,
     bind_target: PathBuf,
     variables: &BTreeMap<String, String>,
-) -> Result<PathBuf, String> {
+) -> Result<PathBuf, VolumeError> {
     let own = pod_dir.volume(&volume.name);
     let base = match &volume.host_path {
         Some(host) => PathBuf::from(&host.path),
@@ -551,12 +429,6 @@ fn mount_source(
     Ok(base)
 }
 
-/// Returns whether the kubelet writes the volume's files, which makes it read-only for the pod.
-pub fn is_kubelet_managed(volume: &core::Volume) -> bool {
-    let core::Volume { config_map, secret, downward_api, projected, image, .. } = volume;
-    config_map.is_some() || secret.is_some() || downward_api.is_some() || projected.is_some() || image.is_some()
-}
-
 fn bind(path: &Path, target: &str) -> ContainerMount {
     ContainerMount {
         source: path.to_string_lossy().into_owned(),
@@ -566,7 +438,7 @@ fn bind(path: &Path, target: &str) -> ContainerMount {
     }
 }
 
-fn write_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), String> {
+fn write_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), VolumeError> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(io_context("creating", parent))?;
     }
@@ -595,12 +467,12 @@ fn read_message(path: &Path) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 /// Fails if a mount or file cannot be removed.
-pub fn release(pod_dir: &PodDir) -> Result<(), String> {
+pub fn release(pod_dir: &PodDir) -> Result<(), VolumeError> {
     remove(&pod_dir.0)
 }
 
 /// Frees all that the containers of a finished pod could write, except the ends of their termination logs.
-pub fn drop_volumes(pod_dir: &PodDir) -> Result<(), String> {
+pub fn drop_volumes(pod_dir: &PodDir) -> Result<(), VolumeError> {
     remove(&pod_dir.0.join("subpaths"))?;
     remove(&pod_dir.files())?;
     // A pod without containers has no such directory.
@@ -616,7 +488,7 @@ pub fn drop_volumes(pod_dir: &PodDir) -> Result<(), String> {
     remove(&pod_dir.volumes())
 }
 
-fn remove(dir: &Path) -> Result<(), String> {
+fn remove(dir: &Path) -> Result<(), VolumeError> {
     // Unmount first: mounted data belongs elsewhere and must not be removed with the pod.
     subpath::unmount_below(dir)?;
     tree::remove(dir).map_err(io_context("removing", dir))
@@ -633,11 +505,6 @@ fn names(dir: &Path) -> io::Result<Vec<OsString>> {
     let mut names: Vec<OsString> = fs::read_dir(dir)?.flatten().map(|entry| entry.file_name()).collect();
     names.sort_unstable();
     Ok(names)
-}
-
-/// Returns the directory that holds a pod's volumes and files.
-pub fn dir_for_pod(data_dir: &Path, pod: &core::Pod) -> PodDir {
-    PodDir::new(data_dir, uid(pod))
 }
 
 #[cfg(test)]
@@ -772,7 +639,10 @@ mod tests {
                     assert_eq!(made[1].target, "/etc/hosts");
                 }
                 Err(reason) => {
-                    assert!(made.as_ref().is_err_and(|reported| reported.contains(reason)), "{mount}: {made:?}")
+                    assert!(
+                        made.as_ref().is_err_and(|reported| reported.to_string().contains(reason)),
+                        "{mount}: {made:?}"
+                    )
                 }
             }
         }
@@ -821,7 +691,8 @@ mod tests {
         let volumes = (0..600).map(|number| json!({"name": format!("v{number}"), "projected": {}})).collect();
         let pod = pod(json!({}), volumes, json!([]));
         assert!(
-            prepare(&pod, &fixture.pod_dir(), &FixedConfigMapSource).is_err_and(|error| error.contains("limit of 512"))
+            prepare(&pod, &fixture.pod_dir(), &FixedConfigMapSource)
+                .is_err_and(|error| error.to_string().contains("limit of 512"))
         );
         refresh(&pod, &fixture.pod_dir(), &FixedConfigMapSource).expect("nothing to refresh");
         assert!(!fixture.pod_dir().volumes().exists());
@@ -837,8 +708,8 @@ mod tests {
         let container = &pod.spec.as_ref().expect("a spec").containers[0];
         let made = mounts(&pod, container, &pod_dir, 0, &[], &BTreeMap::new()).expect("mounts");
         fs::write(Path::new(&made[0].source).join("data"), "").expect("written");
-        unmount_sub_paths(&pod, &pod_dir, &FixedConfigMapSource).expect("unmounted");
-        assert_eq!((pod_dir.mount_count(), Path::new(&made[0].source).exists()), (Ok(1), false));
+        unmount_sub_paths(&pod, &pod_dir).expect("unmounted");
+        assert_eq!((pod_dir.mount_count().expect("counted"), Path::new(&made[0].source).exists()), (1, false));
         assert!(pod_dir.volume("v").join("a/data").exists());
     }
 

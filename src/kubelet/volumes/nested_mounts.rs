@@ -1,9 +1,9 @@
 //! Mounts that lie below other mounts of a container: nested pod volumes, and the `VOLUME` paths of its image.
 //!
-//! Docker cannot create a mount point in a read-only mount, so the kubelet creates it first, like
-//! `MakeNestedMountpoints` in Kubernetes. Docker also mounts an empty volume at each `VOLUME` path unless something
-//! else is mounted exactly there. Where
-//! that would hide a part of a pod volume, the kubelet mounts that same part there. All functions that touch files block.
+//! A runtime cannot create a mount point in a read-only mount, so the kubelet creates it first, like
+//! `MakeNestedMountpoints` in Kubernetes. A runtime may also mount an empty volume at each `VOLUME` path unless
+//! something else is mounted exactly there. Where that would hide a part of a pod volume, the kubelet mounts that same
+//! part there. All functions that touch files block.
 //!
 //! **Invariant:** nothing is created in a host path, claim or image that the container mounts read-only.
 
@@ -12,8 +12,9 @@ use std::path::{Component, Path, PathBuf};
 use k8s_openapi::api::core::v1 as core;
 
 use crate::runtime::ContainerMount;
-use crate::volumes::subpath;
-use crate::volumes::{self, PodDir};
+use crate::volumes::error::VolumeError;
+use crate::volumes::pod_dir::PodDir;
+use crate::volumes::{sources, subpath};
 
 /// Files that the container runtime mounts into every container.
 const RUNTIME_MANAGED_FILES: [&str; 3] = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"];
@@ -26,7 +27,8 @@ const MAX_POD_MOUNTS: usize = 768;
 pub struct ImageVolumePaths {
     /// Container paths that the image declares with `VOLUME`.
     pub paths: Vec<String>,
-    /// The user that the container runs as. It owns a directory that is created for such a path, as if it had created it.
+    /// The user that the container runs as. It owns a directory that is created for such a path, as if it had created
+    /// it.
     pub owner: u32,
 }
 
@@ -61,10 +63,10 @@ pub fn has_nested_image_volume(container: &core::Container, paths: &[String]) ->
     targets.any(|target| paths.iter().any(|path| relative(&target, &normalize(path)).is_some()))
 }
 
-/// Completes the result of [`volumes::mounts`], which starts with the container's volume mounts in their order.
+/// Completes the result of [`super::mounts`], which starts with the container's volume mounts in their order.
 ///
 /// # Errors
-/// The message of a CreateContainerConfigError.
+/// Fails if a mount point or mount cannot be created, or the pod would have too many mounts.
 pub fn prepare(
     pod: &core::Pod,
     container: &core::Container,
@@ -72,7 +74,7 @@ pub fn prepare(
     attempt: u32,
     image: &ImageVolumePaths,
     mut mounts: Vec<ContainerMount>,
-) -> Result<Vec<ContainerMount>, String> {
+) -> Result<Vec<ContainerMount>, VolumeError> {
     let specs = container.volume_mounts.iter().flatten();
     let of_volumes: Vec<PodVolumeMount> = specs
         .zip(&mounts)
@@ -90,16 +92,14 @@ pub fn prepare(
 
     for mount in &mounts {
         replace_covered_key(&of_volumes, mount)
-            .map_err(|error| format!("failed to create the mount point {}: {error}", mount.target))?;
+            .map_err(|cause| VolumeError::MountPoint { target: mount.target.clone(), cause: Box::new(cause.into()) })?;
         create_mount_point(&of_volumes, &mount.target, || Path::new(&mount.source).is_dir())?;
     }
     for file in RUNTIME_MANAGED_FILES.into_iter().filter(|file| !targets.contains(*file)) {
         create_mount_point(&of_volumes, file, || false)?;
     }
     if !image.paths.is_empty() && pod_dir.mount_count()? + image.paths.len() > MAX_POD_MOUNTS {
-        return Err(format!(
-            "the image's VOLUMEs below volume mounts exceed the limit of {MAX_POD_MOUNTS} mounts for a pod"
-        ));
+        return Err(VolumeError::TooManyImageVolumes { limit: MAX_POD_MOUNTS });
     }
     for (number, path) in image.paths.iter().enumerate() {
         let target = normalize(path);
@@ -111,7 +111,7 @@ pub fn prepare(
         let place = pod_dir.sub_paths(&container.name).join(format!("{attempt}_image_{number}"));
         let owner = (!outer.mount.read_only).then_some(image.owner);
         let bound = subpath::bind_directory(Path::new(&outer.mount.source), &below, &place, owner)
-            .map_err(|error| format!("failed to prepare the image's VOLUME {target}: {error}"))?;
+            .map_err(|cause| VolumeError::ImageVolume { target: target.clone(), cause: Box::new(cause) })?;
         if bound {
             mounts.push(ContainerMount { source: place.to_string_lossy().into_owned(), target, ..outer.mount.clone() });
         }
@@ -126,7 +126,7 @@ fn own_directory(
     mount: &ContainerMount,
 ) -> Option<PathBuf> {
     let volume = pod.spec.as_ref()?.volumes.iter().flatten().find(|volume| volume.name == spec.name)?;
-    if volume.host_path.is_some() || volumes::is_linked(volume) {
+    if volume.host_path.is_some() || sources::is_linked(volume) {
         return None;
     }
     let has_sub_path = [&spec.sub_path, &spec.sub_path_expr].into_iter().flatten().any(|path| !path.is_empty());
@@ -136,7 +136,7 @@ fn own_directory(
 
 fn has_private_keys(pod: &core::Pod, container: &core::Container, spec: &core::VolumeMount) -> bool {
     let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let has_keys = volumes.any(|volume| volume.name == spec.name && volumes::is_kubelet_managed(volume));
+    let has_keys = volumes.any(|volume| volume.name == spec.name && sources::is_kubelet_managed(volume));
     let has_sub_path = [&spec.sub_path, &spec.sub_path_expr].into_iter().flatten().any(|path| !path.is_empty());
     let mut users = Vec::new();
     for user in crate::spec::security::containers(pod) {
@@ -160,8 +160,13 @@ fn replace_covered_key(mounts: &[PodVolumeMount], mount: &ContainerMount) -> std
     if Path::new(&mount.source).is_dir() { std::fs::create_dir(&link) } else { std::fs::write(&link, b"") }
 }
 
-fn create_mount_point(mounts: &[PodVolumeMount], target: &str, is_directory: impl Fn() -> bool) -> Result<(), String> {
-    // In most images `/var/run` is a link to `/run`, which puts the ServiceAccount token below a volume at `/run/secrets`.
+fn create_mount_point(
+    mounts: &[PodVolumeMount],
+    target: &str,
+    is_directory: impl Fn() -> bool,
+) -> Result<(), VolumeError> {
+    // In most images `/var/run` is a link to `/run`, which puts the ServiceAccount token below a volume at
+    // `/run/secrets`.
     let follow_var_run: fn(&str) -> String = |path| match Path::new(path).strip_prefix("/var/run") {
         Ok(rest) => Path::new("/run").join(rest).to_string_lossy().into_owned(),
         Err(_) => path.to_owned(),
@@ -171,7 +176,7 @@ fn create_mount_point(mounts: &[PodVolumeMount], target: &str, is_directory: imp
     {
         if let Some(directory) = outer.own_directory.as_ref().filter(|_| outer.mount.read_only) {
             subpath::create_mount_point(directory, &below, is_directory())
-                .map_err(|error| format!("failed to create the mount point {target}: {error}"))?;
+                .map_err(|cause| VolumeError::MountPoint { target: target.to_owned(), cause: Box::new(cause) })?;
         }
     }
     Ok(())
@@ -204,6 +209,7 @@ mod tests {
 
     use super::*;
     use crate::spec::env::PodObjectSource;
+    use crate::volumes;
 
     /// Test source in which every ConfigMap has one key with the given name.
     struct SingleKeySource(&'static str);

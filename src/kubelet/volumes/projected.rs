@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1 as core;
 
 use crate::spec::env::{self, DownwardApiValues, PodObjectSource};
 use crate::spec::{podspec, security};
+use crate::volumes::error::{ProjectedSizeLimit, VolumeError};
 use crate::volumes::tokens::ProjectedTokenSpec;
 
 const FILE_MODE: u32 = 0o644;
@@ -26,14 +27,14 @@ pub fn allocated_bytes(length: u64) -> u64 {
 pub struct ProjectionBudget {
     bytes_left: u64,
     source_bytes: u64,
-    /// The error for exceeding `bytes_left`.
-    exceeded: String,
+    /// The limits that are reported for exceeding `bytes_left`.
+    exceeded: ProjectedSizeLimit,
 }
 
 impl ProjectionBudget {
-    /// Limits the next volume to `bytes` of files in total, counted by `allocated_bytes`. `exceeded` is the error
-    /// message beyond that.
-    pub fn allow(&mut self, bytes: u64, exceeded: String) {
+    /// Limits the next volume to `bytes` of files in total, counted by `allocated_bytes`. `exceeded` names the
+    /// limits in the error beyond that.
+    pub fn allow(&mut self, bytes: u64, exceeded: ProjectedSizeLimit) {
         (self.bytes_left, self.exceeded) = (bytes, exceeded);
     }
 
@@ -42,24 +43,24 @@ impl ProjectionBudget {
         self.bytes_left
     }
 
-    fn add(&mut self, files: &mut ProjectedFiles, path: &str, file: ProjectedFile) -> Result<(), String> {
+    fn add(&mut self, files: &mut ProjectedFiles, path: &str, file: ProjectedFile) -> Result<(), VolumeError> {
         validate_relative_path(Path::new(path))?;
         // Names that start with `..` are reserved for the kubelet's versioned directories.
         let first = Path::new(path).components().find(|part| *part != Component::CurDir);
         if first.is_none_or(|name| name.as_os_str().as_encoded_bytes().starts_with(b"..")) {
-            return Err(format!("the path {path:?} must not be empty or start with '..'"));
+            return Err(VolumeError::ReservedPath(path.to_owned()));
         }
         let directories = path.matches('/').count() as u64;
         let bytes = allocated_bytes(file.bytes.len() as u64) + directories * PAGE_BYTES;
-        self.bytes_left = self.bytes_left.checked_sub(bytes).ok_or_else(|| self.exceeded.clone())?;
+        self.bytes_left = self.bytes_left.checked_sub(bytes).ok_or(VolumeError::FilesTooLarge(self.exceeded))?;
         files.insert(path.to_owned(), file);
         Ok(())
     }
 
-    fn read(&mut self, contents: &BTreeMap<String, Vec<u8>>) -> Result<(), String> {
+    fn read(&mut self, contents: &BTreeMap<String, Vec<u8>>) -> Result<(), VolumeError> {
         self.source_bytes += contents.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum::<u64>();
         if self.source_bytes > MAX_SOURCE_BYTES {
-            return Err(format!("the sources of the pod's volumes exceed the limit of {} MiB", MAX_SOURCE_BYTES >> 20));
+            return Err(VolumeError::SourcesTooLarge { limit_mib: MAX_SOURCE_BYTES >> 20 });
         }
         Ok(())
     }
@@ -101,14 +102,14 @@ pub fn config_map(
     optional: bool,
     source: &dyn PodObjectSource,
     budget: &mut ProjectionBudget,
-) -> Result<ProjectedFiles, String> {
+) -> Result<ProjectedFiles, VolumeError> {
     let contents = match source.config_map(name) {
         Some(found) => {
             let text = found.data.unwrap_or_default().into_iter().map(|(key, value)| (key, value.into_bytes()));
             text.chain(found.binary_data.unwrap_or_default().into_iter().map(|(key, value)| (key, value.0))).collect()
         }
         None if optional => BTreeMap::new(),
-        None => return Err(format!("configmap {name:?} not found")),
+        None => return Err(VolumeError::NotFound { kind: "configmap", name: name.to_owned() }),
     };
     select(contents, items, mode, optional, budget)
 }
@@ -124,11 +125,11 @@ pub fn secret(
     optional: bool,
     source: &dyn PodObjectSource,
     budget: &mut ProjectionBudget,
-) -> Result<ProjectedFiles, String> {
+) -> Result<ProjectedFiles, VolumeError> {
     let contents = match source.secret(name) {
         Some(found) => found.data.unwrap_or_default().into_iter().map(|(key, value)| (key, value.0)).collect(),
         None if optional => BTreeMap::new(),
-        None => return Err(format!("secret {name:?} not found")),
+        None => return Err(VolumeError::NotFound { kind: "secret", name: name.to_owned() }),
     };
     select(contents, items, mode, optional, budget)
 }
@@ -143,7 +144,7 @@ pub fn downward_api(
     default_mode: Option<i32>,
     source: &dyn PodObjectSource,
     budget: &mut ProjectionBudget,
-) -> Result<ProjectedFiles, String> {
+) -> Result<ProjectedFiles, VolumeError> {
     let mut files = ProjectedFiles::new();
     for item in items.unwrap_or_default() {
         let path = item.field_ref.as_ref().map(|reference| reference.field_path.as_str()).unwrap_or_default();
@@ -173,7 +174,7 @@ pub fn projected(
     volume: &core::ProjectedVolumeSource,
     source: &dyn PodObjectSource,
     budget: &mut ProjectionBudget,
-) -> Result<ProjectedFiles, String> {
+) -> Result<ProjectedFiles, VolumeError> {
     let default_mode = volume.default_mode;
     let mut files = ProjectedFiles::new();
     for one in volume.sources.iter().flatten() {
@@ -196,7 +197,7 @@ pub fn projected(
         }
         if let Some(desired) = &one.service_account_token {
             let token = source.token(podspec::uid(pod), &ProjectedTokenSpec::from_projection(desired));
-            let token = token.ok_or("the token of the pod's ServiceAccount has not come yet")?;
+            let token = token.ok_or(VolumeError::TokenPending)?;
             let owner = security::common_run_as_user(pod).and_then(|user| u32::try_from(user).ok());
             // If the token can be assigned to a user or group, nobody else needs to read it.
             let mode =
@@ -218,7 +219,7 @@ fn select(
     default_mode: Option<i32>,
     optional: bool,
     budget: &mut ProjectionBudget,
-) -> Result<ProjectedFiles, String> {
+) -> Result<ProjectedFiles, VolumeError> {
     budget.read(&contents)?;
     let mut files = ProjectedFiles::new();
     let Some(items) = items.filter(|items| !items.is_empty()) else {
@@ -233,7 +234,7 @@ fn select(
                 budget.add(&mut files, &item.path, ProjectedFile::new(bytes, mode(item.mode, default_mode)))?
             }
             None if optional => {}
-            None => return Err(format!("references non-existent key: {}", item.key)),
+            None => return Err(VolumeError::KeyNotFound(item.key.clone())),
         }
     }
     Ok(files)
@@ -243,11 +244,11 @@ fn select(
 ///
 /// # Errors
 /// Fails if the path is absolute or contains `..`.
-pub fn validate_relative_path(path: &Path) -> Result<(), String> {
+pub fn validate_relative_path(path: &Path) -> Result<(), VolumeError> {
     if path.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir)) {
         Ok(())
     } else {
-        Err(format!("the path {} leads out of its volume", path.display()))
+        Err(VolumeError::PathEscapes(path.to_owned()))
     }
 }
 
@@ -276,7 +277,7 @@ mod tests {
     }
 
     fn budget() -> ProjectionBudget {
-        ProjectionBudget { bytes_left: 1 << 20, source_bytes: 0, exceeded: "too large".to_owned() }
+        ProjectionBudget { bytes_left: 1 << 20, source_bytes: 0, exceeded: ProjectedSizeLimit::default() }
     }
 
     fn files(uid: &str, sources: serde_json::Value) -> Result<Vec<(String, String, u32)>, String> {
@@ -284,7 +285,8 @@ mod tests {
             json!({"metadata": {"uid": uid, "namespace": "shop", "labels": {"b": "2", "a": "\"1\""}}}),
         );
         let volume = serde_json::from_value(json!({"defaultMode": 0o600, "sources": sources}));
-        let files = projected(&pod.expect("a pod"), &volume.expect("a volume"), &RootCaSource, &mut budget())?;
+        let files = projected(&pod.expect("a pod"), &volume.expect("a volume"), &RootCaSource, &mut budget())
+            .map_err(|error| error.to_string())?;
         Ok(files
             .into_iter()
             .map(|(path, file)| (path, String::from_utf8_lossy(&file.bytes).into_owned(), file.mode))
@@ -336,7 +338,8 @@ mod tests {
             .map(|number| core::KeyToPath { key: "k".into(), path: number.to_string(), mode: None })
             .collect();
         for bytes in [0, 1 << 20] {
-            assert_eq!(select(contents("k", bytes), Some(&items), None, false, &mut budget()), Err("too large".into()));
+            let selected = select(contents("k", bytes), Some(&items), None, false, &mut budget());
+            assert!(matches!(selected, Err(VolumeError::FilesTooLarge(_))));
         }
         for key in ["../x", "/x", "..data", "./..data/x", ".", ""] {
             assert!(select(contents(key, 1), None, None, false, &mut budget()).is_err(), "{key:?}");
@@ -356,7 +359,7 @@ mod tests {
         let picked = select(contents.clone(), Some(&[item("k", "x/y")]), None, false).expect("files");
         assert_eq!(picked, ProjectedFiles::from([("x/y".to_owned(), ProjectedFile::new(b"v".to_vec(), 0o400))]));
         let twice = select(contents.clone(), Some(&[item("k", "a"), item("k", "b")]), None, false);
-        assert_eq!(twice.map(|files| files.len()), Ok(2), "one key may have several paths");
+        assert_eq!(twice.expect("selected").len(), 2, "one key may have several paths");
         assert!(select(contents.clone(), Some(&[item("none", "x")]), None, false).is_err());
         assert!(select(contents, Some(&[item("k", "../x")]), None, false).is_err());
     }

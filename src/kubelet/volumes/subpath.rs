@@ -18,20 +18,22 @@ use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat, openat2};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, mkdirat};
 
+use crate::volumes::error::{VolumeError, io_context};
+
 /// Bind-mounts `sub` of the volume at `base` to `target`. If `create` is true, a missing path is created as a
 /// directory.
 ///
 /// # Errors
 /// When the path leads out of its volume, links included, or cannot be mounted.
-pub fn bind_sub_path(base: &Path, sub: &str, target: &Path, create: bool) -> Result<(), String> {
+pub fn bind_sub_path(base: &Path, sub: &str, target: &Path, create: bool) -> Result<(), VolumeError> {
     let found = open_beneath(base, sub, create).map_err(|error| match error {
         // `RESOLVE_BENEATH` rejected a symlink or `..` that leaves the volume.
-        Errno::EXDEV | Errno::ELOOP => format!("the subPath {sub:?} leads out of its volume"),
-        Errno::ENOSYS => format!("the subPath {sub:?} needs Linux 5.6 or newer"),
-        error => format!("finding the subPath {sub:?} in {}: {error}", base.display()),
+        Errno::EXDEV | Errno::ELOOP => VolumeError::SubPathEscapes(sub.to_owned()),
+        Errno::ENOSYS => VolumeError::SubPathUnsupported(sub.to_owned()),
+        cause => VolumeError::SubPathLookup { sub_path: sub.to_owned(), base: base.to_owned(), cause },
     })?;
     let source = PathBuf::from(format!("/proc/self/fd/{}", found.as_raw_fd()));
-    let describe = |error: io::Error| format!("creating {}: {error}", target.display());
+    let describe = |error| io_context("creating", target)(error);
     unmount_below(target)?;
     if let Some(parent) = target.parent() {
         fs::create_dir_all(parent).map_err(describe)?;
@@ -49,7 +51,7 @@ pub fn bind_sub_path(base: &Path, sub: &str, target: &Path, create: bool) -> Res
 /// # Errors
 /// Fails if the file system rejects the creation. A path that cannot be resolved inside the volume is left to the
 /// container runtime.
-pub fn create_mount_point(base: &Path, sub: &str, is_directory: bool) -> Result<(), String> {
+pub fn create_mount_point(base: &Path, sub: &str, is_directory: bool) -> Result<(), VolumeError> {
     let created = if is_directory {
         open_beneath(base, sub, true).map(drop)
     } else {
@@ -59,7 +61,7 @@ pub fn create_mount_point(base: &Path, sub: &str, is_directory: bool) -> Result<
         open_beneath(base, parent, true).and_then(|parent| openat(parent.as_fd(), name, flags, mode)).map(drop)
     };
     match created {
-        Err(error) if error != Errno::EEXIST && !is_unresolvable(error) => Err(error.to_string()),
+        Err(error) if error != Errno::EEXIST && !is_unresolvable(error) => Err(error.into()),
         _ => Ok(()),
     }
 }
@@ -70,21 +72,21 @@ pub fn create_mount_point(base: &Path, sub: &str, is_directory: bool) -> Result<
 ///
 /// # Errors
 /// When the directory cannot be created or mounted.
-pub fn bind_directory(base: &Path, sub: &str, target: &Path, owner: Option<u32>) -> Result<bool, String> {
+pub fn bind_directory(base: &Path, sub: &str, target: &Path, owner: Option<u32>) -> Result<bool, VolumeError> {
     let found = match open_beneath_as(base, sub, owner.is_some(), owner) {
         Ok(found) => found,
         Err(error) if is_unresolvable(error) => {
             tracing::warn!(volume = %base.display(), path = sub, %error, "the volume has no directory for a VOLUME of the image");
             return Ok(false);
         }
-        Err(error) => return Err(error.to_string()),
+        Err(error) => return Err(error.into()),
     };
     let source = PathBuf::from(format!("/proc/self/fd/{}", found.as_raw_fd()));
     if !source.is_dir() {
         return Ok(false);
     }
     unmount_below(target)?;
-    fs::create_dir_all(target).map_err(|error| format!("creating {}: {error}", target.display()))?;
+    fs::create_dir_all(target).map_err(io_context("creating", target))?;
     bind(&source, target, MsFlags::MS_REC).map(|()| true)
 }
 
@@ -96,9 +98,9 @@ fn is_unresolvable(error: Errno) -> bool {
 ///
 /// # Errors
 /// Fails if a mount operation fails.
-pub fn bind_read_only(base: &Path, target: &Path) -> Result<(), String> {
+pub fn bind_read_only(base: &Path, target: &Path) -> Result<(), VolumeError> {
     unmount_below(target)?;
-    fs::create_dir_all(target).map_err(|error| format!("creating {}: {error}", target.display()))?;
+    fs::create_dir_all(target).map_err(io_context("creating", target))?;
     bind(base, target, MsFlags::MS_REC)?;
     remount_read_only(target)
 }
@@ -107,7 +109,7 @@ pub fn bind_read_only(base: &Path, target: &Path) -> Result<(), String> {
 ///
 /// # Errors
 /// Fails if a mount operation fails.
-pub fn remount_read_only(target: &Path) -> Result<(), String> {
+pub fn remount_read_only(target: &Path) -> Result<(), VolumeError> {
     // Stop propagation, so that no new writable mount can appear here.
     set_mount_flags(target, MsFlags::MS_REC | MsFlags::MS_PRIVATE)?;
     for (point, kept) in mounts_below(target)? {
@@ -120,25 +122,28 @@ pub fn remount_read_only(target: &Path) -> Result<(), String> {
 ///
 /// # Errors
 /// Fails if a mount operation fails.
-pub fn make_shared(dir: &Path) -> Result<(), String> {
+pub fn make_shared(dir: &Path) -> Result<(), VolumeError> {
     if !mounts_below(dir)?.iter().any(|(point, _)| point == dir) {
         bind(dir, dir, MsFlags::empty())?;
     }
     set_mount_flags(dir, MsFlags::MS_SHARED)
 }
 
-fn bind(source: &Path, target: &Path, more: MsFlags) -> Result<(), String> {
+fn bind(source: &Path, target: &Path, more: MsFlags) -> Result<(), VolumeError> {
     // Links can lead to a path of any length, which would then be in the mount table. See `volumes::unmount_sub_paths`.
     if fs::read_link(source).is_err_and(|error| error.raw_os_error() == Some(libc::ENAMETOOLONG)) {
-        return Err("the resolved path exceeds the limit of 4096 bytes".to_owned());
+        return Err(VolumeError::PathTooLong);
     }
     mount(Some(source), target, None::<&str>, MsFlags::MS_BIND | more, None::<&str>)
-        .map_err(|error| format!("mounting {}: {error} (the kubelet must run as root)", target.display()))
+        .map_err(|cause| VolumeError::Mount { action: "mounting", path: target.to_owned(), cause })
 }
 
-fn set_mount_flags(point: &Path, flags: MsFlags) -> Result<(), String> {
-    mount(None::<&str>, point, None::<&str>, flags, None::<&str>)
-        .map_err(|error| format!("changing the mount {}: {error}", point.display()))
+fn set_mount_flags(point: &Path, flags: MsFlags) -> Result<(), VolumeError> {
+    mount(None::<&str>, point, None::<&str>, flags, None::<&str>).map_err(|cause| VolumeError::MountChange {
+        action: "changing the mount",
+        path: point.to_owned(),
+        cause,
+    })
 }
 
 fn open_beneath(base: &Path, sub: &str, create: bool) -> nix::Result<OwnedFd> {
@@ -201,17 +206,17 @@ fn open_beneath_as(base: &Path, sub: &str, create: bool, owner: Option<u32>) -> 
 ///
 /// # Errors
 /// Fails if a mount remains. The files below it must not be removed then.
-pub fn unmount_below(path: &Path) -> Result<(), String> {
+pub fn unmount_below(path: &Path) -> Result<(), VolumeError> {
     let path = match path.canonicalize() {
         Ok(path) => path,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(format!("finding {}: {error}", path.display())),
+        Err(error) => return Err(io_context("finding", path)(error)),
     };
     let found = mounts_below(&path)?;
     // A mount may be hidden by another one, or may already be gone.
     let describe = |done: nix::Result<()>, point: &Path| match done {
         Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => Ok(()),
-        Err(error) => Err(format!("unmounting {}: {error}", point.display())),
+        Err(cause) => Err(VolumeError::MountChange { action: "unmounting", path: point.to_owned(), cause }),
     };
     for (point, _) in &found {
         // Make the mount private first. Otherwise the unmount would propagate to the source of the bind mount.
@@ -221,7 +226,7 @@ pub fn unmount_below(path: &Path) -> Result<(), String> {
         describe(umount2(point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW), point)?;
     }
     match mounts_below(&path)?.first() {
-        Some((left, _)) => Err(format!("{} is still mounted: `umount` it by hand", left.display())),
+        Some((left, _)) => Err(VolumeError::StillMounted(left.clone())),
         None => Ok(()),
     }
 }
@@ -230,8 +235,8 @@ pub fn unmount_below(path: &Path) -> Result<(), String> {
 ///
 /// # Errors
 /// Fails if the mount table cannot be read.
-pub fn mounts_below(dir: &Path) -> Result<Vec<(PathBuf, MsFlags)>, String> {
-    let text = fs::read("/proc/self/mountinfo").map_err(|error| format!("reading the mounts: {error}"))?;
+pub fn mounts_below(dir: &Path) -> Result<Vec<(PathBuf, MsFlags)>, VolumeError> {
+    let text = fs::read("/proc/self/mountinfo").map_err(VolumeError::MountTable)?;
     Ok(parse_mounts_below(&String::from_utf8_lossy(&text), dir))
 }
 

@@ -126,7 +126,7 @@ impl ServiceAccountTokenClient {
         pod: &core::Pod,
         token_spec: &[ProjectedTokenSpec],
         retry_timeout: Duration,
-    ) -> Result<BTreeMap<String, CachedServiceAccountToken>, String> {
+    ) -> Result<BTreeMap<String, CachedServiceAccountToken>, TokenFetchError> {
         let mut cached = BTreeMap::new();
         let since = tokio::time::Instant::now();
         for token_spec in token_spec {
@@ -139,9 +139,7 @@ impl ServiceAccountTokenClient {
                     Err(TokenFetchError::Retryable(_)) if since.elapsed() < retry_timeout => {
                         tokio::time::sleep(RETRY_DELAY).await
                     }
-                    Err(TokenFetchError::Retryable(reason) | TokenFetchError::Rejected(reason)) => {
-                        return Err(format!("failed to fetch token: {reason}"));
-                    }
+                    Err(error) => return Err(error),
                 }
             }
         }
@@ -156,15 +154,13 @@ impl ServiceAccountTokenClient {
         let (path, request) = request(pod, token_spec);
         let asked = async {
             let channel = self.channel().await?;
-            client::post(channel, &path, serde_json::to_vec(&request).map_err(|error| error.to_string())?).await
+            client::post(channel, &path, serde_json::to_vec(&request).map_err(retryable)?).await.map_err(retryable)
         };
         let is_connected = self.channel.try_lock().is_ok_and(|channel| channel.is_some());
         let timeout = if is_connected { REQUEST_TIMEOUT } else { FIRST_RESPONSE_TIMEOUT };
         let answered =
-            tokio::time::timeout(timeout, asked).await.unwrap_or_else(|_| Err("the request timed out".to_owned()));
-        let result = answered
-            .map_err(TokenFetchError::Retryable)
-            .and_then(|(status, body)| parse_response(status, &body, Timestamp::now()));
+            tokio::time::timeout(timeout, asked).await.unwrap_or_else(|_| Err(retryable("the request timed out")));
+        let result = answered.and_then(|(status, body)| parse_response(status, &body, Timestamp::now()));
         if matches!(result, Err(TokenFetchError::Retryable(_))) {
             // Try another master next time.
             *self.channel.lock().await = None;
@@ -173,22 +169,30 @@ impl ServiceAccountTokenClient {
         result
     }
 
-    async fn channel(&self) -> Result<Channel, String> {
+    async fn channel(&self) -> Result<Channel, TokenFetchError> {
         let mut channel = self.channel.lock().await;
         if let Some(open) = &*channel {
             return Ok(open.clone());
         }
-        let masters = self.masters.as_ref().ok_or("this node has no client for token requests")?;
-        let (_, open) = masters.connect().await.map_err(|error| error.to_string())?;
+        let masters = self.masters.as_ref().ok_or_else(|| retryable("this node has no client for token requests"))?;
+        let (_, open) = masters.connect().await.map_err(retryable)?;
         Ok(channel.insert(open).clone())
     }
 }
 
-#[derive(Debug, PartialEq)]
-enum TokenFetchError {
-    /// A temporary error that a retry may resolve.
+/// The reason why a ServiceAccount token was not issued.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TokenFetchError {
+    /// No master responded, or it may issue the token later.
+    #[error("failed to fetch token: {0}")]
     Retryable(String),
+    /// The master rejected the request, or its response is invalid.
+    #[error("failed to fetch token: {0}")]
     Rejected(String),
+}
+
+fn retryable(reason: impl ToString) -> TokenFetchError {
+    TokenFetchError::Retryable(reason.to_string())
 }
 
 fn request(pod: &core::Pod, token_spec: &ProjectedTokenSpec) -> (String, TokenRequest) {

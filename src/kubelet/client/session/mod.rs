@@ -23,9 +23,12 @@ use tonic::transport::Channel;
 
 use crate::client::outbox::{OutboxEntry, OutboxKey, StatusOutbox};
 use crate::client::restart_announcement::RestartAnnouncement;
-use crate::client::uplink::{IncomingMasterMessages, MasterConnector};
-use crate::context::KubeletContext;
-use crate::streams;
+use crate::client::uplink::{ConnectError, IncomingMasterMessages, MasterConnector};
+use crate::fencing::lease::FencingLeaseManager;
+use crate::node::host::HostMachine;
+use crate::node::ownership::NodeOwnershipClaim;
+use crate::store::KubeletStore;
+use crate::streams::{self, StreamServer};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The heartbeat interval while a restart waits for its acknowledgement.
@@ -52,12 +55,21 @@ const MAX_INFLIGHT_WRITES: usize = 32;
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The session is closed if writes are in flight and none gets a response for this long.
 const WRITE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-const ADDRESS_CHANGED: &str = "this node's address changed";
 
 /// The task that keeps a kubelet connected to one of the masters.
 pub struct KubeletSession {
-    /// State and services shared by the kubelet's tasks.
-    pub shared: Arc<KubeletContext>,
+    /// Holds the node's position in the cluster's history, and the masters' addresses.
+    pub store: Arc<KubeletStore>,
+    /// The writes to send.
+    pub outbox: Arc<StatusOutbox>,
+    /// The fencing leases that the heartbeats renew.
+    pub leases: Arc<FencingLeaseManager>,
+    /// This machine's claim to own the Node, used to detect cloned machines.
+    pub claim: Arc<NodeOwnershipClaim>,
+    /// Pings the pods of other nodes on request.
+    pub host: Arc<dyn HostMachine>,
+    /// Serves the streams that the master requests.
+    pub stream_server: Arc<StreamServer>,
     /// Opens sessions with the masters.
     pub uplink: Arc<dyn MasterConnector>,
     /// ID of the node's cluster. Masters of other clusters are rejected.
@@ -82,17 +94,61 @@ pub struct KubeletSession {
     pub pinned_masters: watch::Receiver<Vec<String>>,
 }
 
+/// The reason why a session was not opened or has ended. Variants with an address name the master.
+#[derive(Debug, thiserror::Error)]
+enum SessionError {
+    /// No master was reached, or the call failed.
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    /// The master did not accept the session in time.
+    #[error("timed out waiting for a master to accept the session")]
+    WelcomeTimeout,
+    /// The master's first message was unexpected.
+    #[error("{0}: the session did not begin with a welcome")]
+    NoWelcome(String),
+    /// The master belongs to another cluster.
+    #[error("{address} is a master of another cluster, {cluster_id}")]
+    OtherCluster { address: String, cluster_id: String },
+    /// The master has not seen a restore or recovery.
+    #[error(
+        "{address} has epoch {theirs}, older than this node's epoch {ours}: that master dates from before a restore \
+         or recovery; remove it"
+    )]
+    OlderEpoch { address: String, theirs: u64, ours: u64 },
+    /// The wire versions of the master and this node do not overlap.
+    #[error("{0}")]
+    Incompatible(rpc::version::VersionMismatch),
+    /// The node's address changed, so the connection is dead.
+    #[error("this node's address changed")]
+    AddressChanged,
+    /// The master has stopped sending.
+    #[error("{0} has sent nothing for {seconds} s", seconds = IDLE_TIMEOUT.as_secs())]
+    Idle(String),
+    /// The master has stopped responding to writes.
+    #[error("{0} has not responded to a write for {seconds} s", seconds = WRITE_RESPONSE_TIMEOUT.as_secs())]
+    WriteTimeout(String),
+    /// The master has not renewed the fencing leases.
+    #[error("{0} did not renew the fencing leases in time")]
+    LeaseTimeout(String),
+    /// The master no longer reads.
+    #[error("{0} closed the connection")]
+    Closed(String),
+    /// The master ended its stream.
+    #[error("{0} ended the session")]
+    Ended(String),
+}
+
 enum SessionExit {
     Shutdown,
     /// The connection failed. Holds the reason, and whether the master had accepted the session.
-    Broken(String, bool),
+    Broken(SessionError, bool),
     WelcomeTimeout,
     /// Another machine owns the Node.
     Rejected(pb::Rejection),
 }
 
-/// Returns the addresses to dial: those that the masters advertise, those by which they were reached, and `others`. Behind NAT
-/// or a load balancer, the advertised ones may not work.
+/// Returns the addresses to dial: those that the masters advertise, those by which they were reached, and `others`.
+/// Behind NAT or a load balancer, the advertised ones may not work.
 pub fn master_addresses(checkpoint: &crate::pod::checkpoint::KubeletCheckpoint, others: &[String]) -> Vec<String> {
     let mut seen = BTreeSet::new();
     let all = checkpoint.masters.iter().chain(&checkpoint.reached_masters).chain(others);
@@ -123,12 +179,12 @@ impl KubeletSession {
                         last_logged = explanation;
                     }
                     if rejection.kind() != pb::rejection::Kind::Checking
-                        && !self.shared.read_checkpoint(|checkpoint| checkpoint.machine.rejected)
+                        && !self.store.read_checkpoint(|checkpoint| checkpoint.machine.rejected)
                     {
                         // `hactl cluster leave` must not delete the other machine's Node from now on.
-                        self.shared.update_checkpoint(|checkpoint, _| checkpoint.machine.rejected = true);
+                        self.store.update_checkpoint(|checkpoint, _| checkpoint.machine.rejected = true);
                     }
-                    if self.shared.claim.rejected(rejection.kind(), &mut duplicate_since) {
+                    if self.claim.rejected(rejection.kind(), &mut duplicate_since) {
                         self.give_up_node(&rejection).await;
                     }
                     // The same master is asked again, because it measures how long this machine has waited.
@@ -139,11 +195,11 @@ impl KubeletSession {
                 }
                 SessionExit::Broken(reason, welcomed) => (reason, welcomed),
                 SessionExit::WelcomeTimeout => {
-                    if self.shared.leases.any_held() {
-                        self.shared.leases.timeout.expired(self.uplink.addresses().len());
+                    if self.leases.any_held() {
+                        self.leases.timeout.expired(self.uplink.addresses().len());
                     }
                     timeout = (timeout * 3 / 2).min(MAX_WELCOME_TIMEOUT);
-                    ("timed out waiting for a master to accept the session".to_owned(), false)
+                    (SessionError::WelcomeTimeout, false)
                 }
             };
             if welcomed {
@@ -152,12 +208,13 @@ impl KubeletSession {
             if welcomed {
                 (unreachable_since, has_advised) = (None, false);
             } else if !has_advised
-                && reason.starts_with("no master can be reached")
+                && matches!(reason, SessionError::Connect(ConnectError::Unreachable(_)))
                 && unreachable_since.get_or_insert_with(tokio::time::Instant::now).elapsed() >= ADDRESS_ADVICE_DELAY
             {
                 has_advised = true;
                 tracing::info!("if the masters have new addresses, run `hactl cluster set-address --master HOST` here");
             }
+            let reason = reason.to_string();
             if welcomed || reason != last_logged {
                 tracing::warn!(%reason, "no session with a master; pods keep running");
                 last_logged = reason;
@@ -175,12 +232,12 @@ impl KubeletSession {
 
     /// Remembers that this machine is a copy, and stops the pods that were running when it was cloned.
     async fn give_up_node(&self, rejection: &pb::Rejection) {
-        self.shared.update_checkpoint(|checkpoint, _| checkpoint.machine.duplicate = true);
+        self.store.update_checkpoint(|checkpoint, _| checkpoint.machine.duplicate = true);
         // A copy on the original's machine sees the original's containers.
-        if self.shared.claim.current().is_some_and(|own| own.address == rejection.holder_address) {
+        if self.claim.current().is_some_and(|own| own.address == rejection.holder_address) {
             return;
         }
-        let (epoch, revision) = self.shared.position();
+        let (epoch, revision) = self.store.position();
         let nothing = pb::Assignment { epoch, revision, full: true, ..Default::default() };
         if self.assignments.send(nothing).await.is_err() {
             tracing::debug!("the kubelet stops, and leaves the pods of this copy running");
@@ -189,13 +246,13 @@ impl KubeletSession {
 
     fn update_addresses(&self) {
         let pinned = self.pinned_masters.borrow().clone();
-        self.uplink.set_addresses(self.shared.read_checkpoint(|checkpoint| master_addresses(checkpoint, &pinned)));
+        self.uplink.set_addresses(self.store.read_checkpoint(|checkpoint| master_addresses(checkpoint, &pinned)));
     }
 
     /// Saves the address and the claim with which a session was opened.
     fn record_welcome(&self, address: &str, machine: Option<&pb::Machine>) {
-        let machine = machine.map(|machine| self.shared.claim.accepted(machine));
-        self.shared.update_checkpoint(|checkpoint, _| {
+        let machine = machine.map(|machine| self.claim.accepted(machine));
+        self.store.update_checkpoint(|checkpoint, _| {
             checkpoint.reached_masters.retain(|known| known != address);
             checkpoint.reached_masters.insert(0, address.to_owned());
             checkpoint.reached_masters.truncate(MAX_REACHED_MASTERS);
@@ -206,17 +263,17 @@ impl KubeletSession {
     }
 
     async fn run_once(&self, timeout: Duration, shutdown: &CancellationToken) -> SessionExit {
-        let machine = self.shared.claim.current();
+        let machine = self.claim.current();
         let opening = async {
             let (up, outgoing) = mpsc::channel(64);
-            let (epoch, revision) = self.shared.position();
+            let (epoch, revision) = self.store.position();
             let hello = pb::Hello {
                 node: self.node_name.clone(),
                 uid: self.node_uid.clone(),
                 epoch,
                 revision,
                 node_json: self.node.borrow().clone(),
-                epoch_proof: self.shared.epoch_proof().into(),
+                epoch_proof: self.store.epoch_proof().into(),
                 wire_version: rpc::version::WIRE,
                 wire_needs: rpc::version::OLDEST,
                 instance: self.instance.clone(),
@@ -224,21 +281,25 @@ impl KubeletSession {
                 accepts_parts: true,
             };
             let first = message(Up::Hello(hello));
-            up.send(first).await.map_err(|e| e.to_string())?;
+            // The channel is empty and its receiver is alive, so this cannot fail.
+            let _ = up.send(first).await;
             let (address, mut incoming) = self.uplink.open(outgoing).await?;
             let first = incoming.next().await.transpose();
-            match first.map_err(|status| format!("{address}: {}", status.message()))? {
+            match first.map_err(|status| ConnectError::rejected(&address, &status))? {
                 Some(pb::MasterMessage { message: Some(Down::Welcome(welcome)) }) => {
                     Ok(Ok((address, up, incoming, welcome)))
                 }
                 Some(pb::MasterMessage { message: Some(Down::Rejection(rejection)) }) => Ok(Err(rejection)),
-                _ => Err(format!("{address}: the session did not begin with a welcome")),
+                _ => Err(SessionError::NoWelcome(address)),
             }
         };
+        let timeout = if self.leases.any_held() { self.leases.timeout.get() } else { timeout };
         let opened = tokio::select! {
             () = shutdown.cancelled() => return SessionExit::Shutdown,
-            () = self.shared.claim.address_changed(machine.as_ref()) => return SessionExit::Broken(ADDRESS_CHANGED.to_owned(), true),
-            opened = tokio::time::timeout(if self.shared.leases.any_held() { self.shared.leases.timeout.get() } else { timeout }, opening) => opened,
+            () = self.claim.address_changed(machine.as_ref()) => {
+                return SessionExit::Broken(SessionError::AddressChanged, true);
+            }
+            opened = tokio::time::timeout(timeout, opening) => opened,
         };
         let (address, up, incoming, welcome) = match opened {
             Err(_) => return SessionExit::WelcomeTimeout,
@@ -247,24 +308,18 @@ impl KubeletSession {
             Ok(Ok(Ok(opened))) => opened,
         };
         if welcome.cluster_id != self.cluster_id {
-            return SessionExit::Broken(
-                format!("{address} is a master of another cluster, {}", welcome.cluster_id),
-                false,
-            );
+            return SessionExit::Broken(SessionError::OtherCluster { address, cluster_id: welcome.cluster_id }, false);
         }
-        let (epoch, _) = self.shared.position();
+        let (epoch, _) = self.store.position();
         if welcome.epoch < epoch {
-            let reason = format!(
-                "{address} has epoch {}, older than this node's epoch {epoch}: that master dates from before a restore or recovery; remove it",
-                welcome.epoch
-            );
+            let reason = SessionError::OlderEpoch { address, theirs: welcome.epoch, ours: epoch };
             return SessionExit::Broken(reason, false);
         }
         let understood = rpc::version::check(&address, welcome.wire_version, welcome.wire_needs);
         if let Err(reason) = understood {
-            return SessionExit::Broken(reason, false);
+            return SessionExit::Broken(SessionError::Incompatible(reason), false);
         }
-        self.shared.set_epoch_proof(String::from_utf8_lossy(&welcome.epoch_proof).into_owned());
+        self.store.set_epoch_proof(String::from_utf8_lossy(&welcome.epoch_proof).into_owned());
         self.record_welcome(&address, machine.as_ref());
         tracing::info!(master = %address, "session opened");
         let accepts_usage = welcome.wire_version >= rpc::version::USAGE;
@@ -292,9 +347,9 @@ impl KubeletSession {
         let mut sequence = 0;
         let mut announcing = false;
         let mut pings = FuturesUnordered::new();
-        let leases = &self.shared.leases;
+        let leases = &self.leases;
         let mut last_received = tokio::time::Instant::now();
-        let outbox = self.shared.outbox.clone();
+        let outbox = self.outbox.clone();
         outbox.wake();
         let reason = loop {
             // If all leases have expired, there is no hurry, and a slow master is better than none.
@@ -311,15 +366,15 @@ impl KubeletSession {
                     in_flight.requeue_all(&outbox);
                     return SessionExit::Shutdown;
                 }
-                () = self.shared.claim.address_changed(machine) => break ADDRESS_CHANGED.to_owned(),
+                () = self.claim.address_changed(machine) => break SessionError::AddressChanged,
                 due = beat.tick() => {
                     // Measure from when the heartbeat was due, so that a delay on this machine is not blamed on the
                     // master.
                     if due.saturating_duration_since(last_received) > IDLE_TIMEOUT {
-                        break format!("{address} has sent nothing for {} s", IDLE_TIMEOUT.as_secs());
+                        break SessionError::Idle(address.to_owned());
                     }
                     if in_flight.waiting_since.is_some_and(|oldest| oldest.elapsed() > WRITE_RESPONSE_TIMEOUT) {
-                        break format!("{address} has not responded to a write for {} s", WRITE_RESPONSE_TIMEOUT.as_secs());
+                        break SessionError::WriteTimeout(address.to_owned());
                     }
                     sequence += 1;
                     if self.restart.is_pending() {
@@ -336,7 +391,7 @@ impl KubeletSession {
                     in_flight.timed_heartbeat.get_or_insert((sequence, tokio::time::Instant::now()));
                     in_flight.lease_requests.extend(beat.wants_grant.then(|| (sequence, leases.now())));
                     if up.try_send(message(Up::Heartbeat(beat))).is_err() && up.is_closed() {
-                        break format!("{address} closed the connection");
+                        break SessionError::Closed(address.to_owned());
                     }
                 }
                 () = leases.requested.notified(), if in_flight.lease_requests.is_empty() => beat.reset_immediately(),
@@ -360,8 +415,8 @@ impl KubeletSession {
                             return SessionExit::Shutdown;
                         }
                     }
-                    None => break format!("{address} ended the session"),
-                    Some(Err(status)) => break format!("{address}: {}", status.message()),
+                    None => break SessionError::Ended(address.to_owned()),
+                    Some(Err(status)) => break ConnectError::rejected(address, &status).into(),
                 },
                 Ok(()) = usage.changed(), if accepts_usage => {
                     let measured = usage.borrow_and_update().clone();
@@ -372,7 +427,7 @@ impl KubeletSession {
                 }
                 () = tokio::time::sleep(timeout.unwrap_or_default()), if timeout.is_some() => {
                     leases.timeout.expired(self.uplink.addresses().len());
-                    break format!("{address} did not renew the fencing leases in time");
+                    break SessionError::LeaseTimeout(address.to_owned());
                 }
                 () = outbox.changed(), if in_flight.has_capacity() => {}
                 () = in_flight.wait_for_retry() => {}
@@ -388,7 +443,7 @@ impl KubeletSession {
     }
 
     async fn ping(&self, request: pb::PingRequest) -> pb::PingResponse {
-        pb::PingResponse { id: request.id, results: self.shared.sources.host.ping(&request.targets).await }
+        pb::PingResponse { id: request.id, results: self.host.ping(&request.targets).await }
     }
 
     /// Handles one message from the master. Returns false if the kubelet is shutting down.
@@ -412,7 +467,7 @@ impl KubeletSession {
             }
             Down::Masters(masters) => {
                 if !masters.api_addresses.is_empty() {
-                    self.shared.update_checkpoint(|checkpoint, _| checkpoint.masters = masters.api_addresses);
+                    self.store.update_checkpoint(|checkpoint, _| checkpoint.masters = masters.api_addresses);
                     self.update_addresses();
                 }
             }
@@ -420,32 +475,32 @@ impl KubeletSession {
                 let requested_at = in_flight.lease_requests.get(&grant.sequence).copied();
                 in_flight.lease_requests.retain(|sequence, _| *sequence > grant.sequence);
                 let Some(requested_at) = requested_at else { return true };
-                self.shared.leases.timeout.renewed(self.shared.leases.now().saturating_sub(requested_at));
+                self.leases.timeout.renewed(self.leases.now().saturating_sub(requested_at));
                 let extension = Duration::from_secs(grant.extension_seconds);
-                match self.shared.leases.renew(requested_at, &grant.pods, extension).await {
-                    Err(reason) => tracing::error!(reason, "failed to renew fencing leases"),
+                match self.leases.renew(requested_at, &grant.pods, extension).await {
+                    Err(reason) => tracing::error!(%reason, "failed to renew fencing leases"),
                     Ok(()) if !extension.is_zero() => self.restart.acknowledged.cancel(),
                     Ok(()) => {}
                 }
             }
             // With fencing leases, only their extension acknowledges the restart.
-            Down::HeartbeatAck(ack) if !ack.restart_pending && !self.shared.leases.any_needed() => {
+            Down::HeartbeatAck(ack) if !ack.restart_pending && !self.leases.any_needed() => {
                 if in_flight.first_announcement.is_some_and(|first| ack.sequence >= first) {
                     self.restart.acknowledged.cancel();
                 }
             }
             Down::Trust(trust) => drop(self.trust.send_replace(Some(trust))),
-            Down::WriteResult(result) => in_flight.complete(&self.shared.outbox, &result),
+            Down::WriteResult(result) => in_flight.complete(&self.outbox, &result),
             Down::Stream(request) => {
                 let Some(masters) = self.uplink.client() else { return true };
                 let (address, streams) = (address.to_owned(), streams.clone());
-                let shared = self.shared.clone();
+                let server = self.stream_server.clone();
                 tokio::spawn(async move {
                     // Use a separate connection, so that bulk data never delays a heartbeat.
                     match streams.get_or_try_init(|| masters.connect_to(&address)).await {
                         Ok(channel) => {
                             // After a panic, which is logged, the client sees its stream end.
-                            let serve = streams::serve(shared, channel.clone(), request);
+                            let serve = streams::serve(server, channel.clone(), request);
                             drop(crate::util::containment::catch_panic("stream", &address, serve).await);
                         }
                         Err(error) => tracing::warn!(%error, "failed to open the streaming connection to the master"),

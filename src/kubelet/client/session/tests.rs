@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::InflightRequests;
 use crate::Config;
 use crate::client::outbox::StatusOutbox;
-use crate::runtime::ContainerRuntime;
+use crate::runtime::RuntimeService;
 use crate::runtime::hollow::HollowRuntime;
 
 const CERTIFICATE_TTL: Duration = Duration::from_secs(3600);
@@ -223,7 +223,12 @@ async fn run_on(config: Config, runtime: Arc<HollowRuntime>, stop: CancellationT
         (Arc::new(crate::node::host::LinuxHost), Arc::new(crate::fencing::guard::HollowGuard::start(runtime.clone())));
     crate::run::run_with_certificates(
         config,
-        |uplink| crate::KubeletDependencies { runtime, uplink, host, guard },
+        |uplink| crate::KubeletDependencies {
+            services: crate::runtime::RuntimeServices::new(runtime),
+            uplink,
+            host,
+            guard,
+        },
         stop,
     )
     .await
@@ -300,7 +305,7 @@ async fn node_registers_runs_pods_reports_status_and_fails_over() {
     assert_eq!(id, "s9");
     assert!(frames.last().is_some_and(|frame| frame.eof && frame.error.is_none()), "{frames:?}");
 
-    let before: Vec<_> = runtime.list(None).await.expect("a list").into_iter().map(|c| c.id).collect();
+    let before: Vec<_> = runtime.list_containers(None).await.expect("a list").into_iter().map(|c| c.id).collect();
     first.task.abort();
     drop((first, down));
     let (down, hello) = second.welcome().await;
@@ -311,14 +316,14 @@ async fn node_registers_runs_pods_reports_status_and_fails_over() {
     let id = second.write(&down, "the status a third time", ready).await;
     send(&down, Down::WriteResult(pb::WriteResult { id, code: 200, message: String::new() })).await;
     send(&down, Down::Assignment(assignment(7))).await;
-    let after: Vec<_> = runtime.list(None).await.expect("a list").into_iter().map(|c| c.id).collect();
+    let after: Vec<_> = runtime.list_containers(None).await.expect("a list").into_iter().map(|c| c.id).collect();
     assert_eq!(before, after);
 
     stop.cancel();
     node.await.expect("ends").expect("ends well");
     let checkpoint = crate::pod::checkpoint::CheckpointStore::open(dir.path()).expect("a store").load();
     assert_eq!((checkpoint.revision, checkpoint.objects.len(), checkpoint.masters.len()), (7, 1, 2));
-    assert_eq!(runtime.list(None).await.expect("a list").len(), 2, "containers run on");
+    assert_eq!(runtime.list_containers(None).await.expect("a list").len(), 2, "containers run on");
     second.task.abort();
 }
 

@@ -5,9 +5,8 @@
 
 use bytes::Bytes;
 
-use crate::runtime::{ContainerRuntime, Error, Result};
+use crate::runtime::{Error, ImageService, Result};
 
-const PAUSE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pause"));
 const SAMPLE_1: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/sample-1"));
 const SAMPLE_2: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/sample-2"));
 
@@ -40,48 +39,59 @@ pub fn policy(specified: Option<&str>, image: &str) -> ImagePullPolicy {
     }
 }
 
-fn digest(bytes: &[u8]) -> String {
+/// Returns the SHA-256 digest of `bytes` in hexadecimal.
+pub fn digest(bytes: &[u8]) -> String {
     hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes))
 }
 
-/// Returns the name of the sandbox (pause) image: `hactl.local/sandbox:<hash of the program>`.
-pub fn sandbox() -> String {
-    format!("hactl.local/sandbox:{}", &digest(PAUSE)[..12])
+/// An image that consists of one program, which is compiled into the hactl binary.
+pub struct BuiltinImage {
+    /// The image's reference.
+    pub name: String,
+    /// File name of the program in the image's root directory.
+    pub program: &'static str,
+    /// Contents of the program.
+    pub bytes: &'static [u8],
+    /// Whether the program serves HTTP on port 8080.
+    pub serves_http: bool,
 }
 
-/// Returns the file name and contents of a built-in image's program, and whether it serves HTTP. Returns `None` for
-/// other images.
-fn program(image: &str) -> Option<(&'static str, &'static [u8], bool)> {
-    match image {
-        "hactl.local/sample:1" => Some(("sample", SAMPLE_1, true)),
-        "hactl.local/sample:2" => Some(("sample", SAMPLE_2, true)),
-        name if name == sandbox() => Some(("pause", PAUSE, false)),
-        _ => None,
-    }
-}
-
-/// Returns whether the image is built into the hactl binary.
-pub fn is_builtin(image: &str) -> bool {
-    program(image).is_some()
-}
-
-/// Loads a built-in image into the container runtime unless it is already there, and returns its ID.
-///
-/// # Errors
-/// Fails if the image is not built in, or if the runtime cannot load it.
-pub async fn load(runtime: &dyn ContainerRuntime, image: &str) -> Result<String> {
-    let Some((name, bytes, serves)) = program(image) else {
-        return Err(Error::NotFound(format!("no image {image} in this binary")));
+/// Returns the sample image with this reference, if there is one.
+pub fn sample(image: &str) -> Option<BuiltinImage> {
+    let bytes = match image {
+        "hactl.local/sample:1" => SAMPLE_1,
+        "hactl.local/sample:2" => SAMPLE_2,
+        _ => return None,
     };
-    let ImageArchive { tar, id, layer } =
-        archive(image, name, bytes, serves).map_err(|e| Error::Rejected(format!("packing {image}: {e}")))?;
-    // The containerd image store identifies an image by a manifest that it generates itself.
-    if let Some(current) = runtime.image(image).await?.filter(|current| current.id == id || current.layers == [layer]) {
-        return Ok(current.id);
+    Some(BuiltinImage { name: image.to_owned(), program: "sample", bytes, serves_http: true })
+}
+
+impl BuiltinImage {
+    /// Loads the image into the container runtime unless it is already there, and returns its ID.
+    ///
+    /// # Errors
+    /// Fails if the runtime cannot load it.
+    pub async fn load(&self, images: &dyn ImageService) -> Result<String> {
+        let image = &self.name;
+        let ImageArchive { tar, id, layer } = archive(image, self.program, self.bytes, self.serves_http)
+            .map_err(|error| Error::Rejected(format!("packing {image}: {error}")))?;
+        // The containerd image store identifies an image by a manifest that it generates itself.
+        let current = images.image_status(image).await?;
+        if let Some(current) = current.filter(|current| current.id == id || current.layers == [layer]) {
+            return Ok(current.id);
+        }
+        images.load_image(tar).await?;
+        let loaded = images.image_status(image).await?.map(|loaded| loaded.id);
+        loaded.ok_or_else(|| Error::NotFound(format!("image {image} was removed after it was loaded")))
     }
-    runtime.load(tar).await?;
-    let loaded = runtime.image(image).await?.map(|loaded| loaded.id);
-    loaded.ok_or_else(|| Error::NotFound(format!("image {image} was removed after it was loaded")))
+}
+
+/// Loads the first sample image, and returns its reference.
+#[cfg(test)]
+pub async fn load_sample(images: &dyn ImageService) -> String {
+    let image = sample("hactl.local/sample:1").expect("a sample");
+    image.load(images).await.expect("loaded");
+    image.name
 }
 
 /// An image in the format of `docker save`.
@@ -164,8 +174,8 @@ mod tests {
 
     #[test]
     fn programs_are_small_and_versions_differ() {
-        assert!(PAUSE.len() < 16 * 1024 && SAMPLE_1.len() < 32 * 1024);
+        assert!(SAMPLE_1.len() < 32 * 1024);
         assert_ne!(SAMPLE_1, SAMPLE_2);
-        assert!(is_builtin("hactl.local/sample:2") && is_builtin(&sandbox()) && !is_builtin("hactl.local/sample:3"));
+        assert!(sample("hactl.local/sample:2").is_some() && sample("hactl.local/sample:3").is_none());
     }
 }

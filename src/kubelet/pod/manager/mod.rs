@@ -17,13 +17,14 @@ use rpc::pb;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::context::{KubeletContext, key};
-use crate::pod::checkpoint::CachedObject;
+use crate::node::ownership::NodeOwnershipClaim;
+use crate::pod::checkpoint::{CachedObject, STATIC_PODS};
 use crate::pod::plan::DesiredPodState;
 use crate::pod::static_pods;
-use crate::pod::worker::{DesiredPod, supervise};
+use crate::pod::worker::{DesiredPod, PodWorkerContext, supervise};
 use crate::runtime::{self, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::roles;
+use crate::store::{KubeletStore, key};
 
 /// Interval at which all pods are synced even without an event.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
@@ -32,7 +33,6 @@ pub const CHECKPOINT_START_DELAY: Duration = Duration::from_secs(10);
 const RUNTIME_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between health checks of the container runtime.
 const RUNTIME_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-const RUNTIME_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Grace period for an orphaned pod, in seconds, if the labels of its containers specify none.
 const ORPHAN_GRACE_SECONDS: i64 = 30;
 
@@ -51,7 +51,8 @@ type PodConfigFingerprint = (Option<core::PodSpec>, Option<BTreeMap<String, Stri
 
 /// Applies the masters' assignments and runs one worker task for each pod on the node.
 pub struct PodManager {
-    shared: Arc<KubeletContext>,
+    context: Arc<PodWorkerContext>,
+    claim: Arc<NodeOwnershipClaim>,
     workers: BTreeMap<String, PodWorkerHandle>,
     cidr: watch::Sender<String>,
     /// The container runtime's current error, or empty while it is healthy.
@@ -72,20 +73,6 @@ struct PendingRuntimeCalls {
 
 type RuntimeEventStream = futures::stream::BoxStream<'static, runtime::ContainerEvent>;
 
-/// Runs a container runtime call with a timeout.
-///
-/// # Errors
-/// Returns the call's error, or reports the runtime as unavailable after a timeout.
-pub async fn with_runtime_timeout<T>(call: impl Future<Output = runtime::Result<T>>) -> runtime::Result<T> {
-    let result = tokio::time::timeout(RUNTIME_REQUEST_TIMEOUT, call).await;
-    result.unwrap_or_else(|_| {
-        Err(runtime::Error::Unavailable(format!(
-            "the Docker Engine has not responded for {} s: check its log (journalctl -u docker) and restart it",
-            RUNTIME_REQUEST_TIMEOUT.as_secs()
-        )))
-    })
-}
-
 /// Waits for the result of a pending call and clears it. Never completes if no call is pending.
 async fn await_pending<T>(call: &mut Option<BoxFuture<'static, T>>) -> T {
     match call {
@@ -101,11 +88,20 @@ async fn await_pending<T>(call: &mut Option<BoxFuture<'static, T>>) -> T {
 impl PodManager {
     /// Creates a manager that publishes the assigned pod CIDR and the container runtime's health on the given channels.
     pub fn new(
-        shared: Arc<KubeletContext>,
+        context: Arc<PodWorkerContext>,
+        claim: Arc<NodeOwnershipClaim>,
         cidr: watch::Sender<String>,
         runtime_error: watch::Sender<String>,
     ) -> PodManager {
-        PodManager { shared, workers: BTreeMap::new(), cidr, runtime_error, generation: 0, needs_orphan_cleanup: false }
+        PodManager {
+            context,
+            claim,
+            workers: BTreeMap::new(),
+            cidr,
+            runtime_error,
+            generation: 0,
+            needs_orphan_cleanup: false,
+        }
     }
 
     /// Manages the node's pods until shutdown. Checkpointed pods whose sandbox is running get a worker at once. The
@@ -114,14 +110,17 @@ impl PodManager {
     pub async fn run(
         mut self,
         mut assignments: mpsc::Receiver<pb::Assignment>,
+        mut static_pods: watch::Receiver<Vec<CachedObject>>,
         alive: BTreeSet<String>,
         startup_delay: Duration,
         shutdown: CancellationToken,
     ) {
         self.start_workers(|uid| alive.contains(uid));
-        self.set_static_pods(self.shared.objects_of(static_pods::RESOURCE));
-        static_pods::terminating_uids(&self.shared).iter().for_each(|uid| self.stop_orphan(uid, ORPHAN_GRACE_SECONDS));
-        let mut static_pods = self.shared.static_pods.subscribe();
+        self.set_static_pods(self.context.store.objects_of(STATIC_PODS));
+        static_pods::terminating_uids(&self.context.store)
+            .iter()
+            .for_each(|uid| self.stop_orphan(uid, ORPHAN_GRACE_SECONDS));
+
         let mut startup_timer = Some(Box::pin(tokio::time::sleep(startup_delay)));
         let mut events: Option<RuntimeEventStream> = None;
         let mut pending = PendingRuntimeCalls::default();
@@ -132,8 +131,8 @@ impl PodManager {
             ticks
         };
         let (mut resync, mut health_check) = (every(RESYNC_INTERVAL), every(RUNTIME_CHECK_INTERVAL));
-        let mut bridge = self.shared.bridge.clone();
-        let mut address = self.shared.host_ip.subscribe();
+        let mut bridge = self.context.bridge.state.subscribe();
+        let mut address = self.context.host_ip.clone();
         loop {
             let release = async {
                 match startup_timer.as_mut() {
@@ -158,7 +157,7 @@ impl PodManager {
                     }
                 }
                 () = release => {
-                    if self.shared.claim.is_blocked() {
+                    if self.claim.is_blocked() {
                         startup_timer = Some(Box::pin(tokio::time::sleep(CHECKPOINT_START_DELAY)));
                     } else {
                         startup_timer = None;
@@ -170,8 +169,9 @@ impl PodManager {
                     self.wake_all();
                 }
                 () = &mut reconnect, if !connected && pending.events.is_none() => {
-                    let runtime = self.shared.runtime.clone();
-                    pending.events = Some(Box::pin(with_runtime_timeout(async move { runtime.events().await })));
+                    let runtime = self.context.runtime.clone();
+                    let call = runtime.profile().with_timeout(async move { runtime.get_container_events().await });
+                    pending.events = Some(Box::pin(call));
                 }
                 result = await_pending(&mut pending.events) => match result {
                     Ok(stream) => {
@@ -204,8 +204,9 @@ impl PodManager {
                     }
                 },
                 _ = health_check.tick(), if connected && pending.ping.is_none() => {
-                    let runtime = self.shared.runtime.clone();
-                    pending.ping = Some(Box::pin(with_runtime_timeout(async move { runtime.ping().await })));
+                    let runtime = self.context.runtime.clone();
+                    let call = runtime.profile().with_timeout(async move { runtime.status().await });
+                    pending.ping = Some(Box::pin(call));
                 }
                 result = await_pending(&mut pending.ping) => {
                     let error_message = result.err().map(|error| error.to_string()).unwrap_or_default();
@@ -223,7 +224,7 @@ impl PodManager {
                     metrics::gauge!("hactl_kubelet_pods").set(self.workers.len() as f64);
                     self.wake_all();
                 }
-                () = self.shared.pod_failed.notified() => self.wake_all(),
+                () = self.context.store.pod_failed.notified() => self.wake_all(),
                 Ok(()) = static_pods.changed() => {
                     let pods = static_pods.borrow_and_update().clone();
                     self.set_static_pods(pods);
@@ -238,8 +239,8 @@ impl PodManager {
             // While the container runtime is unavailable, postpone the search for orphaned pods.
             if self.needs_orphan_cleanup && pending.containers.is_none() && events.is_some() {
                 self.needs_orphan_cleanup = false;
-                let runtime = self.shared.runtime.clone();
-                pending.containers = Some(Box::pin(async move { runtime.list(None).await }));
+                let runtime = self.context.runtime.clone();
+                pending.containers = Some(Box::pin(async move { runtime.list_containers(None).await }));
             }
         }
     }
@@ -276,7 +277,7 @@ impl PodManager {
 
     /// Starts workers for the pods of the current assignment whose UID matches `which`.
     fn start_workers(&mut self, which: impl Fn(&str) -> bool) {
-        for object in self.shared.pods() {
+        for object in self.context.store.pods() {
             if which(&object.uid) {
                 self.update_pod(&object);
             }
@@ -286,13 +287,13 @@ impl PodManager {
     /// Replaces the set of static pods.
     fn set_static_pods(&mut self, pods: Vec<CachedObject>) {
         for old in
-            self.shared.objects_of(static_pods::RESOURCE).iter().filter(|old| pods.iter().all(|new| new.uid != old.uid))
+            self.context.store.objects_of(STATIC_PODS).iter().filter(|old| pods.iter().all(|new| new.uid != old.uid))
         {
-            self.shared.update_checkpoint(|_, objects| objects.remove(&key(old)));
+            self.context.store.update_checkpoint(|_, objects| objects.remove(&key(old)));
             self.unassign(&old.uid);
         }
         for pod in pods {
-            self.shared.update_checkpoint(|_, objects| objects.insert(key(&pod), pod.clone()));
+            self.context.store.update_checkpoint(|_, objects| objects.insert(key(&pod), pod.clone()));
             self.update_pod(&pod);
         }
     }
@@ -300,8 +301,8 @@ impl PodManager {
     /// Applies an assignment. Returns false if it was ignored because it is older than the last applied one.
     pub fn apply_assignment(&mut self, assignment: pb::Assignment) -> bool {
         let position = (assignment.epoch, assignment.revision);
-        if position < self.shared.position() {
-            tracing::warn!(?position, followed = ?self.shared.position(), "ignoring an older assignment");
+        if position < self.context.store.position() {
+            tracing::warn!(?position, followed = ?self.context.store.position(), "ignoring an older assignment");
             return false;
         }
         if !assignment.pod_cidr.is_empty() {
@@ -312,7 +313,7 @@ impl PodManager {
             });
         }
         let full = assignment.full;
-        let (fresh, removed) = self.shared.update_checkpoint(|checkpoint, objects| {
+        let (fresh, removed) = self.context.store.update_checkpoint(|checkpoint, objects| {
             checkpoint.epoch = assignment.epoch;
             checkpoint.revision = assignment.revision;
             if !assignment.pod_cidr.is_empty() {
@@ -335,7 +336,7 @@ impl PodManager {
             self.update_pod(object);
         }
         if fresh.iter().any(|object| object.resource == "persistentvolumes") {
-            self.shared.volumes_changed.notify_one();
+            self.context.store.volumes_changed.notify_one();
         }
         if !namespaces.is_empty() {
             self.objects_changed(Some(&namespaces));
@@ -348,7 +349,7 @@ impl PodManager {
     }
 
     fn unassign(&mut self, uid: &str) {
-        self.shared.outbox.forget(uid);
+        self.context.outbox.forget(uid);
         if let Some(handle) = self.workers.get_mut(uid) {
             let since = *handle.stopping.get_or_insert_with(Timestamp::now);
             handle.desired.send_modify(|desired| {
@@ -376,10 +377,10 @@ impl PodManager {
             matches!(pod.status.as_ref().and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"));
         // Skip a pod that is being deleted: it may have been released already, and must not get a new checkpoint.
         let deleted = pod.metadata.deletion_timestamp.is_some();
-        if ended && !deleted && !self.shared.pod_checkpoint(&object.uid).finished {
-            let mut record = self.shared.pod_checkpoint(&object.uid);
+        if ended && !deleted && !self.context.store.pod_checkpoint(&object.uid).finished {
+            let mut record = self.context.store.pod_checkpoint(&object.uid);
             record.finished = true;
-            self.shared.set_pod_checkpoint(&object.uid, record);
+            self.context.store.set_pod_checkpoint(&object.uid, record);
         }
         let fingerprint = (pod.spec.clone(), pod.metadata.labels.clone(), pod.metadata.annotations.clone());
         let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or_else(|| roles::grace_seconds(&pod));
@@ -420,14 +421,14 @@ impl PodManager {
     ) {
         let (sender, receiver) = watch::channel(desired);
         let wake = Arc::new(Notify::new());
-        let task = tokio::spawn(supervise(self.shared.clone(), uid.to_owned(), receiver, wake.clone()));
+        let task = tokio::spawn(supervise(self.context.clone(), uid.to_owned(), receiver, wake.clone()));
         let handle =
             PodWorkerHandle { desired: sender, wake, task, namespace: namespace.to_owned(), fingerprint, stopping };
         self.workers.insert(uid.to_owned(), handle);
     }
 
     fn assigned(&self) -> BTreeSet<String> {
-        self.shared.pods().into_iter().map(|object| object.uid).collect()
+        self.context.store.pods().into_iter().map(|object| object.uid).collect()
     }
 
     /// Stops the pods that a full assignment omits.
@@ -442,12 +443,12 @@ impl PodManager {
     /// Stops pods that have containers, files or a checkpoint on this node, but neither an assignment nor a worker.
     fn stop_orphans(&mut self, containers: &[RuntimeContainer]) {
         let assigned = self.assigned();
-        let mut orphans: BTreeMap<String, i64> = crate::volumes::pod_uids_on_disk(&self.shared.data_dir)
+        let mut orphans: BTreeMap<String, i64> = crate::volumes::pod_uids_on_disk(&self.context.volumes.data_dir)
             .into_iter()
             .map(|uid| (uid, ORPHAN_GRACE_SECONDS))
             .collect();
         // A record holds an address even if the pod has neither files nor containers.
-        self.shared.read_checkpoint(|checkpoint| {
+        self.context.store.read_checkpoint(|checkpoint| {
             orphans.extend(checkpoint.pods.keys().map(|uid| (uid.clone(), ORPHAN_GRACE_SECONDS)))
         });
         for container in containers {
@@ -516,14 +517,14 @@ fn merge_assignment(objects: &mut ObjectsByKey, assignment: pb::Assignment) -> (
     }
     if assignment.full {
         let absent: Vec<_> =
-            objects.keys().filter(|key| !named.contains(*key) && key.0 != static_pods::RESOURCE).cloned().collect();
+            objects.keys().filter(|key| !named.contains(*key) && key.0 != STATIC_PODS).cloned().collect();
         gone.extend(absent.iter().filter_map(|key| objects.remove(key)));
     }
     (fresh, gone)
 }
 
 /// Reserves the IP addresses of running sandboxes before any new address is allocated. Returns the UIDs of their pods.
-pub fn adopt(shared: &KubeletContext, containers: &[RuntimeContainer]) -> BTreeSet<String> {
+pub fn adopt(store: &KubeletStore, containers: &[RuntimeContainer]) -> BTreeSet<String> {
     let mut alive = BTreeSet::new();
     for sandbox in containers.iter().filter(|container| container.is_sandbox()) {
         let uid = sandbox.label(label::POD_UID);
@@ -532,7 +533,7 @@ pub fn adopt(shared: &KubeletContext, containers: &[RuntimeContainer]) -> BTreeS
             continue;
         }
         if let Ok(address) = sandbox.label(label::ADDRESS).parse::<Ipv4Addr>() {
-            shared.reserve_address(uid, address);
+            store.reserve_address(uid, address);
         }
         alive.insert(uid.to_owned());
     }

@@ -25,6 +25,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 
 use crate::runtime::{ContainerRole, RuntimeContainer, RuntimeContainerState, label};
+use crate::spec::podspec::spec_hash;
 use crate::spec::{podspec, roles};
 
 pub use back_off::{MAX_BACK_OFF_STEP, add_seconds, back_off, pull_retry_at, retry_at};
@@ -195,12 +196,6 @@ impl PodPlan {
     }
 }
 
-/// Returns a hash of the container's name and image. A change of the hash restarts the container.
-pub fn spec_hash(container: &core::Container) -> String {
-    let text = format!("{}\0{}", container.name, container.image.as_deref().unwrap_or_default());
-    hex::encode(&ring::digest::digest(&ring::digest::SHA256, text.as_bytes()).as_ref()[..8])
-}
-
 /// Returns the newest container of each name. The sandbox is stored under `label::SANDBOX`.
 pub fn latest(containers: &[RuntimeContainer]) -> BTreeMap<&str, &RuntimeContainer> {
     let mut newest: BTreeMap<&str, &RuntimeContainer> = BTreeMap::new();
@@ -300,8 +295,8 @@ pub fn is_replaced(worker_state: &PodWorkerState, desired: &core::Container, end
         && (ended.label(label::SPEC_HASH) != spec_hash(desired) || resize::needs_restart(worker_state, desired, ended))
 }
 
-/// Whether an exited container is started again. One that the kubelet stopped, for a failed probe or a new sandbox, has not
-/// completed, whatever its exit code.
+/// Whether an exited container is started again. One that the kubelet stopped, for a failed probe or a new sandbox, has
+/// not completed, whatever its exit code.
 pub fn should_restart(
     worker_state: &PodWorkerState,
     pod: &core::Pod,
@@ -347,7 +342,7 @@ fn remove_old(inputs: &PodPlanInputs<'_>, newest: &BTreeMap<&str, &RuntimeContai
         } else if container.state == RuntimeContainerState::Running
             && newest.get(container.label(label::CONTAINER)).is_some_and(|newest| newest.id != container.id)
         {
-            // `docker restart` or `docker start` has revived a container that was replaced.
+            // Another program has revived a container that was replaced.
             plan.push(PodAction::Kill { id: container.id.clone() });
         }
     }

@@ -5,9 +5,10 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+use super::error::ProbeError;
 use super::grpc;
 use super::http_get::{self, HttpProbeRequest};
-use crate::runtime::{ContainerRuntime, Error};
+use crate::runtime::{Error, RuntimeService};
 
 /// The action that a probe performs, with its port and variables resolved.
 #[derive(Debug, Clone, PartialEq)]
@@ -41,15 +42,15 @@ pub enum ProbeOutcome {
 ///
 /// # Errors
 /// Fails if the name is unknown or the number is out of range.
-pub fn resolve_port(container: &core::Container, port: &IntOrString) -> Result<u16, String> {
+pub fn resolve_port(container: &core::Container, port: &IntOrString) -> Result<u16, ProbeError> {
     let number = match port {
         IntOrString::Int(number) => *number,
         IntOrString::String(name) => {
             let named = container.ports.iter().flatten().find(|port| port.name.as_deref() == Some(name));
-            named.ok_or_else(|| format!("port {name:?} not found"))?.container_port
+            named.ok_or_else(|| ProbeError::PortNotFound(name.clone()))?.container_port
         }
     };
-    u16::try_from(number).ok().filter(|port| *port > 0).ok_or_else(|| format!("invalid port number: {number}"))
+    u16::try_from(number).ok().filter(|port| *port > 0).ok_or(ProbeError::InvalidPort(number))
 }
 
 impl ProbeAction {
@@ -59,6 +60,7 @@ impl ProbeAction {
         let made = if let Some(exec) = &probe.exec {
             crate::spec::env::probe_command(container, exec.command.as_deref().unwrap_or_default())
                 .map(ProbeAction::Exec)
+                .map_err(ProbeError::from)
         } else if let Some(get) = &probe.http_get {
             port(&get.port).map(|port| ProbeAction::Http(HttpProbeRequest::from_action(get, port, pod_ip)))
         } else if let Some(tcp) = &probe.tcp_socket {
@@ -68,30 +70,33 @@ impl ProbeAction {
             let service = call.service.clone().unwrap_or_default();
             port(&IntOrString::Int(call.port)).map(|port| ProbeAction::Grpc { host: pod_ip.to_owned(), port, service })
         } else {
-            Err(format!("missing probe handler for {}", container.name))
+            Err(ProbeError::MissingHandler(container.name.clone()))
         };
-        made.unwrap_or_else(ProbeAction::Invalid)
+        made.unwrap_or_else(|error| ProbeAction::Invalid(error.to_string()))
     }
 
     /// Executes the probe once, within `timeout`.
-    pub async fn run(&self, runtime: &dyn ContainerRuntime, container_id: &str, timeout: Duration) -> ProbeOutcome {
+    pub async fn run(&self, runtime: &dyn RuntimeService, container_id: &str, timeout: Duration) -> ProbeOutcome {
         let result = match self {
-            ProbeAction::Exec(command) => match runtime.exec(container_id, command, timeout).await {
+            ProbeAction::Exec(command) => match runtime.exec_sync(container_id, command, timeout).await {
                 Ok(exec) if exec.code == 0 => Ok(()),
-                Ok(exec) => Err(exec.output),
-                Err(Error::Rejected(reason)) => Err(reason),
+                Ok(exec) => return ProbeOutcome::Failure(exec.output),
+                Err(Error::Rejected(reason)) => return ProbeOutcome::Failure(reason),
                 // The runtime is unavailable or the container has exited, which says nothing about its health.
                 Err(error) => return ProbeOutcome::Error(error.to_string()),
             },
             ProbeAction::Tcp { host, port } => match tokio::time::timeout(timeout, http_get::dial(host, *port)).await {
                 Ok(dialled) => dialled.map(drop),
-                Err(_) => Err(format!("dial tcp {host}:{port}: i/o timeout")),
+                Err(_) => Err(ProbeError::Dial {
+                    address: format!("{host}:{port}"),
+                    cause: std::io::ErrorKind::TimedOut.into(),
+                }),
             },
             ProbeAction::Http(get) => return run_http_probe(get, timeout).await,
             ProbeAction::Grpc { host, port, service } => grpc::check(host, *port, service, timeout).await,
             ProbeAction::Invalid(reason) => return ProbeOutcome::Error(reason.clone()),
         };
-        result.map_or_else(ProbeOutcome::Failure, |()| ProbeOutcome::Success)
+        result.map_or_else(|error| ProbeOutcome::Failure(error.to_string()), |()| ProbeOutcome::Success)
     }
 }
 
@@ -102,7 +107,7 @@ async fn run_http_probe(get: &HttpProbeRequest, timeout: Duration) -> ProbeOutco
             300..400 => ProbeOutcome::Warning(format!("Probe terminated redirects, Response body: {}", response.body)),
             code => ProbeOutcome::Failure(format!("HTTP probe failed with statuscode: {code}")),
         },
-        Ok(Err(reason)) => ProbeOutcome::Failure(reason),
+        Ok(Err(error)) => ProbeOutcome::Failure(error.to_string()),
         Err(_) => ProbeOutcome::Failure(format!(
             "Get \"{}\": context deadline exceeded (Client.Timeout exceeded while awaiting headers)",
             get.url
@@ -128,7 +133,10 @@ mod tests {
             (IntOrString::String("web".into()), Ok(8080)),
             (IntOrString::String("9".into()), Err("port \"9\" not found")),
         ] {
-            assert_eq!(resolve_port(&container, &port), expect.map_err(str::to_owned));
+            assert_eq!(
+                resolve_port(&container, &port).map_err(|error| error.to_string()),
+                expect.map_err(str::to_owned)
+            );
         }
     }
 

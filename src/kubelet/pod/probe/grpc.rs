@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use http::uri::PathAndQuery;
+use tonic::Request;
 use tonic::transport::Endpoint;
-use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
+use super::error::ProbeError;
 use super::http_get;
 
 const CHECK: &str = "/grpc.health.v1.Health/Check";
@@ -27,25 +28,23 @@ struct GrpcHealthCheckResponse {
 /// Checks that a gRPC service reports `SERVING` within `timeout`.
 ///
 /// # Errors
-/// Returns the probe's failure message.
-pub async fn check(host: &str, port: u16, service: &str, timeout: Duration) -> Result<(), String> {
+/// Fails if the service cannot be reached or does not report `SERVING`.
+pub async fn check(host: &str, port: u16, service: &str, timeout: Duration) -> Result<(), ProbeError> {
     let address = format!("{host}:{port}");
     let seconds = timeout.as_secs();
     let call = async {
         let endpoint =
             Endpoint::from_shared(format!("http://{address}")).and_then(|to| to.user_agent(http_get::PROBE_USER_AGENT));
-        let channel = endpoint.map_err(|error| error.to_string())?.connect().await.map_err(|_| {
-            // Kubernetes retries the connection until the timeout, and then reports this message.
-            format!("timeout: failed to connect service {address:?} within {seconds}s: context deadline exceeded")
-        })?;
+        let connected = endpoint.map_err(ProbeError::GrpcEndpoint)?.connect().await;
+        let channel = connected.map_err(|_| ProbeError::GrpcConnect { address: address.clone(), seconds })?;
         let mut client = tonic::client::Grpc::new(channel);
-        client.ready().await.map_err(|error| format!("error: health rpc probe failed: {error}"))?;
+        client.ready().await.map_err(ProbeError::GrpcTransport)?;
         let question = Request::new(GrpcHealthCheckRequest { service: service.to_owned() });
         let codec = ProstCodec::<GrpcHealthCheckRequest, GrpcHealthCheckResponse>::default();
-        client.unary(question, PathAndQuery::from_static(CHECK), codec).await.map_err(|status| status_message(&status))
+        client.unary(question, PathAndQuery::from_static(CHECK), codec).await.map_err(ProbeError::from)
     };
     let response = tokio::time::timeout(timeout, call).await;
-    let health = response.map_err(|_| format!("timeout: health rpc did not complete within {seconds}s"))??.into_inner();
+    let health = response.map_err(|_| ProbeError::GrpcTimeout(seconds))??.into_inner();
     if health.status == SERVING {
         return Ok(());
     }
@@ -55,19 +54,7 @@ pub async fn check(host: &str, port: u16, service: &str, timeout: Duration) -> R
         3 => "SERVICE_UNKNOWN".to_owned(),
         other => other.to_string(),
     };
-    Err(format!("service unhealthy (responded with {status:?})"))
-}
-
-fn status_message(status: &Status) -> String {
-    match status.code() {
-        Code::Unimplemented => format!(
-            "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {}",
-            status.message()
-        ),
-        code => {
-            format!("error: health rpc probe failed: rpc error: code = {code:?} desc = {}", status.message())
-        }
-    }
+    Err(ProbeError::NotServing(status))
 }
 
 #[cfg(test)]
@@ -111,7 +98,9 @@ mod tests {
                 tokio::spawn(server.serve_connection(TokioIo::new(client), service_fn(handle_health_check)));
             }
         });
-        let ask = async |service: &str| check("127.0.0.1", port, service, Duration::from_secs(20)).await;
+        let ask = async |service: &str| {
+            check("127.0.0.1", port, service, Duration::from_secs(20)).await.map_err(|error| error.to_string())
+        };
         assert_eq!(ask("").await, Ok(()));
         assert_eq!(ask("db").await, Err("service unhealthy (responded with \"NOT_SERVING\")".to_owned()));
         let unknown = "error: health rpc probe failed: rpc error: code = NotFound desc = unknown service";

@@ -4,7 +4,6 @@
 //! The caller applies the timeout and interprets the response.
 
 use std::fmt;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +14,8 @@ use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1 as core;
 use tokio::net::TcpStream;
 use tokio_util::task::AbortOnDropHandle;
+
+use super::error::ProbeError;
 
 /// Timeout for a TLS connection. It is longer than any caller's own timeout should be.
 const TLS_TIMEOUT: Duration = Duration::from_secs(300);
@@ -99,17 +100,18 @@ impl HttpProbeRequest {
     ///
     /// # Errors
     /// Returns the reason why there is no response, in the wording of the Kubernetes kubelet.
-    pub async fn send(&self, agent: &str) -> Result<HttpProbeResponse, String> {
+    pub async fn send(&self, agent: &str) -> Result<HttpProbeResponse, ProbeError> {
         let mut url = self.url.clone();
         for _ in 0..REDIRECTS_MAX {
             let asked = request_once(&url, &self.headers, agent).await;
-            let (response, location) = asked.map_err(|reason| format!("Get \"{url}\": {reason}"))?;
+            let (response, location) =
+                asked.map_err(|cause| ProbeError::Get { url: url.to_string(), cause: Box::new(cause) })?;
             match location.and_then(|location| url.redirected(&location)) {
                 Some(next) => url = next,
                 None => return Ok(response),
             }
         }
-        Err(format!("Get \"{url}\": stopped after {REDIRECTS_MAX} redirects"))
+        Err(ProbeError::Get { url: url.to_string(), cause: Box::new(ProbeError::TooManyRedirects(REDIRECTS_MAX)) })
     }
 }
 
@@ -126,20 +128,10 @@ fn escape(path: &str) -> String {
 ///
 /// # Errors
 /// Returns the connection error in Go's wording.
-pub async fn dial(host: &str, port: u16) -> Result<TcpStream, String> {
-    TcpStream::connect((host, port)).await.map_err(|error| format!("dial tcp {host}:{port}: {}", go_error_text(&error)))
-}
-
-/// Formats a connection error as Go does.
-fn go_error_text(error: &io::Error) -> String {
-    let text = match error.kind() {
-        io::ErrorKind::ConnectionRefused => "connect: connection refused",
-        io::ErrorKind::HostUnreachable => "connect: no route to host",
-        io::ErrorKind::NetworkUnreachable => "connect: network is unreachable",
-        io::ErrorKind::TimedOut => "i/o timeout",
-        _ => return error.to_string(),
-    };
-    text.to_owned()
+pub async fn dial(host: &str, port: u16) -> Result<TcpStream, ProbeError> {
+    TcpStream::connect((host, port))
+        .await
+        .map_err(|cause| ProbeError::Dial { address: format!("{host}:{port}"), cause })
 }
 
 /// Sends one request. Returns the response and its redirect location, if it has one.
@@ -147,15 +139,15 @@ async fn request_once(
     url: &HttpProbeUrl,
     headers: &[(String, String)],
     agent: &str,
-) -> Result<(HttpProbeResponse, Option<String>), String> {
+) -> Result<(HttpProbeResponse, Option<String>), ProbeError> {
     if !url.tls {
         return exchange(dial(&url.host, url.port).await?, url, headers, agent).await;
     }
-    let config = rpc::tls::pod_client().map_err(|error| error.to_string())?;
+    let config = rpc::tls::pod_client()?;
     let tcp: Arc<dyn rpc::transport::Transport> = Arc::new(rpc::transport::TcpTransport);
     let address = format!("{}:{}", url.host, url.port);
     let stream = rpc::transport::connect_tls(&tcp, &address, &url.host, config, TLS_TIMEOUT).await;
-    exchange(stream.map_err(|error| format!("dial tcp {address}: {error}"))?, url, headers, agent).await
+    exchange(stream.map_err(|cause| ProbeError::DialTls { address, cause })?, url, headers, agent).await
 }
 
 async fn exchange<S>(
@@ -163,14 +155,11 @@ async fn exchange<S>(
     url: &HttpProbeUrl,
     headers: &[(String, String)],
     agent: &str,
-) -> Result<(HttpProbeResponse, Option<String>), String>
+) -> Result<(HttpProbeResponse, Option<String>), ProbeError>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
 {
-    let text = |error: hyper::Error| {
-        if error.is_incomplete_message() { "EOF".to_owned() } else { error.to_string() }
-    };
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(text)?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     // A connection error is also reported through the request.
     let _driver = AbortOnDropHandle::new(tokio::spawn(async move { drop(connection.await) }));
     let mut request = hyper::Request::get(&url.path);
@@ -188,8 +177,8 @@ where
         }
         request = request.header(name, value);
     }
-    let request = request.body(Empty::<Bytes>::new()).map_err(|error| error.to_string())?;
-    let response = sender.send_request(request).await.map_err(text)?;
+    let request = request.body(Empty::<Bytes>::new())?;
+    let response = sender.send_request(request).await?;
     let code = response.status().as_u16();
     let location = response.headers().get("location").and_then(|location| location.to_str().ok()).map(str::to_owned);
     // Read the body up to the limit, so that the server sees an ordinary client. A truncated body still counts as a
@@ -246,14 +235,17 @@ mod tests {
         let get =
             HttpProbeRequest { url: local_url(port, "/"), headers: vec![("X-From".to_owned(), "test".to_owned())] };
         let busy = HttpProbeResponse { code: 503, body: "busy".to_owned() };
-        assert_eq!(get.send(PROBE_USER_AGENT).await, Ok(busy));
-        assert_eq!(get.send(PROBE_USER_AGENT).await, Err(format!("Get \"http://127.0.0.1:{port}/\": EOF")));
+        assert_eq!(get.send(PROBE_USER_AGENT).await.expect("a response"), busy);
+        assert_eq!(
+            get.send(PROBE_USER_AGENT).await.map_err(|error| error.to_string()),
+            Err(format!("Get \"http://127.0.0.1:{port}/\": EOF"))
+        );
         let asked = server.await.expect("the server ends");
         assert!(asked[0].starts_with("GET / HTTP/1.1") && asked[1].starts_with("GET /up "), "{asked:?}");
         let first = asked[0].to_lowercase();
         assert!(first.contains("user-agent: kube-probe/1.36") && first.contains("x-from: test"), "{first}");
         let refused =
             format!("Get \"http://127.0.0.1:{port}/\": dial tcp 127.0.0.1:{port}: connect: connection refused");
-        assert_eq!(get.send(PROBE_USER_AGENT).await, Err(refused));
+        assert_eq!(get.send(PROBE_USER_AGENT).await.map_err(|error| error.to_string()), Err(refused));
     }
 }

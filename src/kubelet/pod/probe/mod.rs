@@ -3,6 +3,7 @@
 //! Results go to the pod's worker, which acts on them. `check` executes a single probe.
 
 mod check;
+mod error;
 mod grpc;
 pub mod http_get;
 
@@ -16,8 +17,9 @@ use tokio::task::AbortHandle;
 
 pub use check::resolve_port;
 use check::{ProbeAction, ProbeOutcome};
+pub use error::ProbeError;
 
-use crate::runtime::ContainerRuntime;
+use crate::runtime::RuntimeService;
 use crate::util::containment::catch_panic;
 
 /// Maximum number of attempts for a probe that returns an error instead of a result.
@@ -142,7 +144,7 @@ pub struct ProbeTarget<'a> {
 
 /// Starts one probe of a running container.
 pub fn start(
-    runtime: Arc<dyn ContainerRuntime>,
+    runtime: Arc<dyn RuntimeService>,
     kind: ProbeKind,
     probe: &core::Probe,
     target: &ProbeTarget<'_>,
@@ -175,7 +177,7 @@ pub fn start(
             };
             // A panic is no result, so it neither restarts the container nor changes its readiness.
             let caught = catch_panic("probe", &container_id, attempts).await;
-            let (result, event) = caught.unwrap_or_else(|message| (None, Some(("InternalError", message))));
+            let (result, event) = caught.unwrap_or_else(|panic| (None, Some(("InternalError", panic.to_string()))));
             if result != Some(true) {
                 metrics::counter!("hactl_kubelet_probe_failures_total", "kind" => kind.name()).increment(1);
             }

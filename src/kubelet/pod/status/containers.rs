@@ -53,11 +53,11 @@ pub fn status(
         status.state = Some(waiting_state(default_waiting_reason(inputs), ""));
         return status;
     }
-    status.container_id = Some(format!("docker://{}", current.id));
+    status.container_id = Some(inputs.runtime.qualify(&current.id));
     status.image.clone_from(&current.image);
     status.image_id = match inputs.digests.get(&current.image_id) {
-        Some(digest) => format!("docker-pullable://{digest}"),
-        None => format!("docker://{}", current.image_id),
+        Some(digest) => format!("{}-pullable://{digest}", inputs.runtime.name),
+        None => inputs.runtime.qualify(&current.image_id),
     };
     status.resources = inputs.worker_state.resources(current);
     let signal = desired.lifecycle.as_ref().and_then(|hooks| hooks.stop_signal.as_ref());
@@ -182,7 +182,7 @@ fn terminated(inputs: &PodStatusInputs<'_>, container: &RuntimeContainer) -> cor
     let message = bounded(parts.join(": "), max_message_bytes(inputs.pod));
     core::ContainerState {
         terminated: Some(core::ContainerStateTerminated {
-            container_id: Some(format!("docker://{}", container.id)),
+            container_id: Some(inputs.runtime.qualify(&container.id)),
             exit_code: container.effective_exit_code(),
             finished_at: time(container.finished.or(Some(container.created))),
             message: Some(message).filter(|text| !text.is_empty()),

@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::pod::plan::{self, DesiredPodState, PodWorkerState};
-use crate::runtime::{RuntimeContainer, RuntimeContainerState, label};
+use crate::runtime::{RuntimeContainer, RuntimeContainerState, RuntimeProfile, label};
 use crate::spec::{podspec, roles};
 
 /// Status reason and message of a pod that exceeded `activeDeadlineSeconds`.
@@ -42,6 +42,8 @@ pub struct PodStatusInputs<'a> {
     pub pod_ip: Option<String>,
     /// The address that the node announces.
     pub host_ip: String,
+    /// Names the container runtime in container and image IDs.
+    pub runtime: &'a RuntimeProfile,
     /// The current wall-clock time.
     pub now: Timestamp,
 }

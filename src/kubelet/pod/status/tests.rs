@@ -57,6 +57,7 @@ fn check(
     let ready: std::collections::BTreeSet<String> = ready.iter().map(|id| (*id).to_owned()).collect();
     let worker_state = PodWorkerState { ready: ready.clone(), started: ready, ..worker_state.clone() };
     let status = generate_pod_status(&PodStatusInputs {
+        runtime: &crate::runtime::docker::PROFILE,
         pod: &pod,
         desired_state: order,
         containers,
@@ -163,6 +164,7 @@ fn an_ephemeral_container_has_a_status_of_its_own_and_changes_no_other() {
         let up = || ["web0".to_owned()].into();
         let worker_state = PodWorkerState { ready: up(), started: up(), ..PodWorkerState::default() };
         let status = generate_pod_status(&PodStatusInputs {
+            runtime: &crate::runtime::docker::PROFILE,
             pod: &pod,
             desired_state: DesiredPodState::Run,
             containers: &containers,
@@ -199,6 +201,7 @@ fn summarize_status(
     let mut worker_state = PodWorkerState::default();
     change(&mut worker_state);
     let status = generate_pod_status(&PodStatusInputs {
+        runtime: &crate::runtime::docker::PROFILE,
         pod: &serde_json::from_value(pod).expect("a pod"),
         desired_state: DesiredPodState::Run,
         containers: &containers,
@@ -326,6 +329,7 @@ fn terminated_state_is_kept_after_containers_are_removed() {
         let previous = json!({"phase": "Failed", "containerStatuses": [web]});
         let previous: core::PodStatus = serde_json::from_value(previous).expect("a status");
         let status = generate_pod_status(&PodStatusInputs {
+            runtime: &crate::runtime::docker::PROFILE,
             pod: &serde_json::from_value(pod.clone()).expect("a pod"),
             desired_state: DesiredPodState::Run,
             containers: &[],

@@ -1,16 +1,17 @@
 //! The pod worker's admission steps: rejecting or evicting the pod, allocating its resources, resizing it and tracking
 //! its fencing lease.
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
 
 use super::PodWorker;
-use crate::fencing::lease;
+use crate::fencing::lease::{self, LeaseError};
 use crate::node::pressure;
-use crate::pod::admission::{self, NodeFit, PodAdmitResult};
+use crate::pod::admission::{self, PodAdmitResult};
 use crate::pod::allocation::PodAllocation;
+use crate::pod::checkpoint::NodeFit;
 use crate::pod::pod_failure::PodFailure;
 use crate::pod::static_pods;
 use crate::runtime::{RuntimeContainer, RuntimeContainerState, label};
@@ -20,6 +21,17 @@ use crate::spec::{podspec, security};
 pub const DEFERRED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a pod that waits for terminating pods is checked again.
 const ADMISSION_RETRY: Duration = Duration::from_millis(500);
+
+/// The reason why a container was not resized in place.
+#[derive(Debug, thiserror::Error)]
+enum ResizeError {
+    /// The container uses more memory than its new limit in bytes.
+    #[error("attempting to set container {container:?} memory limit ({limit}) below current usage")]
+    BelowUsage { container: String, limit: i64 },
+    /// The call to the container runtime failed.
+    #[error(transparent)]
+    Runtime(#[from] crate::runtime::Error),
+}
 
 impl PodWorker {
     /// Admits a new pod, or fails a pod that this node rejects or evicts. Returns the delay until the next check if the
@@ -38,10 +50,10 @@ impl PodWorker {
         // was lost.
         let is_new = is_unstarted && !static_pods::is_static(pod);
         let mut rejection = None;
-        if is_unstarted && let Err((reason, why)) = security::admit(pod, self.shared.sources.host.has_apparmor()) {
+        if is_unstarted && let Err((reason, why)) = security::admit(pod, self.context.host.has_apparmor()) {
             rejection = Some(PodFailure::rejected(reason, &why));
         } else if is_new && self.checkpoint.allocation.is_none() {
-            match admission::admit(&self.shared, pod, fit) {
+            match admission::admit(&self.context.store, &self.context.admissions, pod, fit) {
                 PodAdmitResult::Admit(allocation) => self.checkpoint.allocation = Some(allocation),
                 PodAdmitResult::Reject(failure) => rejection = Some(failure),
                 PodAdmitResult::Wait => {
@@ -53,7 +65,9 @@ impl PodWorker {
             self.allocate(pod, self.checkpoint.allocation.is_none());
         }
         if let Some(failure) = &rejection {
-            let delay = self.shared.admissions().delay(pod, self.created, tokio::time::Instant::now());
+            let now = tokio::time::Instant::now();
+            let delay =
+                self.context.admissions.lock().unwrap_or_else(PoisonError::into_inner).delay(pod, self.created, now);
             if let Some(delay) = delay {
                 self.report_wait(
                     pod,
@@ -63,7 +77,8 @@ impl PodWorker {
             }
         }
         let failure = self
-            .shared
+            .context
+            .store
             .take_pod_failure(&self.uid)
             .or(rejection)
             .or_else(|| is_new.then(|| self.node_condition_rejection(pod)).flatten());
@@ -75,12 +90,12 @@ impl PodWorker {
 
     fn report_wait(&mut self, pod: &core::Pod, message: &str) {
         if !std::mem::replace(&mut self.reported_wait, true) {
-            self.shared.recorder.record_pod_event(pod, None, "Warning", "AdmissionDelayed", message);
+            self.context.recorder.record_pod_event(pod, None, "Warning", "AdmissionDelayed", message);
         }
     }
 
     fn mark_failed(&mut self, pod: &core::Pod, failure: PodFailure) {
-        self.shared.recorder.record_pod_event(pod, None, "Warning", &failure.reason, failure.event_message());
+        self.context.recorder.record_pod_event(pod, None, "Warning", &failure.reason, failure.event_message());
         self.state.finished = true;
         self.state.pending_resize = None;
         self.state.failed_by_node = Some((failure.at, failure.grace_seconds));
@@ -90,12 +105,12 @@ impl PodWorker {
     }
 
     fn node_condition_rejection(&self, pod: &core::Pod) -> Option<PodFailure> {
-        if *self.shared.shutting_down.borrow() {
+        if *self.context.shutting_down.borrow() {
             return Some(PodFailure::rejected("NodeShutdown", "the node is shutting down."));
         }
-        pressure::admit(pod, &self.shared.pressures.borrow())
+        pressure::admit(pod, &self.context.pressures.borrow())
             .err()
-            .map(|reason| PodFailure::rejected("Evicted", &reason))
+            .map(|reason| PodFailure::rejected("Evicted", &reason.to_string()))
     }
 
     /// Allocates the resources in the pod's spec if they fit on the node, or regardless of that if `force` is true.
@@ -105,13 +120,13 @@ impl PodWorker {
             return;
         }
         let requested = PodAllocation::from_pod(pod);
-        match self.shared.allocate(&self.uid, &requested) {
+        match self.context.store.allocate(&self.uid, &requested) {
             Err(insufficient) if !force => {
                 if self.checkpoint.allocation.is_some()
                     && before.is_none_or(|before| before.is_infeasible != insufficient.is_infeasible)
                 {
                     let reason = if insufficient.is_infeasible { "ResizeInfeasible" } else { "ResizeDeferred" };
-                    self.shared.recorder.record_pod_event(pod, None, "Warning", reason, &insufficient.message);
+                    self.context.recorder.record_pod_event(pod, None, "Warning", reason, &insufficient.message);
                 }
                 self.state.pending_resize = Some(insufficient);
             }
@@ -128,20 +143,24 @@ impl PodWorker {
     pub(super) async fn resize(&mut self, pod: &core::Pod, container: &RuntimeContainer) {
         let (id, name) = (&container.id, container.label(label::CONTAINER));
         let Some(desired) = podspec::find_container(pod, name) else { return };
-        let (runtime, resources) = (&self.shared.runtime, podspec::resources(&desired));
-        let used = runtime.usage(std::slice::from_ref(id)).await.ok().and_then(|used| Some(used.get(id)?.memory_bytes));
+        let (runtime, resources) = (&self.context.runtime, podspec::resources(&desired));
+        let used = runtime
+            .list_container_stats(std::slice::from_ref(id))
+            .await
+            .ok()
+            .and_then(|used| Some(used.get(id)?.memory_bytes));
         let done = match resources.memory.zip(used) {
             // A limit below the current usage would make the kernel kill the container.
             Some((limit, used)) if limit.unsigned_abs() < used => {
-                Err(format!("attempting to set container {name:?} memory limit ({limit}) below current usage"))
+                Err(ResizeError::BelowUsage { container: name.to_owned(), limit })
             }
-            _ => runtime.update(id, resources).await.map_err(|error| error.to_string()),
+            _ => runtime.update_container_resources(id, resources).await.map_err(ResizeError::from),
         };
         match done {
             Ok(()) => {
                 self.state.failures.remove(id);
                 self.state.resized.insert(id.clone(), desired.resources.unwrap_or_default());
-                self.shared.recorder.record_pod_event(
+                self.context.recorder.record_pod_event(
                     pod,
                     Some(name),
                     "Normal",
@@ -149,8 +168,9 @@ impl PodWorker {
                     "Container resized in place",
                 );
             }
-            Err(reason) => {
-                self.shared.recorder.record_pod_event(pod, Some(name), "Warning", "ResizeError", &reason);
+            Err(error) => {
+                let reason = error.to_string();
+                self.context.recorder.record_pod_event(pod, Some(name), "Warning", "ResizeError", &reason);
                 self.record_failure(id, "Error", reason);
             }
         }
@@ -158,12 +178,12 @@ impl PodWorker {
 
     /// Takes the pod away from the guard after the leader has removed its fencing lease.
     pub(super) async fn release_unneeded_lease(&mut self, pod: &core::Pod) {
-        if lease::needs_lease(pod) || !self.shared.leases.is_guarded(&self.uid) {
+        if lease::needs_lease(pod) || !self.context.leases.is_guarded(&self.uid) {
             return;
         }
         (self.guarded, self.state.lacks_lease, self.state.lease_grace_left) = (false, false, None);
-        if let Err(reason) = self.shared.leases.unregister_pod(&self.uid).await {
-            self.shared.recorder.record_pod_event(pod, None, "Warning", "FailedGuard", &reason);
+        if let Err(reason) = self.context.leases.unregister_pod(&self.uid).await {
+            self.context.recorder.record_pod_event(pod, None, "Warning", "FailedGuard", &reason.to_string());
         }
     }
 
@@ -173,7 +193,7 @@ impl PodWorker {
         if !lease::needs_lease(pod) {
             return;
         }
-        let leases = &self.shared.leases;
+        let leases = &self.context.leases;
         let was_granted = self.guarded && !self.state.lacks_lease;
         self.guarded = !self.state.finished || containers.iter().any(|one| one.state == RuntimeContainerState::Running);
         let existing = Vec::from_iter(containers.iter().filter(|one| !crate::pod::history::is_record(one)).cloned());
@@ -182,7 +202,7 @@ impl PodWorker {
             false => leases.unregister_pod(&self.uid).await,
         };
         if let Err(reason) = result {
-            self.shared.recorder.record_pod_event(pod, None, "Warning", "FailedGuard", &reason);
+            self.context.recorder.record_pod_event(pod, None, "Warning", "FailedGuard", &reason.to_string());
         }
         self.state.lacks_lease = self.guarded && leases.until_termination(&self.uid).is_none();
         self.state.lease_grace_left = leases.until_expiry(&self.uid).filter(|_| self.state.lacks_lease);
@@ -193,7 +213,7 @@ impl PodWorker {
             let text =
                 "The masters did not renew the fencing lease of this at-most-once pod in time; stopping its containers";
             tracing::warn!(pod = podspec::name(pod), "{text}");
-            self.shared.recorder.record_pod_event(pod, None, "Warning", "GrantExpired", text);
+            self.context.recorder.record_pod_event(pod, None, "Warning", "GrantExpired", text);
         }
     }
 
@@ -201,7 +221,7 @@ impl PodWorker {
     ///
     /// # Errors
     /// Fails if the container must not start.
-    pub(super) async fn check_may_start(&self, id: &str) -> Result<(), String> {
-        if self.guarded { self.shared.leases.register_container(&self.uid, id).await } else { Ok(()) }
+    pub(super) async fn check_may_start(&self, id: &str) -> Result<(), LeaseError> {
+        if self.guarded { self.context.leases.register_container(&self.uid, id).await } else { Ok(()) }
     }
 }

@@ -9,15 +9,18 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1 as core;
 
 use super::PodWorker;
-use super::create::{ContainerStartError, ContainerStartParams};
-use crate::image::unpack;
+use super::create::ContainerStartParams;
+use super::error::{StartFailure, reported_as};
 use crate::runtime::{ContainerConfig, ContainerMount, RuntimeImage};
-use crate::spec::podspec::{self, ContainerCreateContext};
+use crate::spec::container::{self, ContainerCreateContext};
 use crate::spec::security::{self, SecurityContextInputs};
-use crate::spec::{dns, env};
+use crate::spec::{dns, env, podspec};
 use crate::util::blocking;
+use crate::volumes;
 use crate::volumes::nested_mounts::{self, ImageVolumePaths};
-use crate::volumes::{self, pvc};
+
+/// The status reason for a container whose configuration cannot be built.
+pub const CONFIG_ERROR: &str = "CreateContainerConfigError";
 
 /// The inputs for a container's configuration that are prepared or read on the node's disk.
 struct ContainerDiskInputs {
@@ -34,7 +37,7 @@ impl PodWorker {
         pod: &core::Pod,
         desired: &core::Container,
         image: &RuntimeImage,
-    ) -> Result<ImageVolumePaths, String> {
+    ) -> Result<ImageVolumePaths, StartFailure> {
         if !nested_mounts::has_nested_image_volume(desired, &image.volumes) {
             return Ok(ImageVolumePaths::default());
         }
@@ -43,7 +46,7 @@ impl PodWorker {
             Ok(id) => id,
             Err(_) if user.is_empty() => 0,
             Err(_) => {
-                let passwd = unpack::passwd(&self.shared, pod, &image.id).await.map_err(|error| error.to_string())?;
+                let passwd = self.context.unpacker.passwd(pod, &image.id).await.map_err(reported_as(CONFIG_ERROR))?;
                 let entry = passwd.lines().find(|line| line.split(':').next() == Some(user.as_str()));
                 // The container runtime rejects a user that the image does not have.
                 entry.and_then(|line| line.split(':').nth(2)?.parse().ok()).unwrap_or(0)
@@ -58,16 +61,17 @@ impl PodWorker {
         pod: &Arc<core::Pod>,
         desired: &core::Container,
         downward_api: &env::DownwardApiValues,
-    ) -> Result<env::ContainerEnvironment, String> {
-        let _slot = self.shared.operations.acquire(podspec::namespace(pod)).await;
-        let (shared, pod, mut desired, downward_api) =
-            (self.shared.clone(), pod.clone(), desired.clone(), downward_api.clone());
-        if shared.withheld_reason(&pod).is_some() {
+    ) -> Result<env::ContainerEnvironment, StartFailure> {
+        let _slot = self.context.operations.acquire(podspec::namespace(pod)).await;
+        let (context, pod, mut desired, downward_api) =
+            (self.context.clone(), pod.clone(), desired.clone(), downward_api.clone());
+        if context.store.withheld_reason(&pod).is_some() {
             crate::pod::withheld::require_env_sources(&mut desired);
         }
-        let built =
-            blocking::call(move || env::build(&pod, &desired, &downward_api, &shared.source(podspec::namespace(&pod))));
-        built.await.map_err(|error| error.to_string())?
+        let built = blocking::call(move || {
+            env::build(&pod, &desired, &downward_api, &context.store.source(podspec::namespace(&pod)))
+        });
+        built.await.map_err(reported_as(CONFIG_ERROR))?.map_err(reported_as(CONFIG_ERROR))
     }
 
     pub(super) async fn configure(
@@ -75,26 +79,28 @@ impl PodWorker {
         pod: &Arc<core::Pod>,
         desired: &core::Container,
         ContainerStartParams { sandbox_id, target_id, attempt, back_off_step: step }: ContainerStartParams<'_>,
-    ) -> Result<ContainerConfig, ContainerStartError> {
-        let config = |message: String| ("CreateContainerConfigError", message);
+    ) -> Result<ContainerConfig, StartFailure> {
         let image_name = desired.image.as_deref().unwrap_or_default();
         // The tag may have moved since the pod's right to the image was checked.
         let image_id = self.image_requests.get(&desired.name).and_then(|request| request.id.as_deref());
-        let image_id = image_id.ok_or_else(|| ("ErrImagePull", format!("image {image_name} was not pulled")))?;
-        let image = self.shared.runtime.image(image_id).await.map_err(|e| ("ImageInspectError", e.to_string()))?;
-        let image = image.ok_or_else(|| ("ErrImagePull", format!("image {image_name} was removed after the pull")))?;
+        let image_id =
+            image_id.ok_or_else(|| StartFailure::new("ErrImagePull", format!("image {image_name} was not pulled")))?;
+        let image = self.context.images.image_status(image_id).await.map_err(reported_as("ImageInspectError"))?;
+        let image = image.ok_or_else(|| {
+            StartFailure::new("ErrImagePull", format!("image {image_name} was removed after the pull"))
+        })?;
         if let Some(digest) = &image.digest {
             self.digests.insert(image.id.clone(), digest.clone());
         }
-        let read_only = pvc::attach(&self.shared, pod).await.map_err(config)?;
+        let read_only = self.context.volumes.publish(pod).await.map_err(reported_as(CONFIG_ERROR))?;
         let downward_api = self.downward_api_values(pod);
-        let environment = Arc::new(self.environment(pod, desired, &downward_api).await.map_err(config)?);
-        let (shared, pod_in, mut wanted_in, environment_in) =
-            (self.shared.clone(), pod.clone(), desired.clone(), environment.clone());
+        let environment = Arc::new(self.environment(pod, desired, &downward_api).await?);
+        let (context, pod_in, mut wanted_in, environment_in) =
+            (self.context.clone(), pod.clone(), desired.clone(), environment.clone());
         for mount in wanted_in.volume_mounts.iter_mut().flatten().filter(|mount| read_only.contains(&mount.name)) {
             mount.read_only = Some(true);
         }
-        let image_volumes = self.image_volumes(pod, desired, &image).await.map_err(config)?;
+        let image_volumes = self.image_volumes(pod, desired, &image).await?;
         let address = self.checkpoint.address;
         let read = blocking::call(move || {
             let variables: BTreeMap<String, String> = environment_in.variables.iter().cloned().collect();
@@ -103,43 +109,48 @@ impl PodWorker {
                 String::from_utf8_lossy(&std::fs::read(Path::new("/etc").join(name)).unwrap_or_default()).into_owned()
             };
             etc_files.extend(dns::hosts_file(&pod_in, address, &of_host("hosts")).map(|text| ("hosts", text)));
-            let resolver = dns::resolv_conf(&pod_in, &of_host("resolv.conf"), shared.proxy.dns());
+            let resolver = dns::resolv_conf(
+                &pod_in,
+                &of_host("resolv.conf"),
+                context.proxy.dns(),
+                context.runtime.profile().fallback_resolver,
+            );
             let (resolver, dns_warning) =
                 resolver.map_or((None, None), |(text, dns_warning)| (Some(text), dns_warning));
             etc_files.extend(resolver.map(|text| ("resolv.conf", text)));
-            let pod_dir = volumes::dir_for_pod(&shared.data_dir, &pod_in);
-            let mounts =
-                volumes::mounts(&pod_in, &wanted_in, &pod_dir, attempt, &etc_files, &variables).map_err(config)?;
+            let pod_dir = volumes::dir_for_pod(&context.volumes.data_dir, &pod_in);
+            let mounts = volumes::mounts(&pod_in, &wanted_in, &pod_dir, attempt, &etc_files, &variables)
+                .map_err(reported_as(CONFIG_ERROR))?;
             let mounts = nested_mounts::prepare(&pod_in, &wanted_in, &pod_dir, attempt, &image_volumes, mounts)
-                .map_err(config)?;
+                .map_err(reported_as(CONFIG_ERROR))?;
             let seccomp = security::local_seccomp(&pod_in, &wanted_in).map(|name| {
                 crate::volumes::projected::validate_relative_path(Path::new(&name)).map_err(|_| {
-                    (
+                    StartFailure::new(
                         "CreateContainerError",
                         format!("seccompProfile.localhostProfile {name:?} must be a descending path"),
                     )
                 })?;
-                let path = shared.data_dir.join("kubelet/seccomp").join(name);
+                let path = context.volumes.data_dir.join("kubelet/seccomp").join(name);
                 let failed = |error: std::io::Error| {
                     format!("cannot load seccomp profile {:?}: {error}", path.display().to_string())
                 };
-                std::fs::read_to_string(&path).map_err(|error| ("CreateContainerError", failed(error)))
+                std::fs::read_to_string(&path).map_err(|error| StartFailure::new("CreateContainerError", failed(error)))
             });
-            Ok::<_, ContainerStartError>(ContainerDiskInputs { mounts, seccomp: seccomp.transpose()?, dns_warning })
+            Ok::<_, StartFailure>(ContainerDiskInputs { mounts, seccomp: seccomp.transpose()?, dns_warning })
         });
-        let ContainerDiskInputs { mounts, seccomp, dns_warning } = read.await.map_err(|e| config(e.to_string()))??;
+        let ContainerDiskInputs { mounts, seccomp, dns_warning } = read.await.map_err(reported_as(CONFIG_ERROR))??;
         if let Some(dns_warning) = dns_warning {
-            self.shared.recorder.record_pod_event(pod, None, "Warning", "DNSConfigForming", &dns_warning);
+            self.context.recorder.record_pod_event(pod, None, "Warning", "DNSConfigForming", &dns_warning);
         }
         let mut first_group = None;
         if security::needs_primary_group(pod, desired) {
-            let passwd = unpack::passwd(&self.shared, pod, &image.id).await.map_err(|e| config(e.to_string()))?;
+            let passwd = self.context.unpacker.passwd(pod, &image.id).await.map_err(reported_as(CONFIG_ERROR))?;
             first_group = Some(security::primary_group(&passwd, &security::user(pod, desired, &image.user)));
         }
         let security_inputs =
             SecurityContextInputs { image_user: &image.user, seccomp: seccomp.as_deref(), primary_group: first_group };
-        let hash = &self.shared.name_prefix;
-        let context = ContainerCreateContext {
+        let hash = &self.context.name_prefix;
+        let inputs = ContainerCreateContext {
             hash,
             sandbox_id,
             target_id,
@@ -149,8 +160,9 @@ impl PodWorker {
             mounts,
             security: security_inputs,
         };
-        let source = self.shared.source(podspec::namespace(pod));
-        let spec = podspec::container_config(pod, desired, context, &environment, &source).map_err(config)?;
+        let source = self.context.store.source(podspec::namespace(pod));
+        let spec = container::container_config(pod, desired, inputs, &environment, &source)
+            .map_err(reported_as(CONFIG_ERROR))?;
         let pids_limit = Some(podspec::pids_limit(pod, crate::node::host::max_threads()));
         Ok(ContainerConfig { image_id: Some(image.id), pids_limit, ..spec })
     }

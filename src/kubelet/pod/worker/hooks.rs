@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::PodWorker;
-use crate::pod::hook::{self, LifecycleHookKind};
+use crate::pod::hook::{self, HookError, LifecycleHookKind};
 use crate::pod::plan::{ContainerKillReason, LifecycleHookState};
 use crate::runtime::{RuntimeContainer, label};
 use crate::spec::podspec;
@@ -16,7 +16,7 @@ pub const POST_START_TIMEOUT: Duration = Duration::MAX;
 pub struct LifecycleHookResult {
     container: RuntimeContainer,
     kind: LifecycleHookKind,
-    result: Result<(), String>,
+    result: Result<(), HookError>,
 }
 
 impl PodWorker {
@@ -31,11 +31,12 @@ impl PodWorker {
         // Only a pod on the host's network may have the node call the node's own address.
         let on_host = self.desired.borrow().pod.as_deref().is_none_or(podspec::host_network);
         let address = self.checkpoint.address.map(|address| address.to_string());
-        let address = address.or_else(|| on_host.then(|| self.shared.host_ip())).unwrap_or_default();
-        let shared = self.shared.clone();
+        let address = address.or_else(|| on_host.then(|| self.context.host_ip())).unwrap_or_default();
+        let context = self.context.clone();
         self.hooks.spawn(async move {
-            let hook = hook::run(shared.runtime.as_ref(), kind, &container, &address, timeout);
-            let result = catch_panic("lifecycle_hook", &container.id, hook).await.flatten();
+            let hook = hook::run(context.runtime.as_ref(), kind, &container, &address, timeout);
+            let result =
+                catch_panic("lifecycle_hook", &container.id, hook).await.unwrap_or_else(|panic| Err(panic.into()));
             LifecycleHookResult { container, kind, result }
         });
     }
@@ -58,13 +59,13 @@ impl PodWorker {
         // The hook's output may contain secrets, so it appears only in the pod's status and not in Events.
         let event = |reason: &str, message: &str| {
             if let Some(pod) = &self.desired.borrow().pod {
-                self.shared.recorder.record_pod_event(pod, Some(name), "Warning", reason, message);
+                self.context.recorder.record_pod_event(pod, Some(name), "Warning", reason, message);
             }
         };
         match (kind, result) {
             (LifecycleHookKind::PostStart, Err(reason)) => {
                 event("FailedPostStartHook", "PostStartHook failed");
-                self.record_failure(name, "PostStartHookError", reason);
+                self.record_failure(name, "PostStartHookError", reason.to_string());
                 self.state.unhealthy.insert(container.id.clone(), ContainerKillReason::PostStart);
             }
             (kind, result) => {

@@ -33,8 +33,8 @@ impl PodWorker {
             Some(ImagePullState::Failed { reason: "InvalidImageName", tries, .. }) => *tries,
             Some(ImagePullState::Failed { tries, .. }) => {
                 let text = format!("Back-off pulling image \"{reference}\"");
-                self.shared.recorder.record_pod_event(&pod, Some(container), "Normal", "BackOff", &text);
-                self.shared.recorder.record_pod_event(
+                self.context.recorder.record_pod_event(&pod, Some(container), "Normal", "BackOff", &text);
+                self.context.recorder.record_pod_event(
                     &pod,
                     Some(container),
                     "Warning",
@@ -49,11 +49,12 @@ impl PodWorker {
         let cancel = CancellationToken::new();
         let request = ImagePullRequest { reference: reference.clone(), id: None, _cancel: cancel.clone().drop_guard() };
         self.image_requests.insert(container.to_owned(), request);
-        let (shared, results, container) = (self.shared.clone(), self.pull_results.0.clone(), container.to_owned());
+        let (context, results, container) = (self.context.clone(), self.pull_results.0.clone(), container.to_owned());
         tokio::spawn(async move {
-            let ensure = crate::image::pull::ensure(&shared, &pod, &spec, tries, &cancel);
-            let id = catch_panic("image_pull", podspec::uid(&pod), ensure).await.unwrap_or_else(|message| {
-                shared.recorder.record_pod_event(&pod, Some(&container), "Warning", "InternalError", &message);
+            let ensure = context.image_manager.ensure(&pod, &spec, tries, &cancel);
+            let id = catch_panic("image_pull", podspec::uid(&pod), ensure).await.unwrap_or_else(|panic| {
+                let message = panic.to_string();
+                context.recorder.record_pod_event(&pod, Some(&container), "Warning", "InternalError", &message);
                 Err(ImagePullState::Failed { reason: "ErrImagePull", message, at: Timestamp::now(), tries: tries + 1 })
             });
             if !cancel.is_cancelled() {

@@ -6,7 +6,9 @@
 
 mod admit;
 mod configure;
+mod context;
 mod create;
+mod error;
 mod hooks;
 mod images;
 mod report;
@@ -24,9 +26,7 @@ use rpc::pb;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
-use crate::context::KubeletContext;
-use crate::pod::admission::NodeFit;
-use crate::pod::checkpoint::{PodCheckpoint, PodPolicyIdentity};
+use crate::pod::checkpoint::{NodeFit, PodCheckpoint, PodPolicyIdentity};
 use crate::pod::hook;
 use crate::pod::plan::{
     self, DesiredPodState, ImagePullState, PodAction, PodPlan, PodPlanInputs, PodWorkerState, SyncFailure,
@@ -36,10 +36,10 @@ use crate::pod::status::DEADLINE_EXCEEDED;
 use crate::runtime::{Error, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::env::DownwardApiValues;
 use crate::spec::podspec;
-use crate::util::blocking;
 use crate::util::containment::truncated;
-use crate::volumes::{self, PodDir};
+pub use context::PodWorkerContext;
 use create::ContainerStartParams;
+use error::{PodActionError, StartFailure};
 pub use supervise::supervise;
 
 /// The desired state of one pod, which the pod manager sends to the pod's worker.
@@ -67,7 +67,7 @@ const MAX_CONCURRENT_EXEC_PROBES: usize = 8;
 
 /// The task that reconciles the containers, volumes and status of one pod.
 pub struct PodWorker {
-    shared: Arc<KubeletContext>,
+    context: Arc<PodWorkerContext>,
     uid: String,
     desired: watch::Receiver<DesiredPod>,
     wake: Arc<Notify>,
@@ -101,12 +101,12 @@ pub struct PodWorker {
 impl PodWorker {
     /// Creates the worker for a pod, restoring its state from the checkpoint.
     pub fn new(
-        shared: Arc<KubeletContext>,
+        context: Arc<PodWorkerContext>,
         uid: &str,
         desired: watch::Receiver<DesiredPod>,
         wake: Arc<Notify>,
     ) -> PodWorker {
-        let record = shared.pod_checkpoint(uid);
+        let record = context.store.pod_checkpoint(uid);
         PodWorker {
             uid: uid.to_owned(),
             desired,
@@ -130,7 +130,7 @@ impl PodWorker {
             recovered: false,
             created: tokio::time::Instant::now(),
             reported_wait: false,
-            shared,
+            context,
         }
     }
 
@@ -140,10 +140,10 @@ impl PodWorker {
             let desired = self.desired.borrow_and_update().clone();
             if self.released && desired.desired_state == DesiredPodState::Run {
                 // The masters were restored from a snapshot that predates the pod's deletion.
-                self.shared.outbox.forget(&self.uid);
-                self = PodWorker::new(self.shared, &self.uid, self.desired, self.wake);
+                self.context.outbox.forget(&self.uid);
+                self = PodWorker::new(self.context, &self.uid, self.desired, self.wake);
             }
-            let has_lease = self.shared.leases.until_termination(&self.uid).is_some();
+            let has_lease = self.context.leases.until_termination(&self.uid).is_some();
             let wait = if self.released { None } else { self.sync_pod(&desired).await };
             // Exit at once: a static pod may return with the same UID, and then needs a new worker.
             if self.released && !desired.assigned {
@@ -159,7 +159,7 @@ impl PodWorker {
             tokio::select! {
                 () = sleep => {}
                 () = self.wake.notified() => {}
-                () = self.shared.leases.wait_for_lease(&self.uid, !has_lease), if self.guarded => {}
+                () = self.context.leases.wait_for_lease(&self.uid, !has_lease), if self.guarded => {}
                 changed = self.desired.changed() => {
                     // The kubelet is stopping. Containers keep running.
                     if changed.is_err() {
@@ -194,16 +194,16 @@ impl PodWorker {
         if let Some(pod) = &desired.pod {
             // Before the container runtime is asked, which may take longer than the lease lasts.
             self.release_unneeded_lease(pod).await;
-            self.shared.proxy.announce(pod, &self.checkpoint);
+            self.context.proxy.announce(pod, &self.checkpoint);
             let labels = pod.metadata.labels.clone().unwrap_or_default();
             self.checkpoint.policy_identity =
                 Some(PodPolicyIdentity { namespace: podspec::namespace(pod).into(), labels });
             if desired.desired_state != DesiredPodState::Run && self.state.draining.is_none() {
-                self.state.draining = Some(crate::network::proxy::is_behind_service(&self.shared, pod));
+                self.state.draining = Some(self.context.proxy.is_behind_service(&self.context.store, pod));
             }
         }
         self.cancel_unneeded_pulls(desired);
-        let mut containers = match self.shared.runtime.list(Some(&self.uid)).await {
+        let mut containers = match self.context.runtime.list_containers(Some(&self.uid)).await {
             Ok(containers) => containers,
             Err(error) => {
                 tracing::debug!(pod = %self.uid, %error, "failed to list the pod's containers");
@@ -242,7 +242,7 @@ impl PodWorker {
         if let Some(pod) = desired.pod.as_ref().filter(|_| plan.deadline_exceeded) {
             self.state.deadline_exceeded = true;
             self.checkpoint.deadline_exceeded = true;
-            self.shared.recorder.record_pod_event(pod, None, "Normal", DEADLINE_EXCEEDED.0, DEADLINE_EXCEEDED.1);
+            self.context.recorder.record_pod_event(pod, None, "Normal", DEADLINE_EXCEEDED.0, DEADLINE_EXCEEDED.1);
         }
         // After the containers of a terminating pod are removed, keep the last status, which shows how they exited.
         let is_status_final = desired.desired_state != DesiredPodState::Run
@@ -254,7 +254,7 @@ impl PodWorker {
         if let Some(pod) = desired.pod.as_ref().filter(|_| !is_status_final && !is_stopping) {
             self.report_status(pod, desired.desired_state, &containers, now).await;
             // The proxy serves the host ports once the status shows a running container.
-            self.shared.proxy.announce(pod, &self.checkpoint);
+            self.context.proxy.announce(pod, &self.checkpoint);
         }
         let deferred = self
             .state
@@ -308,7 +308,7 @@ impl PodWorker {
                     self.state.terminations.insert(id.clone(), termination.clone());
                     if let Some((pod, container)) = desired.pod.as_ref().zip(find(id)) {
                         let name = container.label(label::CONTAINER);
-                        self.shared.recorder.record_pod_event(pod, Some(name), "Normal", "Killing", message);
+                        self.context.recorder.record_pod_event(pod, Some(name), "Normal", "Killing", message);
                     }
                     Ok(())
                 }
@@ -317,10 +317,11 @@ impl PodWorker {
                     self.start_hook(find(id), hook::LifecycleHookKind::PreStop, limit);
                     Ok(())
                 }
-                PodAction::Signal { id } => self.signal(find(id)).await,
+                PodAction::Signal { id } => self.signal(find(id)).await.map_err(PodActionError::from),
                 PodAction::Kill { id } => {
                     retry = true;
-                    self.shared.runtime.signal(id, "SIGKILL").await
+                    let Some(container) = find(id) else { continue };
+                    self.context.runtime.kill(container).await.map_err(PodActionError::from)
                 }
                 PodAction::Remove { id } if find(id).is_some_and(crate::pod::history::is_record) => {
                     requeue_now = true;
@@ -329,8 +330,9 @@ impl PodWorker {
                 }
                 PodAction::Remove { id } => {
                     requeue_now = true;
-                    let namespace = find(id).map_or("", |container| container.label(label::POD_NAMESPACE));
-                    remove_container(&self.shared, namespace, id).await.map(|()| self.checkpoint.containers.forget(id))
+                    let Some(container) = find(id) else { continue };
+                    let removed = remove_container(&self.context, container).await;
+                    removed.map(|()| self.checkpoint.containers.forget(id)).map_err(PodActionError::from)
                 }
                 PodAction::Release => self.release(desired, containers.is_empty()).await,
             };
@@ -358,14 +360,14 @@ impl PodWorker {
     fn downward_api_values(&self, pod: &core::Pod) -> DownwardApiValues {
         DownwardApiValues {
             pod_ip: self.pod_ip(pod).unwrap_or_default(),
-            host_ip: self.shared.host_ip(),
-            node: self.shared.allocatable,
+            host_ip: self.context.host_ip(),
+            node: self.context.store.allocatable,
         }
     }
 
     fn pod_ip(&self, pod: &core::Pod) -> Option<String> {
         if podspec::host_network(pod) {
-            return Some(self.shared.host_ip());
+            return Some(self.context.host_ip());
         }
         self.checkpoint.address.map(|address| address.to_string())
     }
@@ -380,37 +382,20 @@ impl PodWorker {
         let Some(pod) = desired.pod.clone() else { return };
         if attempt > 0 {
             let text = "Pod sandbox changed, it will be killed and re-created.";
-            self.shared.recorder.record_pod_event(&pod, None, "Normal", "SandboxChanged", text);
+            self.context.recorder.record_pod_event(&pod, None, "Normal", "SandboxChanged", text);
         }
-        if let Err((reason, message)) = self.create_sandbox(&pod, attempt).await {
+        if let Err(StartFailure { reason, message }) = self.create_sandbox(&pod, attempt).await {
             tracing::warn!(pod = podspec::name(&pod), reason, message, "failed to create pod sandbox");
-            self.shared.recorder.record_pod_event(&pod, None, "Warning", reason, &message);
+            self.context.recorder.record_pod_event(&pod, None, "Warning", reason, &message);
             self.record_failure(label::SANDBOX, reason, message);
         } else {
             self.state.failures.remove(label::SANDBOX);
         }
     }
 
-    /// Runs a blocking volume operation for the pod off the async threads.
-    async fn run_volume_operation(
-        &self,
-        pod: &Arc<core::Pod>,
-        work: fn(&core::Pod, &PodDir, &dyn crate::spec::env::PodObjectSource) -> Result<(), String>,
-    ) -> Result<(), String> {
-        let (shared, mut pod) = (self.shared.clone(), pod.clone());
-        if shared.withheld_reason(&pod).is_some() {
-            crate::pod::withheld::require_volume_sources(Arc::make_mut(&mut pod));
-        }
-        let done = blocking::call(move || {
-            let pod_dir = volumes::dir_for_pod(&shared.data_dir, &pod);
-            work(&pod, &pod_dir, &shared.source(podspec::namespace(&pod)))
-        });
-        done.await.unwrap_or_else(|error| Err(error.to_string()))
-    }
-
     async fn unmount_sub_paths(&self, pod: &Arc<core::Pod>) {
-        if let Err(error) = self.run_volume_operation(pod, volumes::unmount_sub_paths).await {
-            tracing::warn!(pod = podspec::name(pod), error, "failed to unmount the pod's subPaths on the node");
+        if let Err(error) = self.context.volumes.unmount_sub_paths(pod).await {
+            tracing::warn!(pod = podspec::name(pod), %error, "failed to unmount the pod's subPaths on the node");
         }
     }
 
@@ -425,7 +410,7 @@ impl PodWorker {
         self.state.images.retain(|_, state| *state == ImagePullState::Pulling);
         let pod = self.desired.borrow().pod.clone();
         if let Some(pod) = pod
-            && let Err(error) = self.run_volume_operation(&pod, volumes::refresh).await
+            && let Err(error) = self.context.volumes.refresh(&pod).await
         {
             tracing::warn!(pod = podspec::name(&pod), %error, "failed to update the pod's volumes");
         }
@@ -459,8 +444,8 @@ impl PodWorker {
                 self.state.failures.remove(name);
                 metrics::counter!("hactl_kubelet_containers_started_total").increment(1);
             }
-            Err((reason, message)) => {
-                self.shared.recorder.record_pod_event(
+            Err(StartFailure { reason, message }) => {
+                self.context.recorder.record_pod_event(
                     &pod,
                     Some(name),
                     "Warning",
@@ -475,7 +460,7 @@ impl PodWorker {
     async fn signal(&mut self, container: Option<&RuntimeContainer>) -> Result<(), Error> {
         let Some(container) = container else { return Ok(()) };
         let signal = if container.stop_signal.is_empty() { "SIGTERM" } else { &container.stop_signal };
-        match self.shared.runtime.signal(&container.id, signal).await {
+        match self.context.runtime.signal_container(&container.id, signal).await {
             // An image can name a signal that does not exist. The container is still killed when its grace period ends.
             Err(Error::Rejected(error)) => tracing::warn!(pod = %self.uid, signal, error, "failed to send stop signal"),
             result => result?,
@@ -488,24 +473,23 @@ impl PodWorker {
 
     /// Removes the pod's files, lease, address and checkpoint, and reports its removal. Does nothing unless the last
     /// listing showed no containers.
-    async fn release(&mut self, desired: &DesiredPod, empty: bool) -> Result<(), Error> {
+    async fn release(&mut self, desired: &DesiredPod, empty: bool) -> Result<(), PodActionError> {
         if !empty {
             // Wait until the next sync confirms that the containers are gone.
             return Ok(());
         }
-        let pod_dir = PodDir::new(&self.shared.data_dir, &self.uid);
-        let done = blocking::call(move || volumes::release(&pod_dir)).await;
-        done.unwrap_or_else(|e| Err(e.to_string())).map_err(Error::Rejected)?;
-        self.shared.leases.unregister_pod(&self.uid).await.map_err(Error::Rejected)?;
+        self.context.volumes.release(&self.uid).await?;
+        self.context.leases.unregister_pod(&self.uid).await?;
         (self.released, self.guarded) = (true, false);
         // Cancel a token renewal, whose response would recreate the removed files.
         self.renewal = token_renewal::TokenRenewal::default();
         self.probes.clear();
-        self.shared.release(&self.uid);
+        self.context.proxy.withdraw(&self.uid);
+        self.context.store.release(&self.uid);
         if desired.assigned
             && let Some(pod) = &desired.pod
         {
-            self.shared.outbox.push_pod_removed(pb::PodGone {
+            self.context.outbox.push_pod_removed(pb::PodGone {
                 namespace: podspec::namespace(pod).to_owned(),
                 name: podspec::name(pod).to_owned(),
                 uid: self.uid.clone(),
@@ -517,9 +501,9 @@ impl PodWorker {
 
 /// Removes a container. A removal takes as long as the container has files, so a slow one frees its slot for other
 /// pods.
-async fn remove_container(shared: &KubeletContext, namespace: &str, id: &str) -> Result<(), Error> {
-    let slot = shared.operations.acquire(namespace).await;
-    let mut removal = shared.runtime.remove(id);
+async fn remove_container(context: &PodWorkerContext, container: &RuntimeContainer) -> Result<(), Error> {
+    let slot = context.operations.acquire(container.label(label::POD_NAMESPACE)).await;
+    let mut removal = std::pin::pin!(context.runtime.remove(container));
     if let Ok(result) = tokio::time::timeout(MAX_REMOVAL_SLOT_TIME, &mut removal).await {
         return result;
     }
@@ -532,10 +516,14 @@ fn target_container_id<'a>(
     pod: &core::Pod,
     name: &str,
     newest: &BTreeMap<&str, &'a RuntimeContainer>,
-) -> Result<Option<&'a str>, create::ContainerStartError> {
+) -> Result<Option<&'a str>, StartFailure> {
     let Some(target) = podspec::target_container(pod, name) else { return Ok(None) };
     let found = newest.get(target).filter(|container| container.state == RuntimeContainerState::Running);
-    let missing =
-        || ("CreateContainerConfigError", format!("unable to find target container {target:?}: it does not run"));
+    let missing = || {
+        StartFailure::new(
+            configure::CONFIG_ERROR,
+            format!("unable to find target container {target:?}: it does not run"),
+        )
+    };
     found.map(|container| Some(container.id.as_str())).ok_or_else(missing)
 }

@@ -73,7 +73,7 @@ impl PodWorker {
                 let target =
                     ProbeTarget { spec: desired, id, pod_ip: &ip, since_start: since, execs: &self.exec_probes };
                 let started =
-                    probe::start(self.shared.runtime.clone(), kind, probe, &target, self.probe_updates.0.clone());
+                    probe::start(self.context.runtime.clone(), kind, probe, &target, self.probe_updates.0.clone());
                 self.probes.insert(key, started);
             }
         }
@@ -82,7 +82,7 @@ impl PodWorker {
     pub(super) fn handle_probe_update(&mut self, update: ProbeUpdate) {
         let Some(pod) = self.desired.borrow().pod.clone() else { return };
         if let Some((reason, message)) = &update.event {
-            self.shared.recorder.record_pod_event(&pod, Some(&update.container), "Warning", reason, message);
+            self.context.recorder.record_pod_event(&pod, Some(&update.container), "Warning", reason, message);
         }
         let id = update.container_id;
         match (update.kind, update.new_state) {
@@ -125,7 +125,7 @@ impl PodWorker {
         }
         for container in containers.iter().filter(|c| !c.is_sandbox()) {
             if !self.digests.contains_key(&container.image_id)
-                && let Ok(Some(image)) = self.shared.runtime.image(&container.image_id).await
+                && let Ok(Some(image)) = self.context.images.image_status(&container.image_id).await
             {
                 // Also record an image without a digest, so that it is inspected only once.
                 let known = image.digest.unwrap_or_else(|| image.id.clone());
@@ -150,7 +150,8 @@ impl PodWorker {
             digests: &digests,
             previous: previous.as_ref(),
             pod_ip,
-            host_ip: self.shared.host_ip(),
+            host_ip: self.context.host_ip(),
+            runtime: self.context.runtime.profile(),
             now,
         });
         let status = match &self.checkpoint.failure {
@@ -172,7 +173,7 @@ impl PodWorker {
         }
         let Ok(json) = serde_json::to_vec(&status) else { return };
         self.last_sent_status = Some((status, now));
-        self.shared.outbox.push_pod_status(pb::PodStatus {
+        self.context.outbox.push_pod_status(pb::PodStatus {
             namespace: podspec::namespace(pod).to_owned(),
             name: podspec::name(pod).to_owned(),
             uid: self.uid.clone(),
@@ -184,7 +185,7 @@ impl PodWorker {
     /// gets the end of its log.
     async fn read_termination_message(&self, pod: &core::Pod, exited: &RuntimeContainer) -> String {
         let name = exited.label(label::CONTAINER);
-        let pod_dir = volumes::dir_for_pod(&self.shared.data_dir, pod);
+        let pod_dir = volumes::dir_for_pod(&self.context.volumes.data_dir, pod);
         let (container, attempt) = (name.to_owned(), exited.attempt());
         // An unreadable message is treated as empty.
         let text = crate::util::blocking::call(move || volumes::termination_message(&pod_dir, &container, attempt))
@@ -197,7 +198,7 @@ impl PodWorker {
         }
         let query = ContainerLogQuery { tail: Some(MAX_FALLBACK_LOG_LINES), ..ContainerLogQuery::default() };
         let mut last = Vec::new();
-        if let Ok(mut log) = self.shared.runtime.logs(&exited.id, &query).await {
+        if let Ok(mut log) = self.context.runtime.container_logs(&exited.id, &query).await {
             while let Some(Ok(part)) = log.next().await {
                 last.extend_from_slice(&part);
                 last.drain(..last.len().saturating_sub(MAX_FALLBACK_LOG_BYTES));
@@ -206,7 +207,7 @@ impl PodWorker {
         String::from_utf8_lossy(&last).into_owned()
     }
 
-    /// Records a `CloudBackoff` Event for an exited container whose restart is delayed.
+    /// Records a `BackOff` Event for an exited container whose restart is delayed.
     fn record_back_off_event(&self, pod: &core::Pod, exited: &RuntimeContainer) {
         let (_, wait, _) = plan::back_off(exited);
         let name = exited.label(label::CONTAINER);
@@ -214,7 +215,7 @@ impl PodWorker {
             let (pod_name, namespace) = (podspec::name(pod), podspec::namespace(pod));
             let text =
                 format!("Back-off restarting failed container {name} in pod {pod_name}_{namespace}({})", self.uid);
-            self.shared.recorder.record_pod_event(pod, Some(name), "Warning", "BackOff", &text);
+            self.context.recorder.record_pod_event(pod, Some(name), "Warning", "BackOff", &text);
         }
     }
 }

@@ -28,7 +28,7 @@ pub fn restore_state(record: &PodCheckpoint) -> PodWorkerState {
     }
     let status = record.status.iter();
     for one in status.flat_map(|s| s.container_statuses.iter().chain(&s.init_container_statuses)).flatten() {
-        let Some(id) = one.container_id.as_deref().and_then(|id| id.strip_prefix("docker://")) else { continue };
+        let Some(id) = one.container_id.as_deref().and_then(|id| Some(id.split_once("://")?.1)) else { continue };
         if one.started == Some(true) {
             worker_state.started.insert(id.to_owned());
         }
@@ -52,7 +52,7 @@ impl PodWorker {
         self.checkpoint.post_started = hooks.map(|(id, _)| id.clone()).collect();
         self.checkpoint.terminations.clone_from(&self.state.terminations);
         self.checkpoint.resized.clone_from(&self.state.resized);
-        self.shared.set_pod_checkpoint(&self.uid, self.checkpoint.clone());
+        self.context.store.set_pod_checkpoint(&self.uid, self.checkpoint.clone());
     }
 
     /// Clamps the worker's timestamps and the containers' exit times to `now`, in case the clock was set back.
@@ -89,7 +89,7 @@ impl PodWorker {
             && let Some(sandbox) = plan::latest(containers).get(label::SANDBOX)
             && (sandbox.state == RuntimeContainerState::Running || !self.state.finished)
             && let Ok(address) = sandbox.label(label::ADDRESS).parse()
-            && self.shared.reserve_address(&self.uid, address)
+            && self.context.store.reserve_address(&self.uid, address)
         {
             self.checkpoint.address = Some(address);
         }
@@ -114,7 +114,7 @@ impl PodWorker {
             self.digests.extend(history.digests());
         }
         for id in history.vanished(containers) {
-            match self.shared.runtime.last_exit(&id).await {
+            match self.context.runtime.last_exit(&id).await {
                 Ok(Some((exit_code, at))) => history.record_exit(&id, exit_code, at),
                 Ok(None) => {}
                 Err(error) => tracing::warn!(pod = %self.uid, %error, "failed to find a removed container's exit"),
@@ -131,7 +131,8 @@ impl PodWorker {
             self.checkpoint.address = None;
             // Save the checkpoint first, so that it never shows two pods with the same address.
             self.save_checkpoint();
-            self.shared.release_address(&self.uid);
+            self.context.proxy.withdraw(&self.uid);
+            self.context.store.release_address(&self.uid);
         }
     }
 }

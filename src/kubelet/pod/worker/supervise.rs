@@ -6,8 +6,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::{DesiredPod, PodWorker};
-use crate::context::KubeletContext;
+use super::{DesiredPod, PodWorker, PodWorkerContext};
 use crate::util::containment::catch_panic;
 
 /// Initial delay before restarting a worker. It doubles up to the maximum, and is reset after a run longer than the
@@ -17,7 +16,7 @@ const MAX_BACK_OFF: Duration = Duration::from_secs(300);
 
 /// Runs the worker of the pod `uid` until the pod is gone or the node shuts down.
 pub async fn supervise(
-    shared: Arc<KubeletContext>,
+    context: Arc<PodWorkerContext>,
     uid: String,
     mut desired: watch::Receiver<DesiredPod>,
     wake: Arc<Notify>,
@@ -29,10 +28,10 @@ pub async fn supervise(
             let desired = desired.borrow();
             (desired.pod.clone(), desired.desired_state)
         };
-        let worker = async { PodWorker::new(shared.clone(), &uid, desired.clone(), wake.clone()).run().await };
-        let Err(message) = catch_panic("pod_worker", &uid, worker).await else { return };
+        let worker = async { PodWorker::new(context.clone(), &uid, desired.clone(), wake.clone()).run().await };
+        let Err(panic) = catch_panic("pod_worker", &uid, worker).await else { return };
         if let Some(pod) = &pod {
-            shared.recorder.record_pod_event(pod, None, "Warning", "InternalError", &message);
+            context.recorder.record_pod_event(pod, None, "Warning", "InternalError", &panic.to_string());
         }
         if started.elapsed() > MAX_BACK_OFF {
             back_off = MIN_BACK_OFF;

@@ -10,10 +10,10 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::error::PodActionError;
 use super::{DesiredPod, PodWorker};
 use crate::pod::plan::DesiredPodState;
 use crate::spec::podspec;
-use crate::volumes;
 use crate::volumes::tokens::{self, CachedServiceAccountToken};
 
 /// Time for which a pod's first token request is retried while the masters elect a leader or catch up. The pod waits
@@ -23,7 +23,7 @@ const INITIAL_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_BACK_OFF_DOUBLINGS: u32 = 5;
 
-type TokenRenewalResult = Result<BTreeMap<String, CachedServiceAccountToken>, String>;
+type TokenRenewalResult = Result<BTreeMap<String, CachedServiceAccountToken>, PodActionError>;
 
 /// The in-flight renewal of a pod's ServiceAccount tokens, and the back-off before the next one.
 #[derive(Default)]
@@ -37,7 +37,7 @@ impl TokenRenewal {
     /// Waits for the result of the in-flight renewal. Never completes if there is none.
     pub async fn result(&mut self) -> TokenRenewalResult {
         let Some(request) = &mut self.request else { return std::future::pending().await };
-        let response = request.await.unwrap_or_else(|error| Err(error.to_string()));
+        let response = request.await.unwrap_or_else(|error| Err(error.into()));
         self.request = None;
         response
     }
@@ -49,11 +49,11 @@ fn until(at: Timestamp, now: Timestamp) -> Duration {
 
 impl PodWorker {
     /// Fetches the pod's tokens that have never been issued.
-    pub(super) async fn fetch_tokens(&mut self, pod: &core::Pod) -> Result<(), String> {
+    pub(super) async fn fetch_tokens(&mut self, pod: &core::Pod) -> Result<(), PodActionError> {
         let (mut missing, _) = tokens::due(pod, &self.checkpoint.tokens, self.epoch(), Timestamp::now());
         missing.retain(|desired| !self.checkpoint.tokens.contains_key(&desired.key()));
         if !missing.is_empty() {
-            let fresh = self.shared.tokens.fetch(pod, &missing, INITIAL_FETCH_TIMEOUT).await?;
+            let fresh = self.context.tokens.fetch(pod, &missing, INITIAL_FETCH_TIMEOUT).await?;
             self.store_tokens(fresh);
         }
         Ok(())
@@ -78,11 +78,10 @@ impl PodWorker {
         if let Some(retry_at) = self.renewal.not_before.filter(|retry_at| *retry_at > now) {
             return Some(until(retry_at, now));
         }
-        let (shared, pod) = (self.shared.clone(), pod.clone());
-        self.renewal.request =
-            Some(AbortOnDropHandle::new(tokio::spawn(
-                async move { shared.tokens.fetch(&pod, &due, Duration::ZERO).await },
-            )));
+        let (context, pod) = (self.context.clone(), pod.clone());
+        self.renewal.request = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+            Ok(context.tokens.fetch(&pod, &due, Duration::ZERO).await?)
+        })));
         None
     }
 
@@ -92,7 +91,7 @@ impl PodWorker {
         let done = match response {
             Ok(fresh) => {
                 self.store_tokens(fresh);
-                self.run_volume_operation(&pod, volumes::refresh).await
+                self.context.volumes.refresh(&pod).await.map_err(PodActionError::from)
             }
             Err(reason) => Err(reason),
         };
@@ -102,18 +101,18 @@ impl PodWorker {
         );
         self.renewal.failures = if done.is_ok() { 0 } else { self.renewal.failures + 1 };
         if let Err(reason) = done {
-            tracing::warn!(pod = podspec::name(&pod), reason, "failed to renew the pod's ServiceAccount tokens");
+            tracing::warn!(pod = podspec::name(&pod), %reason, "failed to renew the pod's ServiceAccount tokens");
         }
     }
 
     fn epoch(&self) -> u64 {
-        self.shared.position().0
+        self.context.store.position().0
     }
 
     fn store_tokens(&mut self, mut fresh: BTreeMap<String, CachedServiceAccountToken>) {
         let epoch = self.epoch();
         fresh.values_mut().for_each(|token| token.epoch = epoch);
         self.checkpoint.tokens.extend(fresh);
-        self.shared.set_pod_checkpoint(&self.uid, self.checkpoint.clone());
+        self.context.store.set_pod_checkpoint(&self.uid, self.checkpoint.clone());
     }
 }

@@ -10,8 +10,8 @@ use bollard::models::{
 };
 
 use crate::runtime::{
-    CgroupResources, ContainerConfig, ContainerHostPort, ContainerMount, ContainerNetworkMode, PidNamespaceMode,
-    RuntimeVolume, SecurityProfile,
+    CgroupResources, ContainerConfig, ContainerHostPort, ContainerMount, PidNamespaceMode, PodSandboxConfig,
+    RuntimeVolume, SandboxNetwork, SecurityProfile,
 };
 
 /// Docker rotates a container's log at this size and keeps this many files.
@@ -47,7 +47,8 @@ fn mount(mount: &ContainerMount) -> DockerMount {
         typ: Some(MountType::BIND),
         read_only: Some(mount.read_only),
         bind_options: Some(MountBindOptions {
-            // Docker 25 and later would make the mounts below it read-only too. In Kubernetes only `recursiveReadOnly` does that.
+            // Docker 25 and later would make the mounts below it read-only too. In Kubernetes only `recursiveReadOnly`
+            // does that.
             read_only_non_recursive: mount.read_only.then_some(true),
             propagation: mount.propagation.as_deref().map(|mode| match mode {
                 "rshared" => MountBindOptionsPropagationEnum::RSHARED,
@@ -89,8 +90,8 @@ fn list(values: &[String]) -> Option<Vec<String>> {
     (!values.is_empty()).then(|| values.to_vec())
 }
 
-/// Returns the capabilities to add and to drop so that the result is the same as with containerd, where unknown names are ignored
-/// and `drop` wins. Docker rejects unknown names and lets `add` win.
+/// Returns the capabilities to add and to drop so that the result is the same as with containerd, where unknown names
+/// are ignored and `drop` wins. Docker rejects unknown names and lets `add` win.
 ///
 /// `NET_RAW` is dropped unless it is added, as with CRI-O: it lets a pod forge the packets of its neighbors on the
 /// bridge.
@@ -120,9 +121,11 @@ fn security_options(spec: &ContainerConfig) -> Vec<String> {
     options
 }
 
-/// Returns the request that creates the container. It sets the options for which the image or `daemon.json` could otherwise supply
-/// a value that a Kubernetes node does not have.
-pub fn create(spec: &ContainerConfig, node: DockerHostProperties) -> ContainerCreateBody {
+/// Returns the request that creates the container. It sets the options for which the image or `daemon.json` could
+/// otherwise supply a value that a Kubernetes node does not have.
+///
+/// `sandbox` is the default value unless the container is a pod's pause container.
+pub fn create(spec: &ContainerConfig, sandbox: &PodSandboxConfig, node: DockerHostProperties) -> ContainerCreateBody {
     let memory = spec.resources.memory.map(|bytes| bytes.max(MIN_MEMORY_BYTES));
     let open_files =
         |limit| vec![ResourcesUlimits { name: Some("nofile".to_owned()), soft: Some(limit), hard: Some(limit) }];
@@ -132,9 +135,9 @@ pub fn create(spec: &ContainerConfig, node: DockerHostProperties) -> ContainerCr
         false => HostConfigCgroupnsModeEnum::HOST,
     };
     let (cap_add, cap_drop) = capabilities(&spec.cap_add, &spec.cap_drop);
-    let sandbox = !matches!(spec.network, ContainerNetworkMode::Container(_));
-    let (network_mode, ipc_mode, endpoints) = match &spec.network {
-        ContainerNetworkMode::Bridge { name, address } => (
+
+    let (network_mode, ipc_mode, endpoints) = match (&sandbox.network, &spec.sandbox_id) {
+        (Some(SandboxNetwork { bridge: name, address }), _) => (
             name.clone(),
             "shareable".to_owned(),
             Some(HashMap::from([(
@@ -148,8 +151,8 @@ pub fn create(spec: &ContainerConfig, node: DockerHostProperties) -> ContainerCr
                 },
             )])),
         ),
-        ContainerNetworkMode::Host => ("host".to_owned(), "shareable".to_owned(), None),
-        ContainerNetworkMode::Container(id) => (format!("container:{id}"), format!("container:{id}"), None),
+        (None, None) => ("host".to_owned(), "shareable".to_owned(), None),
+        (None, Some(id)) => (format!("container:{id}"), format!("container:{id}"), None),
     };
     let ipc_mode = if spec.host_ipc { "host".to_owned() } else { ipc_mode };
     let pid_mode = match &spec.processes {
@@ -158,9 +161,9 @@ pub fn create(spec: &ContainerConfig, node: DockerHostProperties) -> ContainerCr
         PidNamespaceMode::Container(id) => Some(format!("container:{id}")),
     };
     let ports: BTreeMap<String, &ContainerHostPort> =
-        spec.ports.iter().map(|p| (format!("{}/{}", p.container, p.protocol), p)).collect();
+        sandbox.ports.iter().map(|p| (format!("{}/{}", p.container, p.protocol), p)).collect();
     let mut bindings: HashMap<String, Option<Vec<PortBinding>>> = HashMap::new();
-    for port in &spec.ports {
+    for port in &sandbox.ports {
         bindings
             .entry(format!("{}/{}", port.container, port.protocol))
             .or_insert_with(|| Some(Vec::new()))
@@ -168,7 +171,7 @@ pub fn create(spec: &ContainerConfig, node: DockerHostProperties) -> ContainerCr
             .push(PortBinding { host_ip: Some(port.host_ip.clone()), host_port: Some(port.host.to_string()) });
     }
     ContainerCreateBody {
-        hostname: (sandbox && !spec.hostname.is_empty()).then(|| spec.hostname.clone()),
+        hostname: (!sandbox.hostname.is_empty()).then(|| sandbox.hostname.clone()),
         image: Some(spec.image_id.as_ref().unwrap_or(&spec.image).clone()),
         labels: Some(spec.labels.clone().into_iter().collect()),
         entrypoint: spec.entrypoint.clone(),
@@ -189,7 +192,7 @@ pub fn create(spec: &ContainerConfig, node: DockerHostProperties) -> ContainerCr
             pid_mode,
             uts_mode: spec.host_uts.then(|| "host".to_owned()),
             port_bindings: (!bindings.is_empty()).then_some(bindings),
-            mounts: Some(spec.mounts.iter().map(mount).chain(spec.volumes.iter().enumerate().map(volume)).collect()),
+            mounts: Some(spec.mounts.iter().map(mount).chain(sandbox.volumes.iter().enumerate().map(volume)).collect()),
             cpu_shares: spec.resources.cpu_shares,
             cpu_period: spec.resources.cpu_quota.map(|_| CPU_PERIOD_MICROS),
             cpu_quota: spec.resources.cpu_quota,
@@ -204,8 +207,8 @@ pub fn create(spec: &ContainerConfig, node: DockerHostProperties) -> ContainerCr
             privileged: Some(spec.privileged),
             readonly_rootfs: Some(spec.read_only_root),
             security_opt: list(&security_options(spec)),
-            sysctls: (!spec.sysctls.is_empty()).then(|| spec.sysctls.clone().into_iter().collect()),
-            runtime: (!spec.runtime.is_empty()).then(|| spec.runtime.clone()),
+            sysctls: (!sandbox.sysctls.is_empty()).then(|| sandbox.sysctls.clone().into_iter().collect()),
+            runtime: (!spec.runtime_handler.is_empty()).then(|| spec.runtime_handler.clone()),
             cap_add: list(&cap_add),
             cap_drop: list(&cap_drop),
             group_add: list(&spec.groups),
@@ -252,7 +255,11 @@ mod tests {
         let mount = ContainerMount { source: "/a:b,c".into(), target: "/d".into(), read_only: true, propagation: None };
         let resources = CgroupResources { memory: Some(4 << 20), ..CgroupResources::default() };
         let spec = ContainerConfig { mounts: vec![mount], resources, host_uts: true, ..ContainerConfig::default() };
-        let body = json!(create(&spec, DockerHostProperties { open_files: Some(4096), cgroup_v2: true }));
+        let body = json!(create(
+            &spec,
+            &PodSandboxConfig::default(),
+            DockerHostProperties { open_files: Some(4096), cgroup_v2: true }
+        ));
         for (option, expected) in [
             ("/Init", json!(false)),
             ("/UTSMode", json!("host")),

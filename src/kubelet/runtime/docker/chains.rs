@@ -1,8 +1,8 @@
 //! Recreates Docker's iptables chains after the host's firewall has deleted them, as `systemctl restart nftables` does.
 //!
-//! Docker creates its chains only when it starts, and without them it can neither publish a port nor create a network. Empty chains
-//! are enough, because the proxy's rules carry the traffic of pods. They are created only in response to Docker's error: at any
-//! other time Docker might be about to create them itself, and would fail.
+//! Docker creates its chains only when it starts, and without them it can neither publish a port nor create a network.
+//! Empty chains are enough, because the proxy's rules carry the traffic of pods. They are created only in response to
+//! Docker's error: at any other time Docker might be about to create them itself, and would fail.
 
 use std::collections::BTreeSet;
 

@@ -31,7 +31,8 @@ pub fn unsupported(info: &SystemInfo) -> Option<String> {
 
 /// Returns the directory that holds Docker's images and writable layers. Blocks.
 ///
-/// With the containerd image store, the default of Docker 29, they belong to the system's containerd and may be on another disk.
+/// With the containerd image store, the default of Docker 29, they belong to the system's containerd and may be on
+/// another disk.
 pub fn storage_dir(info: &SystemInfo) -> String {
     let docker_root = info.docker_root_dir.clone().unwrap_or_default();
     if !uses_system_containerd_store(info) {
@@ -60,8 +61,9 @@ fn containerd_root(config: &str) -> &str {
 
 /// Returns the limit of open files for new containers, given the main process of a running one. Blocking.
 ///
-/// A container does not start with a higher limit than the runtime may set. The runtime inherits its own limit and capabilities from
-/// the same source as the shim, which is the parent of that process. `None` means that the kubelet cannot see the shim.
+/// A container does not start with a higher limit than the runtime may set. The runtime inherits its own limit and
+/// capabilities from the same source as the shim, which is the parent of that process. `None` means that the kubelet
+/// cannot see the shim.
 pub fn open_files_limit(pid: i32, container_id: &str) -> Option<i64> {
     if !is_in_container(pid, container_id) {
         return None;

@@ -1,17 +1,27 @@
-//! Reads an image's configuration within limits, and overrides the parts of it that must not reach a container.
+//! Implements the image service. It reads an image's configuration within limits, and overrides the parts of it that
+//! must not reach a container.
 
+use std::fs::File;
+use std::io::{self, Write};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bollard::models::ImageInspect;
+use bollard::query_parameters as query;
 use bytes::Bytes;
+use futures::StreamExt;
 use http_body_util::{BodyExt, Empty, LengthLimitError, Limited};
 use hyper_util::rt::TokioIo;
 use nix::sys::signal::Signal;
 use tokio::net::UnixStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{DockerRuntime, REQUEST_TIMEOUT_SECONDS};
-use crate::runtime::{ContainerConfig, ContainerRuntime, Error, Result, RuntimeImage, label};
+use super::{DockerRuntime, REQUEST_TIMEOUT_SECONDS, pause};
+use crate::runtime::{
+    ContainerConfig, Error, ImageExportRequest, ImageService, PullProgressCallback, RegistryCredentials, Result,
+    RuntimeImage, RuntimeService, label,
+};
+use crate::util::blocking;
 
 /// Maximum size of an image's configuration as JSON, in bytes. Docker sets no limit.
 const MAX_CONFIG_BYTES: usize = 4 << 20;
@@ -31,7 +41,102 @@ const MAX_COMMAND_BYTES: usize = 64 << 10;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
+#[async_trait]
+impl ImageService for DockerRuntime {
+    async fn image_status(&self, name: &str) -> Result<Option<RuntimeImage>> {
+        match self.inspect_image(name).await {
+            Err(Error::NotFound(_)) => Ok(None),
+            inspected => inspected.map(|image| Some(summary(image))),
+        }
+    }
+
+    async fn list_images(&self) -> Result<Vec<RuntimeImage>> {
+        let client = self.client().await?;
+        let options = query::ListImagesOptions { all: true, ..Default::default() };
+        let all = client.list_images(Some(options)).await.map_err(|e| self.error(e))?;
+        let named = |names: Vec<String>| names.into_iter().filter(|name| !name.starts_with("<none>"));
+        let images = all.into_iter().map(|image| RuntimeImage {
+            id: image.id,
+            tags: named(image.repo_tags).collect(),
+            digest: named(image.repo_digests).next(),
+            size: u64::try_from(image.size).unwrap_or(0),
+            ..RuntimeImage::default()
+        });
+        Ok(images.collect())
+    }
+
+    async fn pull_image(
+        &self,
+        name: &str,
+        credentials: Option<RegistryCredentials>,
+        progress: PullProgressCallback<'_>,
+    ) -> Result<()> {
+        self.download(name, credentials, progress).await?;
+        self.remove_if_oversized(name).await
+    }
+
+    async fn remove_image(&self, name: &str) -> Result<()> {
+        let client = self.client_for(name).await?;
+        match client.remove_image(name, None::<query::RemoveImageOptions>, None).await.map_err(|e| self.error(e)) {
+            // Gone, or a container uses it.
+            Ok(_) | Err(Error::NotFound(_) | Error::Conflict(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn load_image(&self, tar: Bytes) -> Result<()> {
+        let client = self.client().await?;
+        let options = query::ImportImageOptions { quiet: true, ..Default::default() };
+        let mut progress = Box::pin(client.import_image(options, bollard::body_full(tar), None));
+        while let Some(step) = progress.next().await {
+            step.map_err(|e| self.error(e))?;
+        }
+        Ok(())
+    }
+
+    /// Reads the files through a container that is never started, which works with any storage driver.
+    async fn export_image_path(&self, request: &ImageExportRequest, spool: File) -> Result<File> {
+        let reader = ContainerConfig {
+            name: request.name.clone(),
+            image: request.image.clone(),
+            labels: request.labels.clone(),
+            entrypoint: Some(vec!["/none".to_owned()]),
+            ..ContainerConfig::default()
+        };
+        let id = self.create_container(&reader).await?;
+        let exported = self.download_path(&id, request, spool).await;
+        // A container that cannot be removed now is removed with its pod.
+        if let Err(error) = self.remove_container(&id).await {
+            tracing::debug!(%error, "failed to remove the temporary container for reading an image");
+        }
+        exported
+    }
+
+    async fn sandbox_image(&self, name: &str) -> Result<Option<String>> {
+        let image = pause::image();
+        if image.name == name { image.load(self).await.map(Some) } else { Ok(None) }
+    }
+}
+
 impl DockerRuntime {
+    /// Writes the archive of the requested path in the container `id` to `spool`.
+    async fn download_path(&self, id: &str, request: &ImageExportRequest, mut spool: File) -> Result<File> {
+        let ImageExportRequest { path, max_bytes, .. } = request;
+        let options = query::DownloadFromContainerOptions { path: path.clone() };
+        let mut parts = self.client_for(id).await?.download_from_container(id, Some(options)).boxed();
+        let mut bytes: u64 = 0;
+        while let Some(part) = parts.next().await {
+            let part = part.map_err(|error| self.error(error))?;
+            bytes += part.len() as u64;
+            if bytes > *max_bytes {
+                return Err(Error::Rejected(format!("{path} in the image exceeds the limit of {max_bytes} bytes")));
+            }
+            let written = blocking::call(move || spool.write_all(&part).map(|()| spool)).await;
+            spool = written.map_err(io::Error::other).flatten().map_err(Error::reading_image)?;
+        }
+        Ok(spool)
+    }
+
     /// Inspects an image by name or id.
     ///
     /// # Errors
@@ -82,7 +187,7 @@ fn oversized() -> Error {
     Error::Rejected(format!("the image's configuration exceeds the limit of {MAX_CONFIG_BYTES} bytes"))
 }
 
-pub(super) fn summary(image: ImageInspect) -> RuntimeImage {
+fn summary(image: ImageInspect) -> RuntimeImage {
     let config = image.config.unwrap_or_default();
     let mut volumes = config.volumes.unwrap_or_default();
     volumes.sort_unstable();
@@ -159,6 +264,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
+    use crate::runtime::RuntimeVolumeService;
 
     fn pinned(config: Value) -> Result<ContainerConfig> {
         let mut spec = ContainerConfig { image: "app:1".to_owned(), ..ContainerConfig::default() };
@@ -190,13 +296,13 @@ mod tests {
         let docker = DockerRuntime::new("unix:///nonexistent/docker.sock", "c", "n");
         for name in ["../containers/a/logs?stdout=1#", "../version", "a?b", "a#", "%2e%2e/a", "", "/a", "a b"] {
             let errors = [
-                docker.image(name).await.err(),
+                docker.image_status(name).await.err(),
                 docker.remove_image(name).await.err(),
                 docker.volume_path(name).await.err(),
                 docker.remove_volume(name).await.err(),
-                docker.remove(name).await.err(),
-                docker.signal(name, "SIGKILL").await.err(),
-                docker.logs(name, &Default::default()).await.err(),
+                docker.remove_container(name).await.err(),
+                docker.signal_container(name, "SIGKILL").await.err(),
+                docker.container_logs(name, &Default::default()).await.err(),
             ];
             assert!(errors.iter().all(|error| matches!(error, Some(Error::Rejected(_)))), "{name}: {errors:?}");
         }

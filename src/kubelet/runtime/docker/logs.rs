@@ -1,7 +1,8 @@
 //! Reassembles a container's log lines from Docker's log records.
 //!
-//! Docker splits a line into records of 16 KiB. All records of a line carry the line's timestamp, records of the other stream may
-//! come between them, and Docker's `tail` counts records. The kubelet therefore always requests timestamps, and joins the records.
+//! Docker splits a line into records of 16 KiB. All records of a line carry the line's timestamp, records of the other
+//! stream may come between them, and Docker's `tail` counts records. The kubelet therefore always requests timestamps,
+//! and joins the records.
 //!
 //! **Invariant:** the bytes of a line are returned as Docker stored them, with at most one timestamp.
 

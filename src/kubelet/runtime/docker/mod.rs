@@ -1,22 +1,25 @@
-//! Implements the container runtime interface on Docker Engine's socket. This is the only module that uses bollard.
+//! Implements the container runtime interfaces on Docker Engine's socket. This is the only module that uses bollard.
 //!
 //! Every listing filters by the cluster and node labels, and every change acts on an ID that came from such a listing
 //! or from a creation. Logs use Docker's `local` driver with a size limit.
 
+mod baseline;
 mod bodies;
+mod bridge;
+mod cgroup;
 mod chains;
 mod engine;
 mod exits;
 mod images;
-pub(crate) mod inspect_cache;
+mod inspect_cache;
 mod logs;
+mod pause;
 mod preflight;
 mod pulls;
 mod storage;
 mod terminal_log;
 
 use std::collections::{BTreeMap, HashMap};
-use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,10 +27,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bollard::container::LogOutput;
 use bollard::exec::{CreateExecOptions, ResizeExecOptions, StartExecOptions, StartExecResults};
-use bollard::models::{
-    ContainerInspectResponse, ContainerStateStatusEnum, Ipam, IpamConfig, NetworkCreateRequest,
-    NetworkDisconnectRequest,
-};
+use bollard::models::{ContainerInspectResponse, ContainerStateStatusEnum};
 use bollard::query_parameters as query;
 use bollard::{API_DEFAULT_VERSION, Docker as Client};
 use bytes::Bytes;
@@ -36,20 +36,44 @@ use jiff::Timestamp;
 use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 
-use crate::network;
 use crate::util::blocking;
 
-use super::docker::inspect_cache::ContainerInspectCache;
+use self::inspect_cache::ContainerInspectCache;
 use super::netns;
 use super::processes::{is_in_container, kill_tree};
 use super::{
-    AttachedStreams, CgroupResources, ContainerConfig, ContainerEvent, ContainerLogQuery, ContainerNetworkMode,
-    ContainerRuntime, ContainerRuntimeInfo, ContainerStats, ContainerStdio, Error, ExecResult, MAX_EXEC_OUTPUT_BYTES,
-    PodBridgeConfig, PodConnection, ProcessOutputChunk, PullProgressCallback, RegistryCredentials, Result,
-    RuntimeContainer, RuntimeContainerState, RuntimeImage, TerminalTarget, cgroup, label,
+    AttachedStreams, CgroupResources, ContainerConfig, ContainerEvent, ContainerLogQuery, ContainerRuntimeInfo,
+    ContainerStats, ContainerStdio, Error, ExecResult, MAX_EXEC_OUTPUT_BYTES, PodConnection, PodSandboxConfig,
+    ProcessOutputChunk, Result, RunSandboxError, RuntimeContainer, RuntimeContainerState, RuntimeProfile,
+    RuntimeService, RuntimeVolumeService, SandboxStartHook, TerminalTarget, label,
 };
 
+pub use baseline::DockerBaseline;
 pub use preflight::DockerPreflightReport;
+
+/// Docker's names and conventions.
+pub static PROFILE: RuntimeProfile = RuntimeProfile {
+    name: "docker",
+    product: "Docker",
+    daemon: "Docker Engine",
+    volume_driver: objects::kinds::DOCKER_DRIVER,
+    // The embedded resolver of user-defined networks.
+    fallback_resolver: "127.0.0.11",
+    added_paths: &[
+        ".dockerenv",
+        "dev",
+        "dev/console",
+        "dev/pts",
+        "dev/shm",
+        "etc/hostname",
+        "etc/hosts",
+        "etc/mtab",
+        "etc/resolv.conf",
+        "proc",
+        "sys",
+    ],
+    configuration_problem: Some((rpc::node_problems::ProblemType::DockerConfiguration, "UnsupportedDockerEngine")),
+};
 
 /// Address of the Docker Engine's socket when `--docker-host` is not set.
 pub const DEFAULT_HOST: &str = "unix:///var/run/docker.sock";
@@ -169,6 +193,26 @@ impl DockerRuntime {
         Ok(limit)
     }
 
+    /// Creates a container. `sandbox` is the default value unless it is a pod's pause container.
+    async fn create(&self, spec: &ContainerConfig, sandbox: &PodSandboxConfig) -> Result<String> {
+        let client = self.client().await?;
+        let mut spec = spec.clone();
+        spec.labels.extend(self.own_labels());
+        let image = self.inspect_image(spec.image_id.as_ref().unwrap_or(&spec.image)).await?;
+        images::pin(&mut spec, image)?;
+        let open_files = match &spec.sandbox_id {
+            Some(id) => self.open_files_limit(client, id).await?,
+            None => None,
+        };
+        let node = bodies::DockerHostProperties { open_files, cgroup_v2: cgroup::is_unified() };
+        let body = bodies::create(&spec, sandbox, node);
+        let options = query::CreateContainerOptions { name: Some(spec.name.clone()), ..Default::default() };
+        match client.create_container(Some(options), body).await.map_err(|e| self.error(e)) {
+            Err(Error::Conflict(message)) if message.contains("already in use") => Err(Error::NameInUse(message)),
+            created => Ok(created?.id),
+        }
+    }
+
     fn own_labels(&self) -> HashMap<String, String> {
         HashMap::from([
             (label::CLUSTER.to_owned(), self.cluster_id.clone()),
@@ -275,79 +319,6 @@ fn to_container(inspect: ContainerInspectResponse) -> RuntimeContainer {
     }
 }
 
-impl DockerRuntime {
-    async fn reconcile_bridge(&self, client: &Client, bridge: &PodBridgeConfig) -> Result<()> {
-        let options = [
-            ("bridge.name", Some(bridge.interface.clone())),
-            ("driver.mtu", bridge.mtu.map(|mtu| mtu.to_string())),
-            // Docker 28 and later drop packets that are routed to a container from outside its bridge.
-            (
-                "bridge.gateway_mode_ipv4",
-                (client.client_version().minor_version >= 48).then(|| "nat-unprotected".into()),
-            ),
-        ];
-        let options: HashMap<String, String> = options
-            .into_iter()
-            .filter_map(|(name, value)| Some((format!("com.docker.network.{name}"), value?)))
-            .collect();
-        match client.inspect_network(&bridge.name, None).await.map_err(|e| self.error(e)) {
-            Ok(current) => {
-                let labels = current.labels.clone().unwrap_or_default();
-                if self.own_labels().iter().any(|(name, value)| labels.get(name) != Some(value)) {
-                    return Err(Error::Conflict(format!(
-                        "the Docker network {} exists and belongs to something else: remove it (docker network rm {})",
-                        bridge.name, bridge.name
-                    )));
-                }
-                let config = current.ipam.and_then(|ipam| ipam.config).and_then(|all| all.into_iter().next());
-                let has_subnet = config.and_then(|config| config.subnet).as_deref() == Some(&bridge.subnet.to_string());
-                let present_options = current.options.unwrap_or_default();
-                let has_options = options.iter().all(|(name, value)| present_options.get(name) == Some(value));
-                // Options cannot be changed, and are not worth a restart of pods. They are updated when none runs, as after a reboot.
-                let is_in_use = current.containers.is_some_and(|attached| !attached.is_empty());
-                let is_replaceable = || !is_in_use && network::check_overlap(&self.cluster_id, bridge.subnet).is_ok();
-                if has_subnet && (has_options || !is_replaceable()) {
-                    return Ok(());
-                }
-                match client.remove_network(&bridge.name).await.map_err(|e| self.error(e)) {
-                    Err(error) if has_subnet => {
-                        tracing::info!(%error, "keeping the pod network with its old options");
-                        return Ok(());
-                    }
-                    removed => removed?,
-                }
-            }
-            Err(Error::NotFound(_)) => {}
-            Err(error) => return Err(error),
-        }
-        network::check_overlap(&self.cluster_id, bridge.subnet).map_err(Error::Rejected)?;
-        let config = IpamConfig {
-            subnet: Some(bridge.subnet.to_string()),
-            gateway: Some(bridge.gateway.to_string()),
-            ..Default::default()
-        };
-        let request = NetworkCreateRequest {
-            name: bridge.name.clone(),
-            driver: Some("bridge".to_owned()),
-            ipam: Some(Ipam { config: Some(vec![config]), ..Default::default() }),
-            options: Some(options),
-            labels: Some(self.own_labels()),
-            ..Default::default()
-        };
-        match client.create_network(request).await.map_err(|e| self.error(e)) {
-            Ok(_) => Ok(()),
-            Err(Error::Rejected(message)) if message.contains("overlap") => Err(Error::Rejected(format!(
-                "the pod network {} overlaps with another network of this Docker Engine ({message}): remove that network, or create the cluster with another --cluster-cidr",
-                bridge.subnet
-            ))),
-            Err(error) => {
-                chains::restore(&error).await;
-                Err(error)
-            }
-        }
-    }
-}
-
 async fn dial(address: &str, port: u16) -> Result<Box<dyn PodConnection>> {
     let connected = tokio::time::timeout(netns::CONNECT_TIMEOUT, TcpStream::connect((address, port))).await;
     let connected = connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
@@ -359,8 +330,12 @@ fn connect_error(port: u16, error: &std::io::Error) -> Error {
 }
 
 #[async_trait]
-impl ContainerRuntime for DockerRuntime {
-    async fn info(&self) -> Result<ContainerRuntimeInfo> {
+impl RuntimeService for DockerRuntime {
+    fn profile(&self) -> &'static RuntimeProfile {
+        &PROFILE
+    }
+
+    async fn version(&self) -> Result<ContainerRuntimeInfo> {
         let client = self.client().await?;
         let info = client.info().await.map_err(|e| self.error(e))?;
         let unsupported = engine::unsupported(&info);
@@ -368,6 +343,7 @@ impl ContainerRuntime for DockerRuntime {
             .await
             .map_err(|error| Error::Rejected(format!("failed to find the engine's storage: {error}")))?;
         Ok(ContainerRuntimeInfo {
+            name: PROFILE.name,
             version: info.server_version.unwrap_or_default(),
             api_version: client.client_version().to_string(),
             os_image: info.operating_system.unwrap_or_default(),
@@ -378,11 +354,27 @@ impl ContainerRuntime for DockerRuntime {
         })
     }
 
-    async fn ping(&self) -> Result<()> {
+    async fn status(&self) -> Result<()> {
         self.client().await?.ping().await.map(drop).map_err(|e| self.error(e))
     }
 
-    async fn list(&self, pod_uid: Option<&str>) -> Result<Vec<RuntimeContainer>> {
+    async fn run_pod_sandbox(
+        &self,
+        config: &PodSandboxConfig,
+        before_start: Option<SandboxStartHook<'_>>,
+    ) -> std::result::Result<String, RunSandboxError> {
+        self.run_pause_container(config, before_start).await
+    }
+
+    async fn stop_pod_sandbox(&self, id: &str) -> Result<()> {
+        self.signal_container(id, "SIGKILL").await
+    }
+
+    async fn remove_pod_sandbox(&self, id: &str) -> Result<()> {
+        self.remove_container(id).await
+    }
+
+    async fn list_containers(&self, pod_uid: Option<&str>) -> Result<Vec<RuntimeContainer>> {
         let client = self.client().await?;
         let options = query::ListContainersOptions {
             all: true,
@@ -416,24 +408,11 @@ impl ContainerRuntime for DockerRuntime {
         Ok(containers)
     }
 
-    async fn create(&self, spec: &ContainerConfig) -> Result<String> {
-        let client = self.client().await?;
-        let mut spec = spec.clone();
-        spec.labels.insert(label::CLUSTER.to_owned(), self.cluster_id.clone());
-        spec.labels.insert(label::NODE.to_owned(), self.node_uid.clone());
-        let image = self.inspect_image(spec.image_id.as_ref().unwrap_or(&spec.image)).await?;
-        images::pin(&mut spec, image)?;
-        let open_files = match &spec.network {
-            ContainerNetworkMode::Container(sandbox) => self.open_files_limit(client, sandbox).await?,
-            _ => None,
-        };
-        let body = bodies::create(&spec, bodies::DockerHostProperties { open_files, cgroup_v2: cgroup::is_unified() });
-        let options = query::CreateContainerOptions { name: Some(spec.name.clone()), ..Default::default() };
-        let created = client.create_container(Some(options), body).await.map_err(|e| self.error(e))?;
-        Ok(created.id)
+    async fn create_container(&self, spec: &ContainerConfig) -> Result<String> {
+        self.create(spec, &PodSandboxConfig::default()).await
     }
 
-    async fn start(&self, id: &str) -> Result<()> {
+    async fn start_container(&self, id: &str) -> Result<()> {
         let client = self.client_for(id).await?;
         let started = client.start_container(id, None).await.map_err(|e| self.error(e));
         // Docker emits no event for a failed start.
@@ -446,28 +425,14 @@ impl ContainerRuntime for DockerRuntime {
         Ok(())
     }
 
-    async fn update(&self, id: &str, resources: CgroupResources) -> Result<()> {
+    async fn update_container_resources(&self, id: &str, resources: CgroupResources) -> Result<()> {
         let client = self.client_for(id).await?;
         client.update_container(id, bodies::update(resources)).await.map_err(|e| self.error(e))?;
         enable_oom_group(id).await;
         Ok(())
     }
 
-    async fn volume_path(&self, name: &str) -> Result<PathBuf> {
-        let volume = self.client_for(name).await?.inspect_volume(name).await.map_err(|e| self.error(e))?;
-        let path = Some(PathBuf::from(volume.mountpoint)).filter(|path| path.is_absolute());
-        path.ok_or_else(|| Error::Rejected(format!("the driver {} reports no path for volume {name}", volume.driver)))
-    }
-
-    async fn remove_volume(&self, name: &str) -> Result<()> {
-        let client = self.client_for(name).await?;
-        match client.remove_volume(name, None::<query::RemoveVolumeOptions>).await.map_err(|e| self.error(e)) {
-            Err(Error::NotFound(_)) => Ok(()),
-            other => other,
-        }
-    }
-
-    async fn signal(&self, id: &str, signal: &str) -> Result<()> {
+    async fn signal_container(&self, id: &str, signal: &str) -> Result<()> {
         let client = self.client_for(id).await?;
         let options = query::KillContainerOptions { signal: signal.to_owned() };
         match client.kill_container(id, Some(options)).await.map_err(|e| self.error(e)) {
@@ -477,7 +442,7 @@ impl ContainerRuntime for DockerRuntime {
         }
     }
 
-    async fn remove(&self, id: &str) -> Result<()> {
+    async fn remove_container(&self, id: &str) -> Result<()> {
         let client = self.client_for(id).await?;
         storage::prepare_removal(client, id).await.map_err(|e| self.error(e))?;
         let options = query::RemoveContainerOptions { v: true, force: true, ..Default::default() };
@@ -488,21 +453,7 @@ impl ContainerRuntime for DockerRuntime {
         }
     }
 
-    async fn archive_path(&self, id: &str, path: &str) -> Result<BoxStream<'static, Result<Bytes>>> {
-        let client = self.client_for(id).await?.clone();
-        let options = query::DownloadFromContainerOptions { path: path.to_owned() };
-        let host = self.host.clone();
-        let stream = client.download_from_container(id, Some(options));
-        let mut stream = stream.map(move |part| part.map_err(|error| convert_error(&host, error))).boxed().peekable();
-        // Peek at the first item, so that a missing path is reported immediately.
-        let refused = match std::pin::Pin::new(&mut stream).peek().await {
-            Some(Err(error)) => Some(error.clone()),
-            _ => None,
-        };
-        refused.map_or_else(|| Ok(stream.boxed()), Err)
-    }
-
-    async fn usage(&self, ids: &[String]) -> Result<BTreeMap<String, ContainerStats>> {
+    async fn list_container_stats(&self, ids: &[String]) -> Result<BTreeMap<String, ContainerStats>> {
         let desired = ids.to_vec();
         let read = blocking::call(move || {
             for id in desired.iter().filter(|_| cgroup::is_unified()) {
@@ -522,66 +473,15 @@ impl ContainerRuntime for DockerRuntime {
         Ok(found)
     }
 
-    async fn storage(&self, id: &str) -> Result<super::ContainerStorage> {
+    async fn container_storage(&self, id: &str) -> Result<super::ContainerStorage> {
         storage::locate(self.client_for(id).await?, id).await.map_err(|e| self.error(e))
     }
 
-    async fn layer_size(&self, id: &str) -> Result<Option<u64>> {
+    async fn writable_layer_size(&self, id: &str) -> Result<Option<u64>> {
         storage::layer_size(self.client_for(id).await?, id).await.map_err(|e| self.error(e))
     }
 
-    async fn image(&self, name: &str) -> Result<Option<RuntimeImage>> {
-        match self.inspect_image(name).await {
-            Err(Error::NotFound(_)) => Ok(None),
-            inspected => inspected.map(|image| Some(images::summary(image))),
-        }
-    }
-
-    async fn images(&self) -> Result<Vec<RuntimeImage>> {
-        let client = self.client().await?;
-        let options = query::ListImagesOptions { all: true, ..Default::default() };
-        let all = client.list_images(Some(options)).await.map_err(|e| self.error(e))?;
-        let named = |names: Vec<String>| names.into_iter().filter(|name| !name.starts_with("<none>"));
-        let images = all.into_iter().map(|image| RuntimeImage {
-            id: image.id,
-            tags: named(image.repo_tags).collect(),
-            digest: named(image.repo_digests).next(),
-            size: u64::try_from(image.size).unwrap_or(0),
-            ..RuntimeImage::default()
-        });
-        Ok(images.collect())
-    }
-
-    async fn pull(
-        &self,
-        name: &str,
-        credentials: Option<RegistryCredentials>,
-        progress: PullProgressCallback<'_>,
-    ) -> Result<()> {
-        self.download(name, credentials, progress).await?;
-        self.remove_if_oversized(name).await
-    }
-
-    async fn remove_image(&self, name: &str) -> Result<()> {
-        let client = self.client_for(name).await?;
-        match client.remove_image(name, None::<query::RemoveImageOptions>, None).await.map_err(|e| self.error(e)) {
-            // Gone, or a container uses it.
-            Ok(_) | Err(Error::NotFound(_) | Error::Conflict(_)) => Ok(()),
-            Err(error) => Err(error),
-        }
-    }
-
-    async fn load(&self, tar: Bytes) -> Result<()> {
-        let client = self.client().await?;
-        let options = query::ImportImageOptions { quiet: true, ..Default::default() };
-        let mut progress = Box::pin(client.import_image(options, bollard::body_full(tar), None));
-        while let Some(step) = progress.next().await {
-            step.map_err(|e| self.error(e))?;
-        }
-        Ok(())
-    }
-
-    async fn exec(&self, id: &str, command: &[String], timeout: Duration) -> Result<ExecResult> {
+    async fn exec_sync(&self, id: &str, command: &[String], timeout: Duration) -> Result<ExecResult> {
         let client = self.client_for(id).await?;
         let options = CreateExecOptions {
             attach_stdout: Some(true),
@@ -622,7 +522,7 @@ impl ContainerRuntime for DockerRuntime {
         }
     }
 
-    async fn create_exec(&self, id: &str, command: &[String], stdio: ContainerStdio) -> Result<String> {
+    async fn exec(&self, id: &str, command: &[String], stdio: ContainerStdio) -> Result<String> {
         let client = self.client_for(id).await?;
         let options = CreateExecOptions {
             attach_stdin: Some(stdio.stdin),
@@ -712,7 +612,7 @@ impl ContainerRuntime for DockerRuntime {
         Ok(AttachedStreams { input: attached.input, output: output_chunks(self.host.clone(), attached.output) })
     }
 
-    async fn resize(&self, terminal: TerminalTarget<'_>, width: u16, height: u16) -> Result<()> {
+    async fn resize_terminal(&self, terminal: TerminalTarget<'_>, width: u16, height: u16) -> Result<()> {
         let client = self.client().await?;
         let (w, h) = (i32::from(width), i32::from(height));
         match terminal {
@@ -724,7 +624,7 @@ impl ContainerRuntime for DockerRuntime {
         .map_err(|e| self.error(e))
     }
 
-    async fn connect(
+    async fn port_forward(
         &self,
         sandbox: &RuntimeContainer,
         address: Option<&str>,
@@ -752,13 +652,13 @@ impl ContainerRuntime for DockerRuntime {
         }
     }
 
-    async fn logs(&self, id: &str, query: &ContainerLogQuery) -> Result<BoxStream<'static, Result<Bytes>>> {
+    async fn container_logs(&self, id: &str, query: &ContainerLogQuery) -> Result<BoxStream<'static, Result<Bytes>>> {
         let chunks = logs::read(self.client_for(id).await?, &self.host, id, query).await;
         let host = self.host.clone();
         Ok(chunks.map(move |chunk| chunk.map_err(|error| convert_error(&host, error))).boxed())
     }
 
-    async fn events(&self) -> Result<BoxStream<'static, ContainerEvent>> {
+    async fn get_container_events(&self) -> Result<BoxStream<'static, ContainerEvent>> {
         let client = self.client().await?;
         // The stream connects on its first read and stays silent until something happens. Ping Docker to check that it
         // is up, and request a replay of the events in between.
@@ -789,58 +689,24 @@ impl ContainerRuntime for DockerRuntime {
     async fn last_exit(&self, id: &str) -> Result<Option<(i32, Timestamp)>> {
         exits::last(self.client().await?, id).await.map_err(|e| self.error(e))
     }
+}
 
-    async fn ensure_bridge(&self, bridge: &PodBridgeConfig) -> Result<()> {
-        self.reconcile_bridge(self.client().await?, bridge).await
+#[async_trait]
+impl RuntimeVolumeService for DockerRuntime {
+    async fn volume_path(&self, name: &str) -> Result<PathBuf> {
+        let volume = self.client_for(name).await?.inspect_volume(name).await.map_err(|e| self.error(e))?;
+        let path = Some(PathBuf::from(volume.mountpoint)).filter(|path| path.is_absolute());
+        path.ok_or_else(|| Error::Rejected(format!("the driver {} reports no path for volume {name}", volume.driver)))
     }
 
-    async fn free_address(&self, bridge: &str, address: Ipv4Addr) -> Result<bool> {
-        let client = self.client().await?;
-        let network = client.inspect_network(bridge, None).await.map_err(|e| self.error(e))?;
-        let holds = |endpoint: &bollard::models::EndpointResource| {
-            let held = endpoint.ipv4_address.as_deref().and_then(|text| text.split('/').next());
-            held == Some(&address.to_string())
-        };
-        let mut freed = false;
-        for (id, endpoint) in network.containers.unwrap_or_default() {
-            if !holds(&endpoint) {
-                continue;
-            }
-            // An endpoint whose container is unknown has a synthetic ID, so both its ID and its name are tried.
-            let alive = match client.inspect_container(&id, None).await.map_err(|e| self.error(e)) {
-                Ok(inspect) => inspect.state.and_then(|state| state.running).unwrap_or_default(),
-                Err(Error::NotFound(_)) => false,
-                Err(error) => return Err(error),
-            };
-            if alive {
-                return Ok(false);
-            }
-            for container in [Some(id), endpoint.name].into_iter().flatten() {
-                let request = NetworkDisconnectRequest { container, force: Some(true) };
-                match client.disconnect_network(bridge, request).await.map_err(|e| self.error(e)) {
-                    Ok(()) => {
-                        freed = true;
-                        break;
-                    }
-                    Err(Error::NotFound(_) | Error::Rejected(_)) => {}
-                    Err(error) => return Err(error),
-                }
-            }
+    async fn remove_volume(&self, name: &str) -> Result<()> {
+        let client = self.client_for(name).await?;
+        match client.remove_volume(name, None::<query::RemoveVolumeOptions>).await.map_err(|e| self.error(e)) {
+            Err(Error::NotFound(_)) => Ok(()),
+            other => other,
         }
-        Ok(freed)
-    }
-
-    async fn remove_networks(&self) -> Result<()> {
-        let client = self.client().await?;
-        let options = query::ListNetworksOptions { filters: Some(self.own_filter(None)) };
-        for network in client.list_networks(Some(options)).await.map_err(|e| self.error(e))? {
-            let id = network.id.unwrap_or_default();
-            match client.remove_network(&id).await.map_err(|e| self.error(e)) {
-                Ok(()) | Err(Error::NotFound(_)) => {}
-                Err(error) => return Err(error),
-            }
-        }
-
-        Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,6 +1,7 @@
 //! Tells `hactl cluster init` and `join` whether a Docker Engine can run a node's pods.
 
 use bollard::models::SystemInfo;
+use futures::future::BoxFuture;
 
 use super::{DockerRuntime, engine};
 use crate::runtime::Result;
@@ -21,8 +22,8 @@ impl DockerRuntime {
     ///
     /// # Errors
     /// Fails if Docker cannot be reached.
-    pub async fn preflight(&self) -> Result<DockerPreflightReport> {
-        Ok(report(&self.client().await?.info().await.map_err(|error| self.error(error))?))
+    pub fn preflight(&self) -> BoxFuture<'_, Result<DockerPreflightReport>> {
+        Box::pin(async { Ok(report(&self.client().await?.info().await.map_err(|error| self.error(error))?)) })
     }
 }
 

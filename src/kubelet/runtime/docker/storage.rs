@@ -12,8 +12,9 @@ use bollard::errors::Error;
 use bollard::models::ContainerInspectResponse;
 use bollard::query_parameters::{InspectContainerOptions, KillContainerOptions};
 
+use super::cgroup;
+use crate::runtime::ContainerStorage;
 use crate::runtime::processes::is_in_container;
-use crate::runtime::{ContainerStorage, cgroup};
 use crate::util::blocking;
 use crate::util::tree::{self, DirWalkError, DirWalker};
 

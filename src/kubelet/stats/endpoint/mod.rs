@@ -20,10 +20,12 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
-use crate::context::{KubeletContext, MAX_PARALLEL_PULLS};
+use crate::image::pull::MAX_PARALLEL_PULLS;
+use crate::network::proxy::NodeProxyClient;
 use crate::node::host::HostMachine;
-use crate::pod::manager::with_runtime_timeout;
-use crate::runtime::RuntimeContainerState;
+use crate::runtime::{RuntimeContainerState, RuntimeService};
+use crate::store::KubeletStore;
+use crate::streams::limiter::NodeStreamLimiter;
 use render::NodeStatsSnapshot;
 
 const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -31,12 +33,19 @@ const JSON: &str = "application/json";
 
 /// Data sources for the kubelet's HTTP API.
 pub struct StatsSources {
+    /// Lists and measures the running containers.
+    pub runtime: Arc<dyn RuntimeService>,
+    /// Provides the assigned pods.
+    pub store: Arc<KubeletStore>,
+    /// Provides the proxy's metrics.
+    pub proxy: NodeProxyClient,
+    /// Counts the open streams.
+    pub streams: Arc<NodeStreamLimiter>,
     /// Provides the machine's CPU, memory and disk statistics.
     pub host: Arc<dyn HostMachine>,
     /// Data directory, whose file system is reported as the node's file system.
     pub data_dir: PathBuf,
-    /// Maximum number of pods on the node.
-    pub max_pods: u32,
+
     /// The latest resource usage sample of the node and its containers.
     pub usage: watch::Receiver<Option<Arc<pb::NodeUsage>>>,
     /// Renders this process's metrics in the Prometheus text format.
@@ -46,10 +55,10 @@ pub struct StatsSources {
 type HandlerResult = Result<(&'static str, String), (StatusCode, String)>;
 
 /// Serves HTTP requests on one connection until it closes.
-pub async fn serve(shared: Arc<KubeletContext>, connection: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
+pub async fn serve(sources: Arc<StatsSources>, connection: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
     let service = service_fn(move |request| {
-        let shared = shared.clone();
-        async move { Ok::<_, Infallible>(respond(&shared, &request).await) }
+        let sources = sources.clone();
+        async move { Ok::<_, Infallible>(respond(&sources, &request).await) }
     });
     let served = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(connection), service).await;
     if let Err(error) = served {
@@ -57,9 +66,9 @@ pub async fn serve(shared: Arc<KubeletContext>, connection: impl AsyncRead + Asy
     }
 }
 
-async fn respond<B>(shared: &KubeletContext, request: &Request<B>) -> Response<Full<Bytes>> {
+async fn respond<B>(sources: &StatsSources, request: &Request<B>) -> Response<Full<Bytes>> {
     let response = match *request.method() {
-        Method::GET | Method::HEAD => route(shared, request.uri().path()).await,
+        Method::GET | Method::HEAD => route(sources, request.uri().path()).await,
         _ => Err((StatusCode::METHOD_NOT_ALLOWED, "405 method not allowed\n".to_owned())),
     };
     let (status, kind, body) = match response {
@@ -72,33 +81,34 @@ async fn respond<B>(shared: &KubeletContext, request: &Request<B>) -> Response<F
     response
 }
 
-async fn route(shared: &KubeletContext, path: &str) -> HandlerResult {
+async fn route(sources: &StatsSources, path: &str) -> HandlerResult {
     Ok(match path.trim_end_matches('/') {
         "/healthz" | "/healthz/ping" | "/healthz/syncloop" => (TEXT, "ok".to_owned()),
         "/metrics" => {
-            metrics::gauge!("hactl_kubelet_streams").set(shared.streams.open_count() as f64);
+            metrics::gauge!("hactl_kubelet_streams").set(sources.streams.open_count() as f64);
             let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
             metrics::gauge!("hactl_tasks").set(tasks as f64);
-            (TEXT, shared.sources.metrics.map(|render| render()).unwrap_or_default() + &shared.proxy.metrics())
+            (TEXT, sources.metrics.map(|render| render()).unwrap_or_default() + &sources.proxy.metrics())
         }
-        "/metrics/cadvisor" => (TEXT, collect_stats(shared).await?.cadvisor_metrics()),
-        "/metrics/resource" => (TEXT, collect_stats(shared).await?.resource_metrics()),
-        "/stats/summary" => (JSON, collect_stats(shared).await?.summary().to_string()),
-        "/pods" => (JSON, pods(shared).to_string()),
-        "/configz" => (JSON, configuration(shared).to_string()),
+        "/metrics/cadvisor" => (TEXT, collect_stats(sources).await?.cadvisor_metrics()),
+        "/metrics/resource" => (TEXT, collect_stats(sources).await?.resource_metrics()),
+        "/stats/summary" => (JSON, collect_stats(sources).await?.summary().to_string()),
+        "/pods" => (JSON, pods(sources).to_string()),
+        "/configz" => (JSON, configuration(sources).to_string()),
         _ => return Err((StatusCode::NOT_FOUND, "404 page not found\n".to_owned())),
     })
 }
 
-async fn collect_stats(shared: &KubeletContext) -> Result<NodeStatsSnapshot, (StatusCode, String)> {
+async fn collect_stats(sources: &StatsSources) -> Result<NodeStatsSnapshot, (StatusCode, String)> {
     let looking = async {
-        let mut containers = with_runtime_timeout(shared.runtime.list(None)).await?;
+        let mut containers = sources.runtime.profile().with_timeout(sources.runtime.list_containers(None)).await?;
         containers.retain(|container| container.state == RuntimeContainerState::Running);
         let ids: Vec<String> = containers.iter().map(|container| container.id.clone()).collect();
-        let used = with_runtime_timeout(shared.runtime.usage(&ids)).await?;
-        let sources = &shared.sources;
+        let used = sources.runtime.profile().with_timeout(sources.runtime.list_container_stats(&ids)).await?;
+
         Ok::<_, crate::runtime::Error>(NodeStatsSnapshot {
-            node: shared.node_name.clone(),
+            node: sources.store.node_name.clone(),
+            runtime: sources.runtime.profile().name,
             at: Timestamp::now(),
             host_stats: sources.host.stats(&sources.data_dir),
             containers,
@@ -110,16 +120,16 @@ async fn collect_stats(shared: &KubeletContext) -> Result<NodeStatsSnapshot, (St
 }
 
 /// Returns the pods assigned to this node as a `PodList`.
-fn pods(shared: &KubeletContext) -> Value {
+fn pods(sources: &StatsSources) -> Value {
     let read = |object: crate::pod::checkpoint::CachedObject| serde_json::from_str::<Value>(object.json.get()).ok();
-    let items: Vec<Value> = shared.pods().into_iter().filter_map(read).collect();
+    let items: Vec<Value> = sources.store.pods().into_iter().filter_map(read).collect();
     json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})
 }
 
 /// Returns the subset of `KubeletConfiguration` that `/configz` reports.
-fn configuration(shared: &KubeletContext) -> Value {
+fn configuration(sources: &StatsSources) -> Value {
     let configuration = json!({
-        "maxPods": shared.sources.max_pods,
+        "maxPods": sources.store.max_pods,
         "serializeImagePulls": false,
         "maxParallelImagePulls": MAX_PARALLEL_PULLS,
     });

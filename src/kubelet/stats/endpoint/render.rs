@@ -16,6 +16,8 @@ use crate::runtime::{ContainerStats, RuntimeContainer, label};
 pub struct NodeStatsSnapshot {
     /// Name of the node.
     pub node: String,
+    /// Name of the container runtime, which is also the parent cgroup of its containers.
+    pub runtime: &'static str,
     /// Time at which the statistics were collected.
     pub at: Timestamp,
     /// Statistics of the whole machine.
@@ -68,7 +70,7 @@ impl NodeStatsSnapshot {
             let name = if container.is_sandbox() { "" } else { container.label(label::CONTAINER) };
             labels(&[
                 ("container", name),
-                ("id", &format!("/docker/{}", container.id)),
+                ("id", &format!("/{}/{}", self.runtime, container.id)),
                 ("image", &container.image),
                 ("name", &container.name),
                 ("namespace", container.label(label::POD_NAMESPACE)),
@@ -285,6 +287,7 @@ mod tests {
             ..pb::PodUsage::default()
         };
         NodeStatsSnapshot {
+            runtime: "docker",
             node: "n".to_owned(),
             at: Timestamp::from_second(2000).expect("a time"),
             host_stats: HostStats { cores: 2, memory_bytes: 100, memory_free_bytes: Some(40), ..HostStats::default() },

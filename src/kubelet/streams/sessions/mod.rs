@@ -19,11 +19,10 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{MAX_FRAME_BYTES, internal_error, stream_error};
-use crate::context::KubeletContext;
+use super::{MAX_FRAME_BYTES, StreamServer, internal_error, stream_error};
 use crate::runtime::{
-    AttachedStreams, ContainerRuntime, ContainerStdio, Error, ProcessOutputChunk, RuntimeContainer,
-    RuntimeContainerState, TerminalTarget, label,
+    AttachedStreams, ContainerStdio, Error, ProcessOutputChunk, RuntimeContainer, RuntimeContainerState,
+    RuntimeService, TerminalTarget, label,
 };
 use crate::stats::endpoint;
 
@@ -76,18 +75,18 @@ fn stdio(options: Option<pb::Stdio>) -> ContainerStdio {
 }
 
 async fn running_containers(
-    shared: &KubeletContext,
+    server: &StreamServer,
     open: &pb::StreamOpen,
 ) -> Result<Vec<RuntimeContainer>, StreamSessionError> {
-    let containers = shared.runtime.list(Some(&open.uid)).await.map_err(|error| internal_error(&error))?;
+    let containers = server.runtime.list_containers(Some(&open.uid)).await.map_err(|error| internal_error(&error))?;
     let running = containers.into_iter().filter(|container| container.state == RuntimeContainerState::Running);
     Ok(running.collect())
 }
 
-async fn container(shared: &KubeletContext, open: &pb::StreamOpen) -> Result<RuntimeContainer, StreamSessionError> {
+async fn container(server: &StreamServer, open: &pb::StreamOpen) -> Result<RuntimeContainer, StreamSessionError> {
     let named =
         |container: &RuntimeContainer| !container.is_sandbox() && container.label(label::CONTAINER) == open.container;
-    let found = running_containers(shared, open).await?.into_iter().filter(named).max_by_key(RuntimeContainer::attempt);
+    let found = running_containers(server, open).await?.into_iter().filter(named).max_by_key(RuntimeContainer::attempt);
     found.ok_or_else(|| {
         stream_error(404, "NotFound", format!("container not found ({:?}): it does not run", open.container))
     })
@@ -104,15 +103,15 @@ fn start_error(open: &pb::StreamOpen, error: &Error) -> StreamSessionError {
 
 /// Runs a command in a container and relays its streams. Returns the final frame with the exit code.
 pub async fn exec(
-    shared: &Arc<KubeletContext>,
+    server: &Arc<StreamServer>,
     open: &pb::StreamOpen,
     options: &pb::ExecOptions,
     frames: StreamFrameChannels,
 ) -> Result<pb::StreamFrame, StreamSessionError> {
-    let container = container(shared, open).await?;
+    let container = container(server, open).await?;
     let stdio = stdio(options.stdio);
-    let runtime = shared.runtime.clone();
-    let exec = runtime.create_exec(&container.id, &options.command, stdio).await.map_err(|e| start_error(open, &e))?;
+    let runtime = server.runtime.clone();
+    let exec = runtime.exec(&container.id, &options.command, stdio).await.map_err(|e| start_error(open, &e))?;
     // This future may be dropped at any time, so a separate task ensures that the command is killed.
     let gone = CancellationToken::new();
     let _guard = gone.clone().drop_guard();
@@ -143,13 +142,13 @@ fn stream_closed_error() -> StreamSessionError {
 
 /// Attaches to a container's main process and relays its streams. Returns the final frame.
 pub async fn attach(
-    shared: &KubeletContext,
+    server: &StreamServer,
     open: &pb::StreamOpen,
     options: &pb::AttachOptions,
     frames: StreamFrameChannels,
 ) -> Result<pb::StreamFrame, StreamSessionError> {
-    let container = container(shared, open).await?;
-    let runtime = &*shared.runtime;
+    let container = container(server, open).await?;
+    let runtime = &*server.runtime;
     let attached = runtime.attach(&container.id, stdio(options.stdio)).await.map_err(|e| start_error(open, &e))?;
     let result = relay_streams(runtime, TerminalTarget::Container(&container.id), attached, frames).await;
     // As in Kubernetes, an attached container's exit code is reported only in the pod's status.
@@ -158,7 +157,7 @@ pub async fn attach(
 
 /// Relays a process's streams until it closes its output. `Err(None)` means that the master has disconnected.
 async fn relay_streams(
-    runtime: &dyn ContainerRuntime,
+    runtime: &dyn RuntimeService,
     terminal: TerminalTarget<'_>,
     attached: AttachedStreams,
     mut frames: StreamFrameChannels,
@@ -184,7 +183,7 @@ async fn relay_streams(
 
 /// Forwards input and terminal resizes from the master to the process, until the master closes the stream.
 async fn forward_input(
-    runtime: &dyn ContainerRuntime,
+    runtime: &dyn RuntimeService,
     terminal: TerminalTarget<'_>,
     input: std::pin::Pin<Box<dyn AsyncWrite + Send>>,
     down: &mut mpsc::Receiver<pb::StreamFrame>,
@@ -209,7 +208,7 @@ async fn forward_input(
             }
             (RESIZE, Some(size)) => {
                 let side = |side: u32| u16::try_from(side).unwrap_or(u16::MAX);
-                if let Err(error) = runtime.resize(terminal, side(size.width), side(size.height)).await {
+                if let Err(error) = runtime.resize_terminal(terminal, side(size.width), side(size.height)).await {
                     tracing::debug!(%error, "failed to resize the terminal");
                 }
             }
@@ -226,21 +225,21 @@ async fn write(to: &mut (impl AsyncWrite + Unpin), data: &[u8]) -> std::io::Resu
 
 /// Connects to a port of the pod and relays the data. Returns the final frame.
 pub async fn connect(
-    shared: &KubeletContext,
+    server: &StreamServer,
     open: &pb::StreamOpen,
     options: &pb::ConnectOptions,
     frames: StreamFrameChannels,
 ) -> Result<pb::StreamFrame, StreamSessionError> {
     let port = u16::try_from(options.port)
         .map_err(|_| stream_error(400, "BadRequest", format!("no port: {}", options.port)))?;
-    let sandbox = running_containers(shared, open).await?.into_iter().find(RuntimeContainer::is_sandbox);
+    let sandbox = running_containers(server, open).await?.into_iter().find(RuntimeContainer::is_sandbox);
     let sandbox = sandbox.ok_or_else(|| stream_error(404, "NotFound", format!("pod {:?} does not run", open.pod)))?;
     // Only port-forward may reach the pod's loopback interface. Proxy requests go to the pod's IP address.
     let address = (!options.resource.is_empty()).then(|| match sandbox.label(label::ADDRESS) {
-        "" => shared.host_ip(),
+        "" => server.host_ip.borrow().clone(),
         own => own.to_owned(),
     });
-    let connected = shared.runtime.connect(&sandbox, address.as_deref(), port).await;
+    let connected = server.runtime.port_forward(&sandbox, address.as_deref(), port).await;
     let pipe = connected.map_err(|error| internal_error(&error))?;
     if !options.tls {
         return relay_connection(pipe, frames).await;
@@ -259,11 +258,11 @@ pub async fn connect(
 
 /// Serves the kubelet's HTTP API over the stream. Returns the final frame.
 pub async fn serve_kubelet_api(
-    shared: &Arc<KubeletContext>,
+    server: &Arc<StreamServer>,
     frames: StreamFrameChannels,
 ) -> Result<pb::StreamFrame, StreamSessionError> {
     let (near, far) = tokio::io::duplex(MAX_FRAME_BYTES);
-    let _serving = AbortOnDropHandle::new(tokio::spawn(endpoint::serve(shared.clone(), far)));
+    let _serving = AbortOnDropHandle::new(tokio::spawn(endpoint::serve(server.stats.clone(), far)));
     relay_connection(near, frames).await
 }
 

@@ -6,52 +6,43 @@ use tokio::sync::watch;
 
 use super::super::{MAX_QUEUED_FRAMES, dispatch};
 use super::*;
-use crate::context::KubeletContextParams;
 use crate::image::builtin;
 use crate::node::host::LinuxHost;
 use crate::pod::checkpoint::KubeletCheckpoint;
 use crate::runtime::hollow::{HollowRuntime, PRIVATE_PORT};
-use crate::runtime::{ContainerConfig, ContainerNetworkMode};
+use crate::runtime::{ContainerConfig, PodSandboxConfig, contract::labels};
 use crate::stats::endpoint::StatsSources;
+use crate::store::KubeletStore;
+use crate::streams::limiter::NodeStreamLimiter;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A node with one pod, `u1`, that has a sandbox and the container `web`.
-async fn node() -> (Arc<HollowRuntime>, Arc<KubeletContext>) {
+async fn node() -> (Arc<HollowRuntime>, Arc<StreamServer>) {
     let hollow = Arc::new(HollowRuntime::new("c", "n"));
-    builtin::load(&*hollow, &builtin::sandbox()).await.expect("loaded");
-    for (name, container) in [("sandbox", label::SANDBOX), ("web", "web")] {
-        let labels = [(label::POD_UID, "u1"), (label::CONTAINER, container)];
-        let labels = labels.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-        let spec = ContainerConfig {
-            name: name.to_owned(),
-            image: builtin::sandbox(),
-            labels,
-            network: ContainerNetworkMode::Host,
-            ..ContainerConfig::default()
-        };
-        let id = hollow.create(&spec).await.expect("created");
-        hollow.start(&id).await.expect("started");
-    }
-    let shared = Arc::new(KubeletContext::new(KubeletContextParams {
-        guard: Arc::new(crate::fencing::guard::HollowGuard::start(Arc::new(HollowRuntime::new("c", "n")))),
+    let sandbox =
+        PodSandboxConfig { name: "sandbox".into(), labels: labels("u1", label::SANDBOX), ..Default::default() };
+    let sandbox_id = Some(hollow.run_pod_sandbox(&sandbox, None).await.expect("started"));
+    let image = builtin::load_sample(&*hollow).await;
+    let spec =
+        ContainerConfig { name: "web".into(), image, labels: labels("u1", "web"), sandbox_id, ..Default::default() };
+    let id = hollow.create_container(&spec).await.expect("created");
+    hollow.start_container(&id).await.expect("started");
+    let store = Arc::new(KubeletStore::new(KubeletCheckpoint::default(), "node-1", Default::default(), 110));
+    let streams = Arc::new(NodeStreamLimiter::default());
+    let stats = Arc::new(StatsSources {
         runtime: hollow.clone(),
+        store: store.clone(),
+        proxy: Default::default(),
+        streams: streams.clone(),
+        host: Arc::new(LinuxHost),
         data_dir: std::path::PathBuf::new(),
-        name_prefix: String::new(),
-        node_name: "node-1".to_owned(),
-        host_ip: "192.0.2.1".to_owned(),
-        allocatable: crate::spec::env::NodeResourceAmounts::default(),
-        bridge: watch::channel(Err(String::new())).1,
-        sources: StatsSources {
-            host: Arc::new(LinuxHost),
-            data_dir: std::path::PathBuf::new(),
-            max_pods: 110,
-            usage: watch::channel(None).1,
-            metrics: Some(|| "recorded 1\n".to_owned()),
-        },
-        checkpoint: KubeletCheckpoint::default(),
-    }));
-    (hollow, shared)
+        usage: watch::channel(None).1,
+        metrics: Some(|| "recorded 1\n".to_owned()),
+    });
+    let host_ip = watch::channel("192.0.2.1".to_owned()).1;
+    let server = StreamServer { runtime: hollow.clone(), store, host_ip, proxy: Default::default(), streams, stats };
+    (hollow, Arc::new(server))
 }
 
 /// The master's end of one stream under test.
@@ -62,11 +53,11 @@ struct FakeStreamMaster {
 }
 
 impl FakeStreamMaster {
-    fn open(shared: &Arc<KubeletContext>, open: pb::StreamOpen) -> Self {
+    fn open(server: &Arc<StreamServer>, open: pb::StreamOpen) -> Self {
         let (up, from) = mpsc::channel(MAX_QUEUED_FRAMES);
         let (to, down) = mpsc::channel(MAX_QUEUED_FRAMES);
-        let shared = shared.clone();
-        let response = tokio::spawn(async move { dispatch(&shared, &open, StreamFrameChannels { up, down }).await });
+        let server = server.clone();
+        let response = tokio::spawn(async move { dispatch(&server, &open, StreamFrameChannels { up, down }).await });
         Self { down: to, up: from, task: response }
     }
 
@@ -107,8 +98,8 @@ fn started() -> pb::StreamFrame {
 
 #[tokio::test]
 async fn exec_and_attach_relay_input_output_and_exit_code() {
-    let (hollow, shared) = node().await;
-    let mut master = FakeStreamMaster::open(&shared, exec("web", "cat"));
+    let (hollow, server) = node().await;
+    let mut master = FakeStreamMaster::open(&server, exec("web", "cat"));
     assert_eq!(master.receive().await, started());
     let size = Some(pb::TerminalSize { width: 80, height: 24 });
     master.down.send(pb::StreamFrame { channel: RESIZE, size, ..Default::default() }).await.expect("taken");
@@ -117,13 +108,13 @@ async fn exec_and_attach_relay_input_output_and_exit_code() {
     master.send(b"", true).await;
     assert_eq!(master.finish().await.expect("ended"), final_frame(Some(0)));
     assert_eq!(
-        FakeStreamMaster::open(&shared, exec("web", "false")).finish().await.expect("ended"),
+        FakeStreamMaster::open(&server, exec("web", "false")).finish().await.expect("ended"),
         final_frame(Some(1))
     );
     assert_eq!(hollow.execs(), 0);
 
     let attach = pb::StreamOpen { attach: Some(pb::AttachOptions::default()), ..pod("web") };
-    let mut master = FakeStreamMaster::open(&shared, attach);
+    let mut master = FakeStreamMaster::open(&server, attach);
     assert_eq!(master.receive().await, started());
     master.send(b"there", false).await;
     assert_eq!(master.receive().await, data_frame(b"there"));
@@ -133,8 +124,8 @@ async fn exec_and_attach_relay_input_output_and_exit_code() {
 
 #[tokio::test]
 async fn exec_is_killed_when_the_master_disconnects() {
-    let (hollow, shared) = node().await;
-    let mut master = FakeStreamMaster::open(&shared, exec("web", "cat"));
+    let (hollow, server) = node().await;
+    let mut master = FakeStreamMaster::open(&server, exec("web", "cat"));
     assert_eq!(master.receive().await, started());
     assert_eq!(hollow.execs(), 1);
     // The task that serves the stream is dropped when the master's call ends.
@@ -146,7 +137,7 @@ async fn exec_is_killed_when_the_master_disconnects() {
     };
     tokio::time::timeout(TIMEOUT, ended).await.expect("it ends");
 
-    let master = FakeStreamMaster::open(&shared, exec("web", "cat"));
+    let master = FakeStreamMaster::open(&server, exec("web", "cat"));
     let FakeStreamMaster { down, up, task: response } = master;
     drop((down, up));
     assert!(tokio::time::timeout(TIMEOUT, response).await.expect("in time").expect("no panic").is_err());
@@ -155,8 +146,8 @@ async fn exec_is_killed_when_the_master_disconnects() {
 
 #[tokio::test]
 async fn port_forward_relays_until_both_directions_close() {
-    let (_, shared) = node().await;
-    let mut master = FakeStreamMaster::open(&shared, connect(80));
+    let (_, server) = node().await;
+    let mut master = FakeStreamMaster::open(&server, connect(80));
     assert_eq!(master.receive().await, started());
     master.send(b"over", false).await;
     assert_eq!(master.receive().await, data_frame(b"over"));
@@ -167,19 +158,19 @@ async fn port_forward_relays_until_both_directions_close() {
 
 #[tokio::test]
 async fn a_proxy_reaches_nothing_that_listens_on_the_loopback_alone() {
-    let (_, shared) = node().await;
+    let (_, server) = node().await;
     let port = u32::from(PRIVATE_PORT);
-    assert_eq!(FakeStreamMaster::open(&shared, connect(port)).receive().await, started(), "a forwarded port does");
+    assert_eq!(FakeStreamMaster::open(&server, connect(port)).receive().await, started(), "a forwarded port does");
     let proxy = |port| pb::ConnectOptions { port, verb: "get".into(), resource: "pods".into(), ..Default::default() };
     let open = |port| pb::StreamOpen { connect: Some(proxy(port)), ..pod("") };
-    assert_eq!(FakeStreamMaster::open(&shared, open(80)).receive().await, started());
-    let refused = FakeStreamMaster::open(&shared, open(port)).finish().await.expect_err("refused");
+    assert_eq!(FakeStreamMaster::open(&server, open(80)).receive().await, started());
+    let refused = FakeStreamMaster::open(&server, open(port)).finish().await.expect_err("refused");
     assert!(refused.message.contains("nobody listens there"), "{refused:?}");
 }
 
 #[tokio::test]
 async fn kubelet_api_is_served_over_a_stream() {
-    let (_, shared) = node().await;
+    let (_, server) = node().await;
     for (path, want) in [
         ("/healthz", "200 OK"),
         ("/metrics", "recorded 1"),
@@ -190,7 +181,7 @@ async fn kubelet_api_is_served_over_a_stream() {
         ("/exec", "404 page not found"),
     ] {
         let open = pb::StreamOpen { itself: Some(pb::NodeOptions::default()), ..Default::default() };
-        let mut master = FakeStreamMaster::open(&shared, open);
+        let mut master = FakeStreamMaster::open(&server, open);
         assert_eq!(master.receive().await, started());
         let request = format!("GET {path} HTTP/1.1\r\nhost: n\r\nconnection: close\r\n\r\n");
         let frame = pb::StreamFrame { channel: STDIN, data: request.into(), ..Default::default() };
@@ -211,7 +202,7 @@ async fn kubelet_api_is_served_over_a_stream() {
 
 #[tokio::test]
 async fn streams_to_missing_containers_or_over_the_limit_are_rejected() {
-    let (_, shared) = node().await;
+    let (_, server) = node().await;
     let nowhere = pb::StreamOpen { uid: "u2".into(), ..connect(80) };
     for (open, code, text) in [
         (exec("other", "cat"), 404, "container not found (\"other\")"),
@@ -220,12 +211,12 @@ async fn streams_to_missing_containers_or_over_the_limit_are_rejected() {
         (nowhere, 404, "does not run"),
         (connect(70_000), 400, "no port"),
     ] {
-        let refused = FakeStreamMaster::open(&shared, open).finish().await.expect_err("refused");
+        let refused = FakeStreamMaster::open(&server, open).finish().await.expect_err("refused");
         assert_eq!(refused.code, code, "{refused:?}");
         assert!(refused.message.contains(text), "{refused:?}");
     }
-    let all: Vec<_> = std::iter::from_fn(|| shared.streams.try_acquire("").ok()).collect();
-    let refused = FakeStreamMaster::open(&shared, exec("web", "cat")).finish().await.expect_err("full");
+    let all: Vec<_> = std::iter::from_fn(|| server.streams.try_acquire("").ok()).collect();
+    let refused = FakeStreamMaster::open(&server, exec("web", "cat")).finish().await.expect_err("full");
     assert_eq!(refused.code, 503, "{refused:?}");
     drop(all);
 }

@@ -68,7 +68,7 @@ async fn the_masters_check_rejects_only_pods_that_were_never_admitted() {
     // The checkpoint is lost as well.
     node.stop().await;
     let mut node =
-        start(runtime.clone(), "0000000a", hollow().1, dir.path(), KubeletCheckpoint::default(), Duration::ZERO).await;
+        start(runtime.clone(), "c", hollow().1, dir.path(), KubeletCheckpoint::default(), Duration::ZERO).await;
     node.assign_with_fit(&pod("a", sample()), &mismatch).await;
     assert_eq!(node.outcome("a").await, "Running");
     node.assign_with_fit(&pod("b", sample()), &mismatch).await;
@@ -92,7 +92,7 @@ async fn a_pod_waits_for_its_terminating_predecessor() {
     old["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
     node.assign(false, &[("pods", &old), ("pods", &new)]).await;
     assert_eq!(node.outcome("new").await, "Running");
-    assert_eq!(node.shared.pod_checkpoint("old").allocated_resources(), None, "the old pod has stopped first");
+    assert_eq!(node.shared.store.pod_checkpoint("old").allocated_resources(), None, "the old pod has stopped first");
     node.stop().await;
 }
 
@@ -102,11 +102,10 @@ async fn a_finished_pod_releases_its_address_to_a_pod_that_waits_for_one() {
     let runtime = hollow().0;
     let bridge = crate::network::bridge("c", "0000000a", "10.9.0.0/29".parse().expect("a network"));
     runtime.ensure_bridge(&bridge).await.expect("a bridge");
-    let mut node =
-        start(runtime.clone(), "0000000a", bridge, dir.path(), KubeletCheckpoint::default(), Duration::ZERO).await;
+    let mut node = start(runtime.clone(), "c", bridge, dir.path(), KubeletCheckpoint::default(), Duration::ZERO).await;
     // One of the four addresses stays free.
     for last in 3..=5 {
-        node.shared.reserve_address("other", Ipv4Addr::new(10, 9, 0, last));
+        node.shared.store.reserve_address("other", Ipv4Addr::new(10, 9, 0, last));
     }
     let mut spec = sample();
     spec["restartPolicy"] = json!("Never");
@@ -122,7 +121,7 @@ async fn a_finished_pod_releases_its_address_to_a_pod_that_waits_for_one() {
     let app = runtime.all_running().into_iter().find(|one| !one.is_sandbox()).expect("a container");
     runtime.exit_container(&app.id, 0);
     assert_eq!(node.ready("b").await["podIP"], "10.9.0.2");
-    let finished = node.shared.pod_checkpoint("a").status.expect("a status");
+    let finished = node.shared.store.pod_checkpoint("a").status.expect("a status");
     assert_eq!((finished.phase.as_deref(), finished.pod_ip.as_deref()), (Some("Succeeded"), Some("10.9.0.2")));
     node.stop().await;
 }
@@ -150,10 +149,10 @@ async fn a_pod_whose_objects_are_withheld_waits_and_a_running_one_keeps_its_file
     node.ready("a").await;
 
     // Without the ConfigMap, a refresh would empty an optional volume.
-    node.shared.update_checkpoint(|_, objects| objects.retain(|key, _| key.0 != "configmaps"));
+    node.shared.store.update_checkpoint(|_, objects| objects.retain(|key, _| key.0 != "configmaps"));
     let mut pod: core::Pod = serde_json::from_value(pod.clone()).expect("a pod");
     crate::pod::withheld::require_volume_sources(&mut pod);
     let pod_dir = crate::volumes::dir_for_pod(dir.path(), &pod);
-    crate::volumes::refresh(&pod, &pod_dir, &node.shared.source("default")).expect("refreshed");
+    crate::volumes::refresh(&pod, &pod_dir, &node.shared.store.source("default")).expect("refreshed");
     assert_eq!(std::fs::read_to_string(pod_dir.volume("v").join("key")).expect("the file"), "value");
 }

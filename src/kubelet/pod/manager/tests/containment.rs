@@ -41,7 +41,7 @@ async fn invalid_and_reserved_images_are_not_pulled() {
     ] {
         node.assign(false, &[("pods", &pod(uid, json!({"containers": [{"name": "web", "image": image}]})))]).await;
         event(&node, expected).await;
-        assert_eq!(runtime.image(image).await, Ok(None));
+        assert_eq!(runtime.image_status(image).await, Ok(None));
     }
     node.stop().await;
 }
@@ -52,7 +52,8 @@ async fn a_pull_that_waits_blocks_no_other_namespace_and_ends_with_a_change_of_i
     let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
     runtime.publish("*");
     let shared = node.shared.clone();
-    let _endless_pulls = [shared.pulls.acquire("default").await, shared.pulls.acquire("default").await];
+    let _endless_pulls =
+        [shared.image_manager.pulls.acquire("default").await, shared.image_manager.pulls.acquire("default").await];
     let spec = json!({"containers": [{"name": "web", "image": "app:1"}]});
     node.assign(true, &[("pods", &pod("a", spec.clone()))]).await;
     event(&node, "Pulling image").await;

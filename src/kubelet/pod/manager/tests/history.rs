@@ -15,10 +15,14 @@ fn has_completed_once(status: &Value) -> bool {
 }
 
 async fn prune(runtime: &HollowRuntime) {
-    for container in
-        runtime.list(None).await.expect("a list").iter().filter(|one| one.state != RuntimeContainerState::Running)
+    for container in runtime
+        .list_containers(None)
+        .await
+        .expect("a list")
+        .iter()
+        .filter(|one| one.state != RuntimeContainerState::Running)
     {
-        runtime.remove(&container.id).await.expect("removed");
+        runtime.remove_container(&container.id).await.expect("removed");
     }
 }
 
@@ -47,20 +51,19 @@ async fn pruned_containers_keep_their_status_and_do_not_run_again() {
 
         let checkpoint = serde_json::to_vec(&node.stop().await).expect("a checkpoint");
         let checkpoint = serde_json::from_slice(&checkpoint).expect("a checkpoint");
-        node = start(runtime.clone(), "0000000a", hollow().1, dir.path(), checkpoint, Duration::ZERO).await;
+        node = start(runtime.clone(), "c", hollow().1, dir.path(), checkpoint, Duration::ZERO).await;
         node.revision = 100;
         assert_eq!(summary(&next_status(&mut node, &mut one).await), summary(&before));
 
         // Without a checkpoint, the status in the API is the source.
         node.stop().await;
-        node = start(runtime.clone(), "0000000a", hollow().1, dir.path(), KubeletCheckpoint::default(), Duration::ZERO)
-            .await;
+        node = start(runtime.clone(), "c", hollow().1, dir.path(), KubeletCheckpoint::default(), Duration::ZERO).await;
         one["status"] = before.clone();
         let recovered = next_status(&mut node, &mut one).await;
         for state in ["/initContainerStatuses/0/state", "/containerStatuses/1/state", "/phase"] {
             assert_eq!(recovered.pointer(state), before.pointer(state));
         }
-        assert_eq!(runtime.list(None).await.expect("a list").len(), 2);
+        assert_eq!(runtime.list_containers(None).await.expect("a list").len(), 2);
         one["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         node.assign(false, &[("pods", &one)]).await;
         node.gone("a").await;
@@ -89,15 +92,15 @@ async fn a_running_container_that_disappears_has_failed() {
     node.assign(true, &[("pods", &pod("a", spec("Never")))]).await;
     node.status("a", "a completed container", has_completed_once).await;
     let checkpoint = node.stop().await;
-    for container in runtime.list(None).await.expect("a list") {
-        runtime.remove(&container.id).await.expect("removed");
+    for container in runtime.list_containers(None).await.expect("a list") {
+        runtime.remove_container(&container.id).await.expect("removed");
     }
-    let node = start(runtime.clone(), "0000000a", hollow().1, dir.path(), checkpoint, Duration::ZERO).await;
+    let node = start(runtime.clone(), "c", hollow().1, dir.path(), checkpoint, Duration::ZERO).await;
     let status = node.status("a", "the failure", |status| status["phase"] == "Failed").await;
     let lost = &status["containerStatuses"][0]["state"]["terminated"];
     assert_eq!((&lost["reason"], &lost["exitCode"]), (&json!("ContainerStatusUnknown"), &json!(137)));
     assert!(has_completed_once(&status), "{status}");
-    assert_eq!(runtime.list(None).await.expect("a list"), []);
+    assert_eq!(runtime.list_containers(None).await.expect("a list"), []);
     node.stop().await;
 }
 
@@ -110,8 +113,8 @@ async fn a_sandbox_that_was_restarted_from_outside_is_replaced() {
     let checkpoint = node.stop().await;
     let sandbox = runtime.all_running().into_iter().find(RuntimeContainer::is_sandbox).expect("a sandbox");
     runtime.exit_container(&sandbox.id, 0);
-    runtime.start(&sandbox.id).await.expect("started");
-    let node = start(runtime.clone(), "0000000a", hollow().1, dir.path(), checkpoint, Duration::ZERO).await;
+    runtime.start_container(&sandbox.id).await.expect("started");
+    let node = start(runtime.clone(), "c", hollow().1, dir.path(), checkpoint, Duration::ZERO).await;
     node.status("a", "a restart", |status| status["containerStatuses"][0]["restartCount"] == 1).await;
     assert!(runtime.all_running().iter().all(|one| one.id != sandbox.id));
     node.stop().await;
@@ -125,11 +128,12 @@ async fn image_garbage_collection_keeps_dead_containers_and_their_logs() {
     job["spec"]["containers"][0]["command"] = json!(["true"]);
     node.assign(true, &[("pods", &job)]).await;
     node.status("a", "a pod that succeeded", |status| status["phase"] == "Succeeded").await;
-    let containers = async || runtime.list(None).await.expect("a list").iter().filter(|one| !one.is_sandbox()).count();
+    let containers =
+        async || runtime.list_containers(None).await.expect("a list").iter().filter(|one| !one.is_sandbox()).count();
 
-    crate::image::image_gc::free_space(&node.shared, u64::MAX, Duration::ZERO).await.expect("collected");
+    node.parts.garbage_collector.free_space(u64::MAX, Duration::ZERO).await.expect("collected");
     assert_eq!(containers().await, 3);
-    crate::image::image_gc::remove_dead_containers(&node.shared).await.expect("removed");
+    node.parts.garbage_collector.remove_dead_containers().await.expect("removed");
     assert_eq!(containers().await, 0);
     node.stop().await;
 }

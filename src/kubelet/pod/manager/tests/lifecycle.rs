@@ -5,7 +5,7 @@ use super::*;
 /// Returns the ID of the container at this index of a status list.
 fn id(status: &Value, list: &str, index: usize) -> String {
     let id = status[list][index]["containerID"].as_str().expect("an id");
-    id.trim_start_matches("docker://").to_owned()
+    id.trim_start_matches("hollow://").to_owned()
 }
 
 fn container(name: &str, more: Value) -> Value {
@@ -40,7 +40,7 @@ async fn init_containers_continue_after_a_kubelet_restart() {
 
     let checkpoint = node.stop().await;
     let (_, bridge) = hollow();
-    node = start(runtime.clone(), "0000000a", bridge.clone(), dir.path(), checkpoint, Duration::ZERO).await;
+    node = start(runtime.clone(), "c", bridge.clone(), dir.path(), checkpoint, Duration::ZERO).await;
     node.revision = 100;
     runtime.exit_container(&second, 0);
     let status = node.ready("a").await;
@@ -60,11 +60,11 @@ async fn init_containers_continue_after_a_kubelet_restart() {
     let (web, side) = (id(&status, "containerStatuses", 0), id(&status, "initContainerStatuses", 1));
     one["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
     one["metadata"]["deletionGracePeriodSeconds"] = json!(5);
-    let mut events = runtime.events().await.expect("events");
+    let mut events = runtime.get_container_events().await.expect("events");
     let mut ends = Vec::new();
     node.assign(false, &[("pods", &one)]).await;
     while ends.len() < 2 {
-        let all = runtime.list(None).await.expect("a list");
+        let all = runtime.list_containers(None).await.expect("a list");
         for id in [&web, &side] {
             let ended =
                 all.iter().all(|container| container.id != *id || container.state == RuntimeContainerState::Exited);
@@ -121,9 +121,9 @@ async fn pod_fails_after_its_active_deadline() {
     let status = node.status("a", "its failure", |status| status["phase"] == "Failed").await;
     assert_eq!(status["reason"], "DeadlineExceeded");
     assert_eq!(condition(&status, "Ready"), "False");
-    let mut events = runtime.events().await.expect("events");
+    let mut events = runtime.get_container_events().await.expect("events");
     while runtime
-        .list(None)
+        .list_containers(None)
         .await
         .expect("a list")
         .iter()
@@ -134,7 +134,7 @@ async fn pod_fails_after_its_active_deadline() {
     let checkpoint = node.stop().await;
     // The pod stays failed after a kubelet restart.
     let (_, bridge) = hollow();
-    let node = start(runtime, "0000000a", bridge, dir.path(), checkpoint, Duration::ZERO).await;
+    let node = start(runtime, "c", bridge, dir.path(), checkpoint, Duration::ZERO).await;
     let status = node.status("a", "the same", |status| status["phase"] == "Failed").await;
     assert_eq!(status["reason"], "DeadlineExceeded");
     node.stop().await;

@@ -6,13 +6,16 @@ use rpc::pb::write::Write as W;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::context::KubeletContextParams;
+use crate::config::Config;
 use crate::node::host::LinuxHost;
 use crate::pod::checkpoint::KubeletCheckpoint;
+use crate::run::KubeletParts;
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::hollow::HollowRuntime;
-use crate::runtime::{ContainerRuntime, PodBridgeConfig, RuntimeContainerState};
-use crate::stats::endpoint::StatsSources;
+use crate::runtime::{
+    ImageService, PodBridgeConfig, PodNetwork, RuntimeContainerState, RuntimeService, RuntimeServices,
+    RuntimeVolumeService,
+};
 
 mod admission;
 mod containment;
@@ -21,53 +24,41 @@ mod lifecycle;
 mod storage;
 
 struct PodManagerFixture {
-    shared: Arc<KubeletContext>,
+    shared: Arc<PodWorkerContext>,
+    parts: KubeletParts,
     assignments: mpsc::Sender<pb::Assignment>,
     revision: u64,
     stop: CancellationToken,
     running: tokio::task::JoinHandle<()>,
-    _bridge: watch::Sender<Result<PodBridgeConfig, String>>,
+
     _dir: Option<tempfile::TempDir>,
 }
 
 async fn start(
-    runtime: Arc<dyn ContainerRuntime>,
-    hash: &str,
+    runtime: Arc<impl RuntimeService + ImageService + PodNetwork + RuntimeVolumeService>,
+    cluster_id: &str,
     bridge: PodBridgeConfig,
     dir: &std::path::Path,
     checkpoint: KubeletCheckpoint,
     startup_delay: Duration,
 ) -> PodManagerFixture {
-    let (bridge_made, bridge_seen) = watch::channel(Ok(bridge));
-    let shared = Arc::new(KubeletContext::new(KubeletContextParams {
-        // The guard watches a different runtime, which simulates a guard that was killed.
-        guard: Arc::new(crate::fencing::guard::HollowGuard::start(hollow().0)),
-        runtime,
-        data_dir: dir.to_owned(),
-        name_prefix: hash.to_owned(),
-        node_name: "node-1".to_owned(),
-        host_ip: "192.0.2.1".to_owned(),
-        allocatable: crate::spec::env::NodeResourceAmounts {
-            cpu_millis: 2000,
-            memory_bytes: 1 << 30,
-            disk_bytes: 1 << 30,
-        },
-        bridge: bridge_seen,
-        sources: StatsSources {
-            host: Arc::new(LinuxHost),
-            data_dir: std::path::PathBuf::new(),
-            max_pods: 110,
-            usage: watch::channel(None).1,
-            metrics: Some(|| "recorded 1\n".to_owned()),
-        },
-        checkpoint,
-    }));
+    let config =
+        Config { data_dir: dir.to_owned(), cluster_id: cluster_id.into(), node_uid: "n".into(), ..Config::default() };
+    let allocatable =
+        crate::spec::env::NodeResourceAmounts { cpu_millis: 2000, memory_bytes: 1 << 30, disk_bytes: 1 << 30 };
+    let store = Arc::new(KubeletStore::new(checkpoint, "node-1", allocatable, 110));
+    // The guard watches a different runtime, which simulates a guard that was killed.
+    let guard = Arc::new(crate::fencing::guard::HollowGuard::start(hollow().0));
+    let (services, host) = (RuntimeServices::new(runtime), Arc::new(LinuxHost));
+    let parts = KubeletParts::new(&config, &services, host, guard, store, Default::default(), "192.0.2.1".to_owned());
+    let shared = parts.workers.clone();
+    shared.bridge.state.send_modify(|state| *state = Ok(bridge));
     let (assignments, assigned) = mpsc::channel(4);
     let stop = CancellationToken::new();
-    let pods = PodManager::new(shared.clone(), watch::channel(String::new()).0, watch::channel(String::new()).0);
-    let alive = adopt(&shared, &shared.runtime.list(None).await.expect("a list"));
-    let running = tokio::spawn(pods.run(assigned, alive, startup_delay, stop.clone()));
-    PodManagerFixture { shared, assignments, revision: 10, stop, running, _bridge: bridge_made, _dir: None }
+    let pods = PodManager::new(shared.clone(), Arc::default(), watch::Sender::default(), watch::Sender::default());
+    let alive = adopt(&shared.store, &shared.runtime.list_containers(None).await.expect("a list"));
+    let running = tokio::spawn(pods.run(assigned, watch::channel(Vec::new()).1, alive, startup_delay, stop.clone()));
+    PodManagerFixture { shared, parts, assignments, revision: 10, stop, running, _dir: None }
 }
 
 fn assigned(resource: &str, revision: u64, object: &Value) -> pb::AssignedObject {
@@ -142,7 +133,7 @@ impl PodManagerFixture {
     async fn stop(self) -> KubeletCheckpoint {
         self.stop.cancel();
         self.running.await.expect("the node ends");
-        self.shared.snapshot_checkpoint()
+        self.shared.store.snapshot_checkpoint()
     }
 }
 
@@ -163,7 +154,7 @@ async fn hollow_node(
 ) -> (Arc<HollowRuntime>, PodManagerFixture) {
     let (runtime, bridge) = hollow();
     runtime.ensure_bridge(&bridge).await.expect("a bridge");
-    (runtime.clone(), start(runtime, "0000000a", bridge, dir.path(), checkpoint, startup_delay).await)
+    (runtime.clone(), start(runtime, "c", bridge, dir.path(), checkpoint, startup_delay).await)
 }
 
 #[tokio::test]
@@ -177,7 +168,7 @@ async fn pod_is_started_restarted_and_deleted() {
     let id = status["containerStatuses"][0]["containerID"]
         .as_str()
         .expect("an id")
-        .trim_start_matches("docker://")
+        .trim_start_matches("hollow://")
         .to_owned();
 
     runtime.exit_container(&id, 3);
@@ -192,10 +183,10 @@ async fn pod_is_started_restarted_and_deleted() {
     node.assignments.send(older).await.expect("sent");
     one["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
     one["metadata"]["deletionGracePeriodSeconds"] = json!(5);
-    assert_eq!(runtime.list(None).await.expect("a list").len(), 3);
+    assert_eq!(runtime.list_containers(None).await.expect("a list").len(), 3);
     node.assign(false, &[("pods", &one)]).await;
     node.gone("a").await;
-    assert_eq!(runtime.list(None).await.expect("a list").len(), 0);
+    assert_eq!(runtime.list_containers(None).await.expect("a list").len(), 0);
 
     // Masters restored from a snapshot do not know that the pod was deleted.
     node.assign(true, &[("pods", &pod("a", sample()))]).await;
@@ -217,7 +208,7 @@ async fn at_most_once_pod_runs_only_under_a_lease_even_without_the_guard() {
     tokio::time::advance(Duration::from_secs(6)).await;
     leases.renew(asked, &granted, Duration::ZERO).await.expect("held");
     assert_eq!(leases.until_termination("a"), None, "a lease counts from the time of the request");
-    assert_eq!(runtime.list(None).await.expect("a list"), []);
+    assert_eq!(runtime.list_containers(None).await.expect("a list"), []);
     leases.renew(leases.now(), &granted, Duration::ZERO).await.expect("held");
     node.ready("a").await;
     while !runtime.all_running().is_empty() {
@@ -258,12 +249,12 @@ async fn pod_absent_from_a_full_assignment_is_stopped() {
     let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
     node.assign(true, &[("pods", &pod("a", sample())), ("pods", &pod("b", sample()))]).await;
     node.ready("a").await;
-    let mut events = runtime.events().await.expect("events");
+    let mut events = runtime.get_container_events().await.expect("events");
     node.assign(true, &[("pods", &pod("b", sample()))]).await;
-    while runtime.list(Some("a")).await.expect("a list").iter().any(|_| true) {
+    while runtime.list_containers(Some("a")).await.expect("a list").iter().any(|_| true) {
         events.next().await.expect("an event");
     }
-    while node.shared.pod_checkpoint("a").address.is_some() {
+    while node.shared.store.pod_checkpoint("a").address.is_some() {
         tokio::task::yield_now().await;
     }
     assert_eq!(node.stop().await.objects.len(), 1);
@@ -280,33 +271,32 @@ async fn a_restarted_kubelet_adopts_and_a_rebooted_one_starts_from_disk() {
     let id = running["containerStatuses"][0]["containerID"]
         .as_str()
         .expect("an id")
-        .trim_start_matches("docker://")
+        .trim_start_matches("hollow://")
         .to_owned();
     runtime.exit_container(&id, 0);
     node.status("b", "b's success", |s| s["phase"] == "Succeeded").await;
     let ids = |containers: Vec<RuntimeContainer>| {
         containers.into_iter().map(|c| (c.id, c.state == RuntimeContainerState::Running)).collect::<BTreeSet<_>>()
     };
-    let before = ids(runtime.list(Some("a")).await.expect("a list"));
+    let before = ids(runtime.list_containers(Some("a")).await.expect("a list"));
     let checkpoint = node.stop().await;
 
     let (_, bridge) = hollow();
-    let node =
-        start(runtime.clone(), "0000000a", bridge.clone(), dir.path(), checkpoint, Duration::from_secs(3600)).await;
+    let node = start(runtime.clone(), "c", bridge.clone(), dir.path(), checkpoint, Duration::from_secs(3600)).await;
     let again = node.ready("a").await;
     assert_eq!(again["podIP"], "10.9.0.2");
-    assert_eq!(ids(runtime.list(Some("a")).await.expect("a list")), before);
+    assert_eq!(ids(runtime.list_containers(Some("a")).await.expect("a list")), before);
     let checkpoint = node.stop().await;
 
     // Simulate a reboot: the runtime is empty, no master is reachable, and only the checkpoint remains.
     let (runtime, node) = {
         let (runtime, bridge) = hollow();
         runtime.ensure_bridge(&bridge).await.expect("a bridge");
-        (runtime.clone(), start(runtime, "0000000a", bridge, dir.path(), checkpoint, Duration::from_millis(50)).await)
+        (runtime.clone(), start(runtime, "c", bridge, dir.path(), checkpoint, Duration::from_millis(50)).await)
     };
     let status = node.ready("a").await;
     assert_eq!(status["podIP"], "10.9.0.2");
-    assert!(runtime.list(Some("b")).await.expect("a list").is_empty(), "a finished pod never starts again");
+    assert!(runtime.list_containers(Some("b")).await.expect("a list").is_empty(), "a finished pod never starts again");
     node.stop().await;
 }
 
@@ -353,7 +343,8 @@ async fn pod_lifecycle_works_on_docker() {
     runtime.ensure_bridge(&bridge).await.expect("a bridge");
     let dir = tempfile::tempdir().expect("a directory");
     let mut node =
-        start(runtime.clone(), &hash, bridge.clone(), dir.path(), KubeletCheckpoint::default(), Duration::ZERO).await;
+        start(runtime.clone(), &cluster, bridge.clone(), dir.path(), KubeletCheckpoint::default(), Duration::ZERO)
+            .await;
     let mut both = pod(
         "d0c",
         json!({
@@ -389,10 +380,10 @@ async fn pod_lifecycle_works_on_docker() {
     assert!(mounts.lines().any(|line| line.starts_with("tmpfs") && line.contains("d0c/volumes/keys")), "{mounts}");
 
     // A killed app container is restarted in place; the other one and the address stay.
-    let all = runtime.list(None).await.expect("a list");
+    let all = runtime.list_containers(None).await.expect("a list");
     let web = all.iter().find(|c| c.label(label::CONTAINER) == "web").expect("web");
     let side = all.iter().find(|c| c.label(label::CONTAINER) == "side").expect("side");
-    runtime.signal(&web.id, "SIGKILL").await.expect("killed");
+    runtime.signal_container(&web.id, "SIGKILL").await.expect("killed");
     let restarted = |s: &Value| s["containerStatuses"][0]["restartCount"] == 1 && condition(s, "Ready") == "True";
     let status = node.status("d0c", "the restart", restarted).await;
     assert_eq!(status["podIP"], ip.as_str());
@@ -400,24 +391,24 @@ async fn pod_lifecycle_works_on_docker() {
 
     // Another kubelet takes over without touching anything.
     let ids = |all: Vec<RuntimeContainer>| all.into_iter().map(|c| (c.id, c.started)).collect::<BTreeSet<_>>();
-    let before = ids(runtime.list(None).await.expect("a list"));
+    let before = ids(runtime.list_containers(None).await.expect("a list"));
     let checkpoint = node.stop().await;
-    let mut node = start(runtime.clone(), &hash, bridge, dir.path(), checkpoint, Duration::ZERO).await;
+    let mut node = start(runtime.clone(), &cluster, bridge, dir.path(), checkpoint, Duration::ZERO).await;
     node.revision = 100;
     both["metadata"]["labels"] = json!({ "seen": "again" });
     node.assign(true, &[("pods", &both), ("configmaps", &settings), ("secrets", &keys)]).await;
     node.ready("d0c").await;
-    assert_eq!(ids(runtime.list(None).await.expect("a list")), before);
+    assert_eq!(ids(runtime.list_containers(None).await.expect("a list")), before);
 
     let log = runtime
-        .list(Some("d0c"))
+        .list_containers(Some("d0c"))
         .await
         .expect("a list")
         .into_iter()
         .find(|c| c.label(label::CONTAINER) == "side")
         .expect("side");
     let query = crate::runtime::ContainerLogQuery { tail: Some(1), ..Default::default() };
-    let parts: Vec<_> = runtime.logs(&log.id, &query).await.expect("logs").collect().await;
+    let parts: Vec<_> = runtime.container_logs(&log.id, &query).await.expect("logs").collect().await;
     let text: Vec<u8> = parts.into_iter().flat_map(|part| part.expect("a part").to_vec()).collect();
     assert!(String::from_utf8_lossy(&text).contains("GET / 200"), "{text:?}");
 
@@ -427,7 +418,7 @@ async fn pod_lifecycle_works_on_docker() {
     node.assign(false, &[("pods", &both)]).await;
     node.gone("d0c").await;
     tracing::info!(took = ?asked.elapsed(), "deleted");
-    assert!(runtime.list(None).await.expect("a list").is_empty());
+    assert!(runtime.list_containers(None).await.expect("a list").is_empty());
     assert!(!dir.path().join("kubelet/pods/d0c").exists());
     node.stop().await;
     crate::teardown("", &cluster, "n", dir.path()).await.expect("nothing stays");
@@ -460,7 +451,7 @@ async fn checkpointed_pods_do_not_start_before_the_startup_delay() {
     // An assignment without the checkpointed pod arrives before the delay ends.
     node.assign(true, &[("pods", &pod("b", sample()))]).await;
     node.ready("b").await;
-    let all = runtime.list(None).await.expect("a list");
+    let all = runtime.list_containers(None).await.expect("a list");
     assert!(all.iter().all(|c| c.label(label::POD_UID) == "b" && c.state == RuntimeContainerState::Running));
     node.stop().await;
 }
@@ -477,7 +468,7 @@ async fn hanging_runtime_does_not_block_assignments() {
         for _ in 0..50 {
             node.assign(true, &[("pods", &pod("a", sample())), ("pods", &pod("b", sample()))]).await;
         }
-        while node.shared.position() != (1, node.revision) {
+        while node.shared.store.position() != (1, node.revision) {
             tokio::task::yield_now().await;
         }
     };
@@ -491,20 +482,18 @@ async fn hanging_runtime_does_not_block_assignments() {
 async fn address_used_by_another_container_is_skipped() {
     let dir = tempfile::tempdir().expect("dir");
     let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), CHECKPOINT_START_DELAY).await;
-    crate::image::builtin::load(runtime.as_ref(), "hactl.local/sample:1").await.expect("loaded");
-    let stranger = crate::runtime::ContainerConfig {
+
+    let stranger = crate::runtime::PodSandboxConfig {
         name: "stranger".to_owned(),
-        image: "hactl.local/sample:1".to_owned(),
         // The assignment below is not a full one, so this container is not removed as an orphan.
         labels: BTreeMap::from([(label::POD_UID.to_owned(), "s".to_owned())]),
-        network: crate::runtime::ContainerNetworkMode::Bridge {
-            name: hollow().1.name,
+        network: Some(crate::runtime::SandboxNetwork {
+            bridge: hollow().1.name,
             address: std::net::Ipv4Addr::new(10, 9, 0, 2),
-        },
+        }),
         ..Default::default()
     };
-    let id = runtime.create(&stranger).await.expect("created");
-    runtime.start(&id).await.expect("started");
+    runtime.run_pod_sandbox(&stranger, None).await.expect("started");
     node.assign(false, &[("pods", &pod("a", sample()))]).await;
     let status = node.ready("a").await;
     assert_eq!(status["podIP"], "10.9.0.3");
@@ -517,8 +506,8 @@ async fn manually_removed_container_is_recreated_as_a_restart() {
     let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), CHECKPOINT_START_DELAY).await;
     node.assign(true, &[("pods", &pod("a", sample()))]).await;
     node.ready("a").await;
-    for container in runtime.list(None).await.expect("a list") {
-        runtime.remove(&container.id).await.expect("removed");
+    for container in runtime.list_containers(None).await.expect("a list") {
+        runtime.remove_container(&container.id).await.expect("removed");
     }
     let restarted =
         |status: &Value| status["containerStatuses"][0]["restartCount"] == 1 && condition(status, "Ready") == "True";
@@ -534,7 +523,7 @@ async fn manually_removed_bridge_is_requested_again() {
     let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), CHECKPOINT_START_DELAY).await;
     runtime.remove_networks().await.expect("removed");
     node.assign(true, &[("pods", &pod("a", sample()))]).await;
-    let asked = tokio::time::timeout(Duration::from_secs(60), node.shared.bridge_missing.notified()).await;
+    let asked = tokio::time::timeout(Duration::from_secs(60), node.shared.bridge.missing.notified()).await;
     asked.expect("the bridge is missed");
     runtime.ensure_bridge(&hollow().1).await.expect("made again");
     node.ready("a").await;
@@ -549,11 +538,11 @@ async fn terminal_status_frees_resources_before_containers_are_removed() {
     whole["containers"][0]["resources"] = json!({"requests": {"cpu": "2"}});
     node.assign(true, &[("pods", &pod("a", whole))]).await;
     node.ready("a").await;
-    let mut record = node.shared.pod_checkpoint("a");
+    let mut record = node.shared.store.pod_checkpoint("a");
     let asked = record.allocation.clone().expect("it was admitted");
-    assert_eq!(node.shared.allocate("b", &asked).map_err(|lack| lack.resource), Err("cpu"));
+    assert_eq!(node.shared.store.allocate("b", &asked).map_err(|lack| lack.resource), Err("cpu"));
     record.status.get_or_insert_default().phase = Some("Succeeded".to_owned());
-    node.shared.set_pod_checkpoint("a", record);
-    assert_eq!(node.shared.allocate("b", &asked), Ok(()));
+    node.shared.store.set_pod_checkpoint("a", record);
+    assert_eq!(node.shared.store.allocate("b", &asked), Ok(()));
     node.stop().await;
 }

@@ -78,10 +78,10 @@ async fn every_file_that_a_pod_can_write_counts() {
         node.assign(false, &[("pods", &offender)]).await;
         node.ready("a").await;
         write(&dir.pod_dir("a"), &vec![1; 2 << 20]);
-        tokio::spawn(crate::volumes::limits::run(node.shared.clone(), node.stop.clone()));
+        tokio::spawn(node.parts.storage.clone().run(node.stop.clone()));
         let status = node.status("a", "an eviction", |status| status["reason"] == "Evicted").await;
         assert!(status["message"].as_str().is_some_and(|message| message.contains(expected)), "{status}");
-        assert!(!node.shared.pod_checkpoint("b").finished);
+        assert!(!node.shared.store.pod_checkpoint("b").finished);
 
         let pod_dir = dir.pod_dir("a");
         let size = |path: PathBuf| fs::metadata(path).map_or(0, |metadata| metadata.len());
@@ -111,9 +111,9 @@ async fn disk_pressure_evicts_the_pod_that_uses_the_scarce_resource() {
         for number in 0..100 {
             fs::write(dir.pod_dir("files").volume("v").join(number.to_string()), "").expect("written");
         }
-        crate::node::pressure::evict_one(&node.shared, resource, (2, 1)).await.expect("evicted");
+        node.parts.eviction.evict_one(resource, (2, 1)).await.expect("evicted");
         assert_eq!(
-            [offender, bystander].map(|uid| node.shared.pod_checkpoint(uid).finished),
+            [offender, bystander].map(|uid| node.shared.store.pod_checkpoint(uid).finished),
             [true, false],
             "{resource}"
         );

@@ -4,6 +4,8 @@
 
 use crate::image::registry;
 
+/// The repository that is reserved for a container runtime's sandbox image.
+pub const SANDBOX_REPOSITORY: &str = "hactl.local/sandbox";
 const MAX_NAME_BYTES: usize = 255;
 const MAX_TAG_BYTES: usize = 128;
 /// The supported digest algorithms and their number of hexadecimal digits.
@@ -36,7 +38,7 @@ pub fn validate(reference: &str) -> Result<(), &'static str> {
 
 /// Returns whether the reference names the repository of the sandbox image, which only the binary itself may fill.
 pub fn is_sandbox(reference: &str) -> bool {
-    registry::repository(reference) == registry::repository(&crate::image::builtin::sandbox())
+    registry::repository(reference) == SANDBOX_REPOSITORY
 }
 
 fn is_hexadecimal(text: &str) -> bool {

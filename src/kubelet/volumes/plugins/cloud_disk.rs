@@ -13,11 +13,16 @@ use std::process::Command;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use async_trait::async_trait;
+use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use objects::kinds::CLOUD_DRIVER;
+use tokio::sync::watch;
 
-use crate::context::KubeletContext;
-use crate::runtime::RuntimeVolume;
+use super::interface::{BoundVolume, PublishTarget, VolumePlugin, has_driver};
+use crate::runtime::{RuntimeVolume, RuntimeVolumeService};
 use crate::util::blocking;
+use crate::volumes::error::{UnusableVolume, VolumeError, io_context};
 
 /// Exit code of `blkid` when it recognises nothing on the device.
 const BLKID_NOTHING_FOUND: i32 = 2;
@@ -25,15 +30,53 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Serializes formatting, because two pods on one node may share a new disk.
 static FORMATTING: Mutex<()> = Mutex::new(());
 
+/// Provides the cloud disks that the cloud controller has attached to this node.
+pub struct CloudDiskPlugin {
+    /// Locates the runtime volumes that mount the disks.
+    pub volumes: Arc<dyn RuntimeVolumeService>,
+    /// The disks that are mounted on this node.
+    pub disks: CloudDisks,
+}
+
+fn attached(volume: &BoundVolume) -> Result<AttachedDisk, VolumeError> {
+    AttachedDisk::find(&volume.metadata, &volume.node_name).ok_or_else(|| volume.unusable(UnusableVolume::NotAttached))
+}
+
+#[async_trait]
+impl VolumePlugin for CloudDiskPlugin {
+    fn supports(&self, spec: &core::PersistentVolumeSpec) -> bool {
+        has_driver(spec, CLOUD_DRIVER)
+    }
+
+    async fn stage(&self, volume: &BoundVolume) -> Result<Option<RuntimeVolume>, VolumeError> {
+        let disk = attached(volume)?;
+        blocking::call(move || disk.prepare().map(|()| Some(disk.volume()))).await?
+    }
+
+    async fn publish(&self, volume: &BoundVolume, target: PublishTarget) -> Result<(), VolumeError> {
+        let name = attached(volume)?.volume().name;
+        self.disks.refresh().await;
+        target.link(self.volumes.volume_path(&name).await?, |_| Ok(())).await
+    }
+
+    async fn unpublish(&self, _pod_uid: &str) -> Result<(), VolumeError> {
+        // The disk was unmounted with the sandbox, and may be detached once it is no longer reported as in use.
+        if !self.disks.0.borrow().is_empty() {
+            self.disks.refresh().await;
+        }
+        Ok(())
+    }
+}
+
 /// A cloud disk that is attached to this node as a block device.
-pub struct AttachedDisk {
+struct AttachedDisk {
     uid: String,
     device: String,
 }
 
 impl AttachedDisk {
     /// Returns the disk of a PersistentVolume, or `None` until it is attached to this node and its device exists.
-    pub fn find(volume: &ObjectMeta, node: &str) -> Option<Self> {
+    fn find(volume: &ObjectMeta, node: &str) -> Option<Self> {
         let mut words = volume.annotations.as_ref()?.get(objects::kinds::ATTACHED)?.split(' ');
         words.next().filter(|holder| *holder == node)?;
         let device = words.find(|path| path.starts_with("/dev/") && Path::new(path).exists())?;
@@ -42,7 +85,7 @@ impl AttachedDisk {
 
     /// Returns the runtime volume that mounts this disk. Its name includes a hash of the device, because a volume's
     /// options are immutable.
-    pub fn volume(&self) -> RuntimeVolume {
+    fn volume(&self) -> RuntimeVolume {
         let name = format!("hactl-{}-{}", self.uid, &rpc::pki::fingerprint(self.device.as_bytes())[..8]);
         RuntimeVolume {
             name,
@@ -55,16 +98,16 @@ impl AttachedDisk {
     ///
     /// # Errors
     /// Fails if the device cannot be read or formatted, or contains other data.
-    pub fn prepare(&self) -> Result<(), String> {
+    fn prepare(&self) -> Result<(), VolumeError> {
         let (Self { uid, device }, _one) = (self, FORMATTING.lock().unwrap_or_else(PoisonError::into_inner));
         // Read the device first, because blkid also finds nothing on an unreadable one.
         File::open(device)
             .and_then(|mut file| file.read_exact(&mut [0; 4096]))
-            .map_err(|error| format!("cannot read {device}: {error}"))?;
+            .map_err(io_context("cannot read", Path::new(device)))?;
         let probed = Command::new("blkid")
             .args(["-p", "-o", "export", device])
             .output()
-            .map_err(|error| format!("cannot run blkid: {error}"))?;
+            .map_err(io_context("cannot run", Path::new("blkid")))?;
         match probed.status.code() {
             Some(BLKID_NOTHING_FOUND) => run("mkfs.ext4", &["-q", "-m0", "-U", uid, device]),
             _ if String::from_utf8_lossy(&probed.stdout)
@@ -73,13 +116,13 @@ impl AttachedDisk {
             {
                 Ok(())
             }
-            _ => Err(format!("{device} holds something else than the file system {uid}, and is left as it is")),
+            _ => Err(VolumeError::ForeignFileSystem { device: device.clone(), uid: uid.clone() }),
         }
     }
 }
 
 /// Device paths of the mounted cloud disks, by volume UID.
-type MountedDisks = BTreeMap<String, String>;
+pub type MountedDisks = BTreeMap<String, String>;
 
 /// Parses the mounted cloud disks from the contents of `/proc/mounts`.
 fn mounted(table: &str) -> MountedDisks {
@@ -97,30 +140,42 @@ fn is_busy(device: &str) -> bool {
     opened.is_err_and(|error| error.raw_os_error() == Some(libc::EBUSY))
 }
 
-/// Updates the disks reported in the Node's `volumesInUse`. Keeps the previous value if the mount table cannot be read.
-pub async fn refresh_disks_in_use(shared: &KubeletContext) {
-    let before = shared.disks.borrow().clone();
-    let seen = blocking::call(move || {
-        let now = mounted(&String::from_utf8_lossy(&std::fs::read("/proc/mounts").ok()?));
-        let leaving =
-            before.into_iter().filter(|(_, device)| now.values().all(|other| other != device) && is_busy(device));
-        Some(leaving.chain(now.clone()).collect::<MountedDisks>())
-    });
-    if let Ok(Some(now)) = seen.await {
-        shared.disks.send_if_modified(|words| std::mem::replace(words, now) != *words);
-    }
-}
+/// Tracks the cloud disks that are mounted on this node, for the Node's `volumesInUse`. Clones share their state.
+#[derive(Clone, Default)]
+pub struct CloudDisks(watch::Sender<MountedDisks>);
 
-/// Polls the mounted cloud disks while there are any, and grows each file system when its disk was expanded.
-pub async fn monitor_disks(shared: Arc<KubeletContext>) {
-    let (mut disks, mut sizes) = (shared.disks.subscribe(), BTreeMap::new());
-    while disks.wait_for(|all| !all.is_empty()).await.is_ok() {
-        let all = disks.borrow().clone();
-        sizes = blocking::call(move || all.into_iter().filter_map(|disk| grow(disk, &sizes)).collect())
-            .await
-            .unwrap_or_default();
-        tokio::time::sleep(POLL_INTERVAL).await;
-        refresh_disks_in_use(&shared).await;
+impl CloudDisks {
+    /// Subscribes to the mounted disks.
+    pub fn subscribe(&self) -> watch::Receiver<MountedDisks> {
+        self.0.subscribe()
+    }
+
+    /// Updates the disks reported in the Node's `volumesInUse`. Keeps the previous value if the mount table cannot be
+    /// read.
+    pub async fn refresh(&self) {
+        let before = self.0.borrow().clone();
+        let seen = blocking::call(move || {
+            let now = mounted(&String::from_utf8_lossy(&std::fs::read("/proc/mounts").ok()?));
+            let leaving =
+                before.into_iter().filter(|(_, device)| now.values().all(|other| other != device) && is_busy(device));
+            Some(leaving.chain(now.clone()).collect::<MountedDisks>())
+        });
+        if let Ok(Some(now)) = seen.await {
+            self.0.send_if_modified(|words| std::mem::replace(words, now) != *words);
+        }
+    }
+
+    /// Polls the mounted cloud disks while there are any, and grows each file system when its disk was expanded.
+    pub async fn monitor(self) {
+        let (mut disks, mut sizes) = (self.0.subscribe(), BTreeMap::new());
+        while disks.wait_for(|all| !all.is_empty()).await.is_ok() {
+            let all = disks.borrow().clone();
+            sizes = blocking::call(move || all.into_iter().filter_map(|disk| grow(disk, &sizes)).collect())
+                .await
+                .unwrap_or_default();
+            tokio::time::sleep(POLL_INTERVAL).await;
+            self.refresh().await;
+        }
     }
 }
 
@@ -131,16 +186,18 @@ fn grow((uid, device): (String, String), known: &BTreeMap<String, u64>) -> Optio
     if known.get(&uid) != Some(&size)
         && let Err(reason) = run("resize2fs", &[&device])
     {
-        tracing::warn!(reason, "failed to resize the file system of a cloud disk");
+        tracing::warn!(%reason, "failed to resize the file system of a cloud disk");
     }
     Some((uid, size))
 }
 
-fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
+fn run(program: &'static str, arguments: &[&str]) -> Result<(), VolumeError> {
     match Command::new(program).args(arguments).output() {
         Ok(output) if output.status.success() => Ok(()),
-        Ok(output) => Err(format!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim())),
-        Err(error) => Err(format!("cannot run {program}: {error}; install e2fsprogs")),
+        Ok(output) => {
+            Err(VolumeError::ToolFailed { program, stderr: String::from_utf8_lossy(&output.stderr).trim().to_owned() })
+        }
+        Err(cause) => Err(VolumeError::ToolMissing { program, cause }),
     }
 }
 
@@ -166,7 +223,7 @@ mod tests {
         disk(1).prepare().unwrap();
         let formatted = std::fs::read(&file).unwrap();
         disk(1).prepare().unwrap();
-        assert!(disk(2).prepare().unwrap_err().contains("something else"));
+        assert!(disk(2).prepare().unwrap_err().to_string().contains("something else"));
         assert!(std::fs::read(&file).unwrap() == formatted);
     }
 }

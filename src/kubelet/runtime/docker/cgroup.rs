@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use super::ContainerStats;
+use crate::runtime::ContainerStats;
 
 const ROOT: &str = "/sys/fs/cgroup";
 /// Length of a Docker container ID, in hexadecimal digits.
@@ -24,8 +24,8 @@ pub fn is_unified() -> bool {
     *UNIFIED
 }
 
-/// Makes the OOM killer end all processes of the container together, as the kubelet does on cgroup v2 since Kubernetes 1.28.
-/// It does nothing if the container has ended or its group has no memory controller. Blocking.
+/// Makes the OOM killer end all processes of the container together, as the kubelet does on cgroup v2 since Kubernetes
+/// 1.28. It does nothing if the container has ended or its group has no memory controller. Blocking.
 ///
 /// # Errors
 /// When the group cannot be written, as in a container with a read-only `/sys/fs/cgroup`.
@@ -33,8 +33,8 @@ pub fn enable_oom_group(id: &str) -> io::Result<()> {
     enable_oom_group_below(Path::new(ROOT), id, SEARCH_DEPTH)
 }
 
-/// Like [`enable_oom_group`], but cheap enough to repeat: it looks only at Docker's default groups. systemd resets the value
-/// whenever it applies the settings of a container's scope again, for example on `daemon-reload`.
+/// Like [`enable_oom_group`], but cheap enough to repeat: it looks only at Docker's default groups. systemd resets the
+/// value whenever it applies the settings of a container's scope again, for example on `daemon-reload`.
 pub fn restore_oom_group(id: &str) -> io::Result<()> {
     enable_oom_group_below(Path::new(ROOT), id, 0)
 }

@@ -1,0 +1,58 @@
+//! Stops a pod that the node has decided to fail, and waits until it has stopped.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::pod::pod_failure::PodFailure;
+use crate::runtime::{self, RuntimeContainerState, RuntimeService};
+use crate::store::KubeletStore;
+
+/// Time beyond its grace period that a pod may take to stop before its containers are killed without its worker.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Evicts a pod and waits until its containers have stopped.
+///
+/// # Errors
+/// Fails if a call to the container runtime fails.
+pub async fn evict(
+    runtime: &dyn RuntimeService,
+    store: &KubeletStore,
+    uid: &str,
+    message: String,
+) -> runtime::Result<()> {
+    tracing::warn!(pod = uid, message, "evicting pod");
+    fail_pod(runtime, store, uid, PodFailure::evicted(message)).await
+}
+
+/// Asks the pod's worker to fail the pod, and waits until the containers have stopped and their final states are
+/// recorded.
+///
+/// # Errors
+/// Fails if a call to the container runtime fails.
+pub async fn fail_pod(
+    runtime: &dyn RuntimeService,
+    store: &KubeletStore,
+    uid: &str,
+    failure: PodFailure,
+) -> runtime::Result<()> {
+    let deadline = Instant::now() + Duration::from_secs(failure.grace_seconds.unsigned_abs()) + STOP_TIMEOUT;
+    store.request_pod_failure(uid, failure);
+    loop {
+        let containers = runtime.list_containers(Some(uid)).await?;
+        let running: Vec<_> =
+            containers.iter().filter(|one| one.state == RuntimeContainerState::Running && !one.is_sandbox()).collect();
+        if containers.is_empty() || (running.is_empty() && store.pod_checkpoint(uid).is_terminated()) {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            for container in running {
+                runtime.signal_container(&container.id, "SIGKILL").await?;
+            }
+            return Ok(());
+        }
+        tokio::time::sleep(STOP_POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,73 @@
+//! The handles that a pod worker needs. Only the workers and the pod manager, which starts them, use this type.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::watch;
+
+use crate::client::events::KubeletEventRecorder;
+use crate::client::outbox::StatusOutbox;
+use crate::fencing::lease::FencingLeaseManager;
+use crate::image::pull::ImageManager;
+use crate::image::unpack::ImageUnpacker;
+use crate::network::bridge_manager::PodBridge;
+use crate::network::proxy::NodeProxyClient;
+use crate::node::host::HostMachine;
+use crate::node::pressure::NodePressure;
+use crate::pod::admission::RejectionBackOff;
+use crate::runtime::{ImageService, PodNetwork, RuntimeService};
+use crate::store::KubeletStore;
+use crate::util::limiter::NamespaceLimiter;
+use crate::volumes::manager::VolumeManager;
+use crate::volumes::tokens::ServiceAccountTokenClient;
+
+/// The parts of the kubelet that the workers of all pods call.
+pub struct PodWorkerContext {
+    /// Runs the sandboxes and containers.
+    pub runtime: Arc<dyn RuntimeService>,
+    /// Inspects the containers' images.
+    pub images: Arc<dyn ImageService>,
+    /// Frees pod addresses that are stuck.
+    pub network: Arc<dyn PodNetwork>,
+    /// Holds the assigned objects and the pods' checkpoints.
+    pub store: Arc<KubeletStore>,
+    /// Queues pod statuses and removals for the masters.
+    pub outbox: Arc<StatusOutbox>,
+    /// Records the pods' Events.
+    pub recorder: Arc<KubeletEventRecorder>,
+    /// Sets up and removes the pods' volumes.
+    pub volumes: Arc<VolumeManager>,
+    /// Pulls images.
+    pub image_manager: ImageManager,
+    /// Reads the files of images.
+    pub unpacker: Arc<ImageUnpacker>,
+    /// Limits concurrent container runtime operations, in total and per namespace.
+    pub operations: Arc<NamespaceLimiter>,
+    /// The fencing leases of this node's at-most-once pods.
+    pub leases: Arc<FencingLeaseManager>,
+    /// Requests ServiceAccount tokens from the masters.
+    pub tokens: ServiceAccountTokenClient,
+    /// The connection to the node proxy.
+    pub proxy: NodeProxyClient,
+    /// The pod bridge.
+    pub bridge: PodBridge,
+    /// Tells whether the machine has AppArmor.
+    pub host: Arc<dyn HostMachine>,
+    /// The address that the node announces.
+    pub host_ip: watch::Receiver<String>,
+    /// The node's current pressure conditions.
+    pub pressures: watch::Receiver<BTreeSet<NodePressure>>,
+    /// Whether a graceful node shutdown is in progress.
+    pub shutting_down: watch::Receiver<bool>,
+    /// Locked while a pod is admitted or rejected, so that pods are admitted one at a time.
+    pub admissions: Mutex<RejectionBackOff>,
+    /// Short hash of cluster ID and node UID that prefixes container names.
+    pub name_prefix: String,
+}
+
+impl PodWorkerContext {
+    /// Returns the address that the node currently announces.
+    pub fn host_ip(&self) -> String {
+        self.host_ip.borrow().clone()
+    }
+}

@@ -1,0 +1,49 @@
+//! The failures of a pod worker's actions.
+
+use std::fmt::Display;
+
+use crate::fencing::lease::LeaseError;
+use crate::runtime;
+use crate::volumes::VolumeError;
+use crate::volumes::tokens::TokenFetchError;
+
+/// The failure of a pod action that is logged and retried.
+#[derive(Debug, thiserror::Error)]
+pub enum PodActionError {
+    /// A call to the container runtime failed.
+    #[error(transparent)]
+    Runtime(#[from] runtime::Error),
+    /// The pod's volumes cannot be updated or removed.
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
+    /// The fencing guard cannot be updated.
+    #[error(transparent)]
+    Lease(#[from] LeaseError),
+    /// A ServiceAccount token was not issued.
+    #[error(transparent)]
+    Token(#[from] TokenFetchError),
+    /// A background task of the pod panicked.
+    #[error(transparent)]
+    Panicked(#[from] tokio::task::JoinError),
+}
+
+/// A failure to start a sandbox or container, as the pod's status and Events show it.
+#[derive(Debug)]
+pub struct StartFailure {
+    /// Machine-readable reason, such as `FailedMount`.
+    pub reason: &'static str,
+    /// Human-readable description of the failure.
+    pub message: String,
+}
+
+impl StartFailure {
+    /// Creates a failure whose message is the text of `cause`.
+    pub fn new(reason: &'static str, cause: impl Display) -> Self {
+        Self { reason, message: cause.to_string() }
+    }
+}
+
+/// Returns a function that reports an error under `reason`.
+pub fn reported_as<E: Display>(reason: &'static str) -> impl Fn(E) -> StartFailure {
+    move |cause| StartFailure::new(reason, cause)
+}

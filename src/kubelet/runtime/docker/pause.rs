@@ -1,0 +1,65 @@
+//! Implements a pod's sandbox as a pause container, which only holds the pod's namespaces and mounts its volumes.
+//!
+//! Its image is built into hactl and loaded on demand.
+
+use super::DockerRuntime;
+use crate::image::builtin::{self, BuiltinImage};
+use crate::image::reference::SANDBOX_REPOSITORY;
+use crate::runtime::{
+    CgroupResources, ContainerConfig, Error, PidNamespaceMode, PodSandboxConfig, RunSandboxError, RuntimeService,
+    SandboxStartHook,
+};
+
+const PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pause"));
+
+/// Returns the pause image: `hactl.local/sandbox:<hash of the program>`.
+pub(super) fn image() -> BuiltinImage {
+    let name = format!("{SANDBOX_REPOSITORY}:{}", &builtin::digest(PROGRAM)[..12]);
+    BuiltinImage { name, program: "pause", bytes: PROGRAM, serves_http: false }
+}
+
+/// Returns the settings of a sandbox's pause container that any container has.
+pub(super) fn container_config(sandbox: &PodSandboxConfig, image: String) -> ContainerConfig {
+    ContainerConfig {
+        name: sandbox.name.clone(),
+        image,
+        labels: sandbox.labels.clone(),
+        processes: if sandbox.host_pid { PidNamespaceMode::Host } else { PidNamespaceMode::Private },
+        host_ipc: sandbox.host_ipc,
+        resources: CgroupResources { cpu_shares: Some(2), ..CgroupResources::default() },
+        runtime_handler: sandbox.runtime_handler.clone(),
+        ..ContainerConfig::default()
+    }
+}
+
+/// Recognizes the failures of a sandbox's network, for which Docker has no distinct error codes.
+fn classify(error: Error) -> Error {
+    match error {
+        Error::NotFound(message) if message.contains("network") => Error::NetworkMissing(message),
+        error if error.to_string().contains("Address already in use") => Error::AddressInUse(error.to_string()),
+        error => error,
+    }
+}
+
+impl DockerRuntime {
+    /// Loads the pause image, then creates and starts the sandbox's pause container. Returns its ID.
+    pub(super) async fn run_pause_container(
+        &self,
+        sandbox: &PodSandboxConfig,
+        before_start: Option<SandboxStartHook<'_>>,
+    ) -> Result<String, RunSandboxError> {
+        let image = image();
+        let image_id = Some(image.load(self).await.map_err(RunSandboxError::Prepare)?);
+        let spec = ContainerConfig { image_id, ..container_config(sandbox, image.name) };
+        let id = self.create(&spec, sandbox).await.map_err(|error| RunSandboxError::Create(classify(error)))?;
+        if let Some(hook) = before_start {
+            hook(id.clone()).await.map_err(RunSandboxError::Prepare)?;
+        }
+        if let Err(error) = self.start_container(&id).await {
+            // Best effort: remove the failed sandbox so that it does not block the next attempt.
+            let _ = self.remove_container(&id).await;
+            return Err(RunSandboxError::Start(classify(error)));
+        }
+        Ok(id)
+    }
+}

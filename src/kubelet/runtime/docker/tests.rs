@@ -1,0 +1,136 @@
+//! Tests the Docker runtime: the contract, the pause container, and behavior that only Docker has.
+
+use serde_json::json;
+
+use super::*;
+use crate::runtime::contract::{contract, labels, subnet};
+use crate::runtime::{ContainerHostPort, PodBridgeConfig, PodNetwork, RuntimeServices, RuntimeVolume, SandboxNetwork};
+
+#[test]
+fn the_pause_container_carries_the_settings_of_its_sandbox() {
+    let sandbox = PodSandboxConfig {
+        labels: labels("p", label::SANDBOX),
+        hostname: "web".into(),
+        network: Some(SandboxNetwork { bridge: "pods".into(), address: [10, 1, 0, 5].into() }),
+        ports: vec![ContainerHostPort { container: 80, host: 8080, protocol: "tcp".into(), host_ip: String::new() }],
+        host_pid: true,
+        sysctls: [("net.ipv4.tcp_syncookies".into(), "1".into())].into(),
+        volumes: vec![RuntimeVolume { name: "data".into(), driver: None, options: BTreeMap::new() }],
+        runtime_handler: "runsc".into(),
+        ..PodSandboxConfig::default()
+    };
+    let image = pause::image();
+    assert!(image.bytes.len() < 16 * 1024 && crate::image::reference::is_sandbox(&image.name));
+    let spec = pause::container_config(&sandbox, image.name);
+    let body = json!(bodies::create(&spec, &sandbox, bodies::DockerHostProperties::default()));
+    for (option, expected) in [
+        ("/Hostname", json!("web")),
+        ("/Labels/hactl.io~1container", json!("-sandbox-")),
+        ("/HostConfig/NetworkMode", json!("pods")),
+        ("/HostConfig/IpcMode", json!("shareable")),
+        ("/HostConfig/PidMode", json!("host")),
+        ("/HostConfig/CpuShares", json!(2)),
+        ("/HostConfig/Runtime", json!("runsc")),
+        ("/HostConfig/Sysctls/net.ipv4.tcp_syncookies", json!("1")),
+        ("/HostConfig/PortBindings/80~1tcp/0/HostPort", json!("8080")),
+        ("/HostConfig/Mounts/0/Source", json!("data")),
+        ("/NetworkingConfig/EndpointsConfig/pods/IPAMConfig/IPv4Address", json!("10.1.0.5")),
+    ] {
+        assert_eq!(body.pointer(option), Some(&expected), "{option}");
+    }
+}
+
+#[tokio::test]
+async fn docker_runtime_meets_the_contract() {
+    let cluster = uuid::Uuid::new_v4().to_string();
+    let docker = Arc::new(DockerRuntime::new("", &cluster, "contract"));
+    contract(RuntimeServices::new(docker.clone()), &crate::spec::podspec::short_hash(&cluster, "contract")).await;
+    let logs = docker.container_logs("hactl-no-such-container", &ContainerLogQuery::default()).await;
+    let first = logs.expect("a stream").next().await;
+    assert!(matches!(first, Some(Err(Error::NotFound(_)))), "{first:?}");
+}
+
+#[tokio::test]
+async fn unavailable_docker_error_names_the_socket_and_the_fix() {
+    let docker = DockerRuntime::new("unix:///nonexistent/docker.sock", "c", "n");
+    let Err(Error::Unavailable(text)) = docker.list_containers(None).await else { panic!("an engine where none is") };
+    assert!(text.contains("/nonexistent/docker.sock") && text.contains("systemctl start docker"), "{text}");
+}
+
+#[tokio::test]
+async fn overlapping_pod_network_is_rejected_with_advice() {
+    let clusters = [uuid::Uuid::new_v4().to_string(), uuid::Uuid::new_v4().to_string()];
+    let engines = clusters.each_ref().map(|cluster| DockerRuntime::new("", cluster, "n"));
+    let hashes = clusters.each_ref().map(|cluster| crate::spec::podspec::short_hash(cluster, "n"));
+    let shared = subnet(&clusters[0]);
+    let bridge = |at: usize| crate::network::bridge(&clusters[at], &hashes[at], shared);
+    engines[0].ensure_bridge(&bridge(0)).await.expect("the first");
+    let refused = engines[1].ensure_bridge(&bridge(1)).await;
+    let foreign = engines[1].ensure_bridge(&PodBridgeConfig { name: bridge(0).name, ..bridge(1) }).await;
+    for runtime in &engines {
+        runtime.remove_networks().await.expect("removed");
+    }
+    let Err(Error::Rejected(text)) = refused else { panic!("{refused:?}") };
+    assert!(text.contains("overlaps") && text.contains("--cluster-cidr"), "{text}");
+    assert!(matches!(foreign, Err(Error::Conflict(_))), "a network of another cluster is left alone: {foreign:?}");
+}
+
+/// Counts the processes in the container's cgroup.
+fn processes(id: &str) -> usize {
+    let all = std::fs::read_dir("/proc").expect("/proc").flatten();
+    let groups = all.filter_map(|entry| std::fs::read_to_string(entry.path().join("cgroup")).ok());
+    groups.filter(|groups| groups.contains(id)).count()
+}
+
+#[tokio::test]
+async fn exec_that_times_out_is_killed() {
+    let cluster = uuid::Uuid::new_v4().to_string();
+    let docker = DockerRuntime::new("", &cluster, "n");
+
+    let name = format!("{}_probed", crate::spec::podspec::short_hash(&cluster, "n"));
+    let sandbox = PodSandboxConfig { name, labels: labels("p", label::SANDBOX), ..PodSandboxConfig::default() };
+    let id = docker.run_pod_sandbox(&sandbox, None).await.expect("started");
+    let refused = docker.exec_sync(&id, &["/pause".to_owned()], Duration::from_secs(1)).await;
+    let ended = async {
+        while processes(&id) != 1 {
+            tokio::task::yield_now().await;
+        }
+    };
+    let ended = tokio::time::timeout(Duration::from_secs(20), ended).await;
+    let alive = docker.list_containers(None).await.expect("a list").first().map(|container| container.state);
+    docker.remove_pod_sandbox(&id).await.expect("removed");
+    assert!(matches!(&refused, Err(Error::Rejected(text)) if text.contains("timed out")), "{refused:?}");
+    assert!(ended.is_ok(), "the command runs on");
+    assert_eq!(alive, Some(RuntimeContainerState::Running), "its container is left alone");
+}
+
+#[tokio::test]
+async fn exec_keeps_running_without_its_streams_until_killed() {
+    let cluster = uuid::Uuid::new_v4().to_string();
+    let docker = DockerRuntime::new("", &cluster, "n");
+
+    let name = format!("{}_spoken_to", crate::spec::podspec::short_hash(&cluster, "n"));
+    let sandbox = PodSandboxConfig { name, labels: labels("p", label::SANDBOX), ..PodSandboxConfig::default() };
+    let id = docker.run_pod_sandbox(&sandbox, None).await.expect("started");
+    let stdio = ContainerStdio { stdin: true, stdout: true, ..ContainerStdio::default() };
+    let exec = docker.exec(&id, &["/pause".to_owned()], stdio).await.expect("prepared");
+    drop(docker.start_exec(&exec, stdio).await.expect("started"));
+    let until = |count: usize| {
+        let id = id.clone();
+        let reached = async move {
+            while processes(&id) != count {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(20), reached)
+    };
+    let ran = until(2).await;
+    docker.kill_exec(&id, &exec).await.expect("ended");
+    let ended = until(1).await;
+    let code = tokio::time::timeout(Duration::from_secs(20), docker.wait_exec(&exec)).await;
+    docker.kill_exec(&id, &exec).await.expect("nothing to end");
+    docker.remove_pod_sandbox(&id).await.expect("removed");
+    assert!(ran.is_ok(), "it runs on without its streams");
+    assert!(ended.is_ok(), "and no longer once it was ended");
+    assert_eq!(code.expect("it has ended"), Ok(137));
+}

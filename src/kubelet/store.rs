@@ -1,0 +1,265 @@
+//! The kubelet's view of its node: the assigned objects, the checkpoint, the pods' addresses and their allocations.
+//!
+//! One lock guards all of them, so that a checkpoint is always consistent. Does no IO.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::sync::{Mutex, MutexGuard};
+
+use k8s_openapi::api::core::v1 as core;
+use k8s_openapi::api::node::v1::RuntimeClass;
+use tokio::sync::Notify;
+
+use crate::network::PodIpAllocator;
+use crate::pod::allocation::{InsufficientResource, PodAllocation};
+use crate::pod::checkpoint::{CachedObject, KubeletCheckpoint, PodCheckpoint, STATIC_PODS};
+use crate::pod::pod_failure::PodFailure;
+use crate::spec::env::{NodeResourceAmounts, PodObjectSource};
+use crate::volumes::tokens::ProjectedTokenSpec;
+
+/// The in-memory state of one kubelet, from which its checkpoint is written.
+pub struct KubeletStore {
+    /// Name of this node's Node object.
+    pub node_name: String,
+    /// The node's resources that are available to pods.
+    pub allocatable: NodeResourceAmounts,
+    /// Maximum number of pods on the node.
+    pub max_pods: u32,
+    /// Notified when the checkpoint has changed and must be written.
+    pub checkpoint_dirty: Notify,
+    /// Notified when a pod failure, such as an eviction, is waiting for the pod's worker.
+    pub pod_failed: Notify,
+    /// Notified when an assignment adds or changes a PersistentVolume.
+    pub volumes_changed: Notify,
+    state: Mutex<KubeletState>,
+}
+
+struct KubeletState {
+    checkpoint: KubeletCheckpoint,
+    objects: BTreeMap<(String, String, String), CachedObject>,
+    addresses: PodIpAllocator,
+    /// Pod failures that the pods' workers have not picked up yet, by pod UID.
+    pending_failures: BTreeMap<String, PodFailure>,
+}
+
+impl KubeletStore {
+    /// Creates the store, and restores the assigned objects and pod IP addresses from the checkpoint.
+    pub fn new(
+        mut checkpoint: KubeletCheckpoint,
+        node_name: &str,
+        allocatable: NodeResourceAmounts,
+        max_pods: u32,
+    ) -> Self {
+        let objects = checkpoint.objects.drain(..).map(|object| (key(&object), object)).collect();
+        let mut addresses = PodIpAllocator::default();
+        for (uid, record) in &checkpoint.pods {
+            if let Some(address) = record.address {
+                addresses.reserve(address, uid);
+            }
+        }
+        Self {
+            node_name: node_name.to_owned(),
+            allocatable,
+            max_pods,
+            checkpoint_dirty: Notify::new(),
+            pod_failed: Notify::new(),
+            volumes_changed: Notify::new(),
+            state: Mutex::new(KubeletState { checkpoint, objects, addresses, pending_failures: BTreeMap::new() }),
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, KubeletState> {
+        self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+
+    /// Returns a complete copy of the checkpoint, including the assigned objects, for writing to disk.
+    pub fn snapshot_checkpoint(&self) -> KubeletCheckpoint {
+        let state = self.state();
+        KubeletCheckpoint { objects: state.objects.values().cloned().collect(), ..state.checkpoint.clone() }
+    }
+
+    /// Calls `read` with the in-memory checkpoint while holding its lock.
+    pub fn read_checkpoint<T>(&self, read: impl FnOnce(&KubeletCheckpoint) -> T) -> T {
+        read(&self.state().checkpoint)
+    }
+
+    /// Modifies the checkpoint and the assigned objects, and schedules a write to disk.
+    pub fn update_checkpoint<T>(
+        &self,
+        change: impl FnOnce(&mut KubeletCheckpoint, &mut BTreeMap<(String, String, String), CachedObject>) -> T,
+    ) -> T {
+        let result = {
+            let mut state = self.state();
+            let KubeletState { checkpoint, objects, .. } = &mut *state;
+            change(checkpoint, objects)
+        };
+        self.checkpoint_dirty.notify_one();
+        result
+    }
+
+    /// Returns the proof of the cluster epoch that this node follows.
+    pub fn epoch_proof(&self) -> String {
+        self.state().checkpoint.epoch_proof.clone()
+    }
+
+    /// Stores the epoch proof from a master whose session was accepted.
+    pub fn set_epoch_proof(&self, proof: String) {
+        if !proof.is_empty() && proof != self.epoch_proof() {
+            self.update_checkpoint(|checkpoint, _| checkpoint.epoch_proof = proof);
+        }
+    }
+
+    /// Returns the epoch and revision of the last applied assignment.
+    pub fn position(&self) -> (u64, u64) {
+        let state = self.state();
+        (state.checkpoint.epoch, state.checkpoint.revision)
+    }
+
+    /// Returns the assigned objects of one resource, such as `pods`.
+    pub fn objects_of(&self, resource: &str) -> Vec<CachedObject> {
+        let state = self.state();
+        state.objects.values().filter(|object| object.resource == resource).cloned().collect()
+    }
+
+    /// Returns all pods of this node, including static pods.
+    pub fn pods(&self) -> Vec<CachedObject> {
+        [self.objects_of("pods"), self.objects_of(STATIC_PODS)].concat()
+    }
+
+    /// Allocates node resources to a pod. Only pods that the scheduler certainly counts are counted here, or it would
+    /// keep sending pods that are rejected.
+    ///
+    /// # Errors
+    /// Returns the first resource that is insufficient.
+    pub fn allocate(&self, uid: &str, requested: &PodAllocation) -> Result<(), InsufficientResource> {
+        let mut state = self.state();
+        let given = |uid: &str| state.checkpoint.pods.get(uid)?.allocated_resources();
+        let others = state.objects.values().filter(|object| object.resource == "pods" && object.uid != uid);
+        let others: Vec<_> = others.filter_map(|pod| given(&pod.uid)).collect();
+        requested.fits(given(uid).unwrap_or_default(), &others, self.allocatable, self.max_pods)?;
+        state.checkpoint.pods.entry(uid.to_owned()).or_default().allocation = Some(requested.clone());
+        self.checkpoint_dirty.notify_one();
+        Ok(())
+    }
+
+    fn object<T: serde::de::DeserializeOwned>(&self, resource: &str, namespace: &str, name: &str) -> Option<T> {
+        let key = (resource.to_owned(), namespace.to_owned(), name.to_owned());
+        let json = self.state().objects.get(&key)?.json.clone();
+        serde_json::from_str(json.get()).ok()
+    }
+
+    /// Returns why the masters withhold some objects of this pod, if they do.
+    pub fn withheld_reason(&self, pod: &core::Pod) -> Option<String> {
+        self.object(
+            crate::pod::withheld::RESOURCE,
+            crate::spec::podspec::namespace(pod),
+            crate::spec::podspec::name(pod),
+        )
+    }
+
+    /// Returns a copy of a pod's checkpoint, or an empty one for an unknown pod.
+    pub fn pod_checkpoint(&self, uid: &str) -> PodCheckpoint {
+        self.state().checkpoint.pods.get(uid).cloned().unwrap_or_default()
+    }
+
+    /// Replaces a pod's checkpoint, and schedules a write to disk if it has changed.
+    pub fn set_pod_checkpoint(&self, uid: &str, record: PodCheckpoint) {
+        let changed = {
+            let mut state = self.state();
+            let old = state.checkpoint.pods.insert(uid.to_owned(), record.clone());
+            old.as_ref() != Some(&record)
+        };
+        if changed {
+            self.checkpoint_dirty.notify_one();
+        }
+    }
+
+    /// Asks the pod's worker to fail the pod.
+    pub fn request_pod_failure(&self, uid: &str, end: PodFailure) {
+        self.state().pending_failures.insert(uid.to_owned(), end);
+        self.pod_failed.notify_one();
+    }
+
+    /// Removes and returns the pending failure of a pod, if there is one.
+    pub fn take_pod_failure(&self, uid: &str) -> Option<PodFailure> {
+        self.state().pending_failures.remove(uid)
+    }
+
+    /// Reserves an IP address that the pod already has. Returns false if another pod holds it.
+    pub fn reserve_address(&self, uid: &str, address: Ipv4Addr) -> bool {
+        self.state().addresses.reserve(address, uid)
+    }
+
+    /// Returns the pod's IP address, allocating one from `subnet` if needed. Returns `None` if the subnet is full.
+    pub fn allocate_address(&self, uid: &str, subnet: ipnet::Ipv4Net) -> Option<Ipv4Addr> {
+        self.state().addresses.allocate(subnet, uid)
+    }
+
+    /// Frees the IP address of a finished pod. Its checkpoint stays.
+    pub fn release_address(&self, uid: &str) {
+        self.state().addresses.release(uid);
+    }
+
+    /// Avoids an address that another program uses, until no other address is free.
+    pub fn avoid_address(&self, address: Ipv4Addr) {
+        self.state().addresses.avoid(address);
+    }
+
+    /// Frees a removed pod's IP address and checkpoint.
+    pub fn release(&self, uid: &str) {
+        {
+            let mut state = self.state();
+            state.addresses.release(uid);
+            state.checkpoint.pods.remove(uid);
+            state.pending_failures.remove(uid);
+        }
+        self.checkpoint_dirty.notify_one();
+    }
+
+    /// Returns a view of the assigned objects that pods of this namespace may use.
+    pub fn source<'a>(&'a self, namespace: &'a str) -> NamespacedObjectSource<'a> {
+        NamespacedObjectSource { store: self, namespace }
+    }
+}
+
+/// Returns the resource, namespace and name that identify an assigned object.
+pub fn key(object: &CachedObject) -> (String, String, String) {
+    (object.resource.clone(), object.namespace.clone(), object.name.clone())
+}
+
+/// The assigned objects that a pod of this namespace may use.
+pub struct NamespacedObjectSource<'a> {
+    store: &'a KubeletStore,
+    namespace: &'a str,
+}
+
+impl PodObjectSource for NamespacedObjectSource<'_> {
+    fn config_map(&self, name: &str) -> Option<core::ConfigMap> {
+        self.store.object("configmaps", self.namespace, name)
+    }
+    fn secret(&self, name: &str) -> Option<core::Secret> {
+        self.store.object("secrets", self.namespace, name)
+    }
+    fn services(&self) -> Vec<core::Service> {
+        let all = self.store.objects_of("services");
+        let usable = all
+            .into_iter()
+            .filter(|o| o.namespace == self.namespace || (o.namespace == "default" && o.name == "kubernetes"));
+        usable.filter_map(|object| serde_json::from_str(object.json.get()).ok()).collect()
+    }
+    fn volume(&self, claim: &str) -> Option<core::PersistentVolume> {
+        let claim: core::PersistentVolumeClaim = self.store.object("persistentvolumeclaims", self.namespace, claim)?;
+        let volume: core::PersistentVolume = self.store.object("persistentvolumes", "", &claim.spec?.volume_name?)?;
+        // Check the binding: any claim could name a volume that was assigned to this node for another claim.
+        (volume.spec.as_ref()?.claim_ref.as_ref()?.uid == claim.metadata.uid).then_some(volume)
+    }
+    fn runtime_handler(&self, class: &str) -> Option<String> {
+        self.store.object::<RuntimeClass>("runtimeclasses", "", class).map(|class| class.handler)
+    }
+    fn allocatable(&self) -> NodeResourceAmounts {
+        self.store.allocatable
+    }
+    fn token(&self, uid: &str, desired: &ProjectedTokenSpec) -> Option<String> {
+        self.store.state().checkpoint.pods.get(uid)?.tokens.get(&desired.key()).map(|held| held.token.clone())
+    }
+}

@@ -1,0 +1,164 @@
+//! The errors of setting up and removing a pod's volumes. Their messages appear in Events and container statuses.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use nix::errno::Errno;
+use objects::kinds::LOCAL_DRIVER;
+
+use crate::runtime;
+use crate::spec::env::EnvError;
+use crate::util::tree::DirWalkError;
+
+/// The reason why a volume cannot be set up, mounted or removed.
+#[derive(Debug, thiserror::Error)]
+pub enum VolumeError {
+    /// One volume of a pod cannot be set up.
+    #[error("MountVolume.SetUp failed for volume {volume:?} : {cause}")]
+    SetUp { volume: String, cause: Box<VolumeError> },
+    /// The `subPath` of a volume mount cannot be prepared.
+    #[error("failed to prepare subPath for volumeMount {volume:?} of container {container:?}: {cause}")]
+    SubPath { volume: String, container: String, cause: Box<VolumeError> },
+    /// The mount point of a nested mount cannot be created.
+    #[error("failed to create the mount point {target}: {cause}")]
+    MountPoint { target: String, cause: Box<VolumeError> },
+    /// A `VOLUME` path of the image cannot be mounted.
+    #[error("failed to prepare the image's VOLUME {target}: {cause}")]
+    ImageVolume { target: String, cause: Box<VolumeError> },
+    /// A claim cannot be linked into the pod's directory.
+    #[error("cannot prepare volume {volume:?}: {cause}")]
+    Publish { volume: String, cause: io::Error },
+    /// A required ConfigMap, Secret or pod volume is missing.
+    #[error("{kind} {name:?} not found")]
+    NotFound { kind: &'static str, name: String },
+    /// A required key is missing.
+    #[error("references non-existent key: {0}")]
+    KeyNotFound(String),
+    /// The ServiceAccount token has not been issued yet.
+    #[error("the token of the pod's ServiceAccount has not come yet")]
+    TokenPending,
+    /// The claim with this name is not bound yet.
+    #[error("persistentvolumeclaim {0:?} does not exist or is not bound")]
+    Unbound(String),
+    /// The PersistentVolume of a claim cannot be used on this node.
+    #[error("the volume of persistentvolumeclaim {claim:?} {reason}")]
+    Unusable { claim: String, reason: UnusableVolume },
+    /// The volume was not provisioned by hactl, and is not deleted.
+    #[error("the volume does not belong to a driver of hactl")]
+    NotProvisioned,
+    /// A cloud disk's device holds other data.
+    #[error("{device} holds something else than the file system {uid}, and is left as it is")]
+    ForeignFileSystem { device: String, uid: String },
+    /// A downward API reference or a `subPathExpr` is invalid.
+    #[error(transparent)]
+    Env(#[from] EnvError),
+    /// A host path is relative or contains `..`.
+    #[error("the host path {0:?} must be absolute and must not contain '..'")]
+    InvalidHostPath(String),
+    /// A host path does not have the required type.
+    #[error("hostPath type check failed: {path} is not {expected}")]
+    HostPathType { path: String, expected: &'static str },
+    /// A projected file has an empty or reserved path.
+    #[error("the path {0:?} must not be empty or start with '..'")]
+    ReservedPath(String),
+    /// A relative path leaves its volume.
+    #[error("the path {0} leads out of its volume")]
+    PathEscapes(PathBuf),
+    /// A `subPath` leaves its volume through a link.
+    #[error("the subPath {0:?} leads out of its volume")]
+    SubPathEscapes(String),
+    /// The kernel cannot resolve a `subPath` safely.
+    #[error("the subPath {0:?} needs Linux 5.6 or newer")]
+    SubPathUnsupported(String),
+    /// A `subPath` cannot be opened.
+    #[error("finding the subPath {sub_path:?} in {base}: {cause}")]
+    SubPathLookup { sub_path: String, base: PathBuf, cause: Errno },
+    /// The source of a mount has too long a path.
+    #[error("the resolved path exceeds the limit of 4096 bytes")]
+    PathTooLong,
+    /// The pod has too many volumes, sources or mounts.
+    #[error("the pod has {count} {field}, more than the limit of {limit}")]
+    TooMany { field: &'static str, count: usize, limit: usize },
+    /// The image's `VOLUME` paths need too many mounts.
+    #[error("the image's VOLUMEs below volume mounts exceed the limit of {limit} mounts for a pod")]
+    TooManyImageVolumes { limit: usize },
+    /// The files of a projected volume are too large.
+    #[error("{0}")]
+    FilesTooLarge(ProjectedSizeLimit),
+    /// The ConfigMaps and Secrets of the pod's volumes are too large.
+    #[error("the sources of the pod's volumes exceed the limit of {limit_mib} MiB")]
+    SourcesTooLarge { limit_mib: u64 },
+    /// The existing files of a volume cannot be measured.
+    #[error("failed to measure volume {volume:?}: {cause}")]
+    Measure { volume: String, cause: DirWalkError },
+    /// An operation on a file failed.
+    #[error("{action} {path}: {cause}")]
+    File { action: &'static str, path: PathBuf, cause: io::Error },
+    /// A mount failed.
+    #[error("{action} {path}: {cause} (the kubelet must run as root)")]
+    Mount { action: &'static str, path: PathBuf, cause: Errno },
+    /// A mount cannot be changed or removed.
+    #[error("{action} {path}: {cause}")]
+    MountChange { action: &'static str, path: PathBuf, cause: Errno },
+    /// The mount table cannot be read.
+    #[error("reading the mounts: {0}")]
+    MountTable(io::Error),
+    /// A mount remains, so the files below it must not be removed.
+    #[error("{0} is still mounted: `umount` it by hand")]
+    StillMounted(PathBuf),
+    /// A file system tool cannot be run.
+    #[error("cannot run {program}: {cause}; install e2fsprogs")]
+    ToolMissing { program: &'static str, cause: io::Error },
+    /// A file system tool failed.
+    #[error("{program}: {stderr}")]
+    ToolFailed { program: &'static str, stderr: String },
+    /// An IO operation failed; the enclosing error names the path.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// A system call failed; the enclosing error names the path.
+    #[error(transparent)]
+    System(#[from] Errno),
+    /// A call to the container runtime failed.
+    #[error(transparent)]
+    Runtime(#[from] runtime::Error),
+    /// The blocking work panicked.
+    #[error(transparent)]
+    Panicked(#[from] tokio::task::JoinError),
+}
+
+/// The reason why a bound PersistentVolume cannot be mounted.
+#[derive(Debug, thiserror::Error)]
+pub enum UnusableVolume {
+    /// The cloud disk is attached elsewhere, or its device has not appeared yet.
+    #[error("is not attached to this node yet")]
+    NotAttached,
+    /// The volume is a raw block device.
+    #[error("has volumeMode Block, which cannot be mounted")]
+    BlockMode,
+    /// The volume has `mountOptions`. Holds the product name of the container runtime.
+    #[error("has mountOptions; put the options of a {0} volume in csi.volumeAttributes")]
+    MountOptions(&'static str),
+    /// No plugin supports the volume's source. Holds the container runtime's driver name.
+    #[error("is none of local, hostPath and csi of {LOCAL_DRIVER} or {0}")]
+    NoPlugin(&'static str),
+}
+
+/// The size limits that apply to a projected volume.
+#[derive(Clone, Copy, Debug, Default, thiserror::Error)]
+#[error(
+    "its files exceed the limit of {volume_mib} MiB for one volume or {pod_mib} MiB for all {kinds} volumes of a pod"
+)]
+pub struct ProjectedSizeLimit {
+    /// Maximum size of one volume, in MiB.
+    pub volume_mib: u64,
+    /// Maximum total size of the pod's volumes of these kinds, in MiB.
+    pub pod_mib: u64,
+    /// The volume types that share the pod's limit.
+    pub kinds: &'static str,
+}
+
+/// Returns a function that wraps the error of `action`, such as `creating`, on `path`.
+pub fn io_context(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> VolumeError + use<> {
+    let path = path.to_owned();
+    move |cause| VolumeError::File { action, path, cause }
+}

@@ -1,0 +1,322 @@
+//! Sets up and removes the volumes of pods off the async threads, and passes their claims to the volume plugins. The
+//! upstream counterpart is `pkg/kubelet/volumemanager`.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use k8s_openapi::api::core::v1 as core;
+use objects::kinds::RECLAIM;
+use tokio_util::sync::CancellationToken;
+
+use crate::client::events::KubeletEventRecorder;
+use crate::client::outbox::StatusOutbox;
+use crate::pod::withheld;
+use crate::runtime::{RuntimeProfile, RuntimeVolume};
+use crate::spec::env::PodObjectSource;
+use crate::spec::podspec;
+use crate::store::KubeletStore;
+use crate::util::blocking;
+use crate::volumes::error::{UnusableVolume, VolumeError};
+use crate::volumes::plugins::{BoundVolume, PublishTarget, VolumePlugin};
+use crate::volumes::{self, PodDir};
+
+/// Interval at which a volume's removal is repeated until the masters drop the volume from the assignment.
+const RECLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of volumes that are removed at the same time.
+const MAX_CONCURRENT_RECLAIMS: usize = 8;
+
+/// Manages the volumes of the pods of one node.
+pub struct VolumeManager {
+    /// Absolute path of the node's data directory.
+    pub data_dir: PathBuf,
+    /// Provides the objects that volumes refer to.
+    pub store: Arc<KubeletStore>,
+    /// The plugins that provide the storage behind claims.
+    pub plugins: Vec<Box<dyn VolumePlugin>>,
+    /// Names the container runtime in messages.
+    pub runtime: &'static RuntimeProfile,
+}
+
+fn pod_volumes(pod: &core::Pod) -> &[core::Volume] {
+    pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default()
+}
+
+impl VolumeManager {
+    /// Returns the directory of the pod with this UID.
+    pub fn pod_dir(&self, uid: &str) -> PodDir {
+        PodDir::new(&self.data_dir, uid)
+    }
+
+    /// Creates the pod's volumes and stages its claims. Returns the runtime volumes that its sandbox must keep mounted.
+    ///
+    /// # Errors
+    /// Fails if the pod exceeds a limit, or with the first volume in the pod's spec that is not available.
+    pub async fn set_up(&self, pod: &Arc<core::Pod>) -> Result<Vec<RuntimeVolume>, VolumeError> {
+        let prepared = self.run_blocking(pod, volumes::prepare).await;
+        let failed = match &prepared {
+            Ok(()) => None,
+            Err(VolumeError::SetUp { volume, .. }) => Some(volume.clone()),
+            Err(_) => return prepared.map(|()| Vec::new()),
+        };
+        let mut mounted = Vec::new();
+        for volume in pod_volumes(pod) {
+            if failed.as_ref() == Some(&volume.name) {
+                break;
+            }
+            let Some(claim) = &volume.persistent_volume_claim else { continue };
+            let staged = async {
+                let (plugin, bound) = self.resolve(pod, claim)?;
+                plugin.stage(&bound).await
+            };
+            let failed = |cause| VolumeError::SetUp { volume: volume.name.clone(), cause: Box::new(cause) };
+            mounted.extend(staged.await.map_err(failed)?);
+        }
+        prepared.map(|()| mounted)
+    }
+
+    /// Publishes the claims of a pod whose sandbox is running. Returns the names of the read-only volumes.
+    ///
+    /// # Errors
+    /// Fails if a claim is not bound or its plugin fails.
+    pub async fn publish(&self, pod: &Arc<core::Pod>) -> Result<Vec<String>, VolumeError> {
+        let mut claims = Vec::new();
+        for volume in pod_volumes(pod) {
+            if let Some(claim) = &volume.persistent_volume_claim {
+                claims.push((&volume.name, self.resolve(pod, claim)?));
+            }
+        }
+        let mut read_only = Vec::new();
+        for (name, (plugin, bound)) in claims {
+            let path = self.pod_dir(podspec::uid(pod)).volume(name);
+            // As in Kubernetes, a read-only volume keeps its ownership.
+            let target =
+                PublishTarget { pod: pod.clone(), name: name.clone(), path, applies_fs_group: !bound.read_only };
+            plugin.publish(&bound, target).await?;
+            read_only.extend(bound.read_only.then(|| name.clone()));
+        }
+        Ok(read_only)
+    }
+
+    /// Updates the pod's ConfigMap, Secret, downward API and projected volumes.
+    ///
+    /// # Errors
+    /// Returns the first error from measuring or writing a volume.
+    pub async fn refresh(&self, pod: &Arc<core::Pod>) -> Result<(), VolumeError> {
+        self.run_blocking(pod, volumes::refresh).await
+    }
+
+    /// Removes the node's mounts of the pod's `subPath`s, which only a starting container needs.
+    ///
+    /// # Errors
+    /// Fails if a mount cannot be removed.
+    pub async fn unmount_sub_paths(&self, pod: &Arc<core::Pod>) -> Result<(), VolumeError> {
+        self.run_blocking(pod, |pod, pod_dir, _| volumes::unmount_sub_paths(pod, pod_dir)).await
+    }
+
+    /// Frees the volumes of a finished pod. Its termination messages stay.
+    ///
+    /// # Errors
+    /// Fails if a mount or file cannot be removed, or a plugin fails.
+    pub async fn drop_volumes(&self, uid: &str) -> Result<(), VolumeError> {
+        self.tear_down(uid, volumes::drop_volumes).await
+    }
+
+    /// Frees the volumes of a removed pod, and removes its directory.
+    ///
+    /// # Errors
+    /// Fails if a mount or file cannot be removed, or a plugin fails.
+    pub async fn release(&self, uid: &str) -> Result<(), VolumeError> {
+        self.tear_down(uid, volumes::release).await
+    }
+
+    /// Deletes the data of the PersistentVolumes that the masters have labelled for reclaim on this node, and reports
+    /// each deletion. Runs until `shutdown`.
+    pub async fn reclaim(
+        self: Arc<Self>,
+        outbox: Arc<StatusOutbox>,
+        recorder: Arc<KubeletEventRecorder>,
+        node_uid: String,
+        shutdown: CancellationToken,
+    ) {
+        let (this, outbox, recorder, node_uid) = (&self, &outbox, &recorder, &node_uid);
+        loop {
+            let all = self.store.objects_of("persistentvolumes");
+            let all =
+                all.iter().filter_map(|object| serde_json::from_str::<core::PersistentVolume>(object.json.get()).ok());
+            let to_reclaim = Vec::from_iter(all.filter(|core::PersistentVolume { metadata, .. }| {
+                metadata.deletion_timestamp.is_some()
+                    && metadata.labels.as_ref().and_then(|labels| labels.get(RECLAIM)) == Some(node_uid)
+            }));
+            let is_pending = !to_reclaim.is_empty();
+            // Each removal is reported when it ends, so a volume with many files does not hold up the others.
+            let reclaim = |core::PersistentVolume { metadata, spec, .. }| async move {
+                match this.delete(&spec.unwrap_or_default()).await {
+                    Ok(()) => outbox.push_volume_removed(metadata.uid.unwrap_or_default()),
+                    Err(error) => {
+                        let message = format!("volume {}: {error}", metadata.name.unwrap_or_default());
+                        recorder.record_node_event(node_uid, "Warning", "VolumeFailedDelete", &message);
+                    }
+                }
+            };
+            futures::stream::iter(to_reclaim).for_each_concurrent(MAX_CONCURRENT_RECLAIMS, reclaim).await;
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                () = self.store.volumes_changed.notified() => {}
+                () = tokio::time::sleep(RECLAIM_RETRY_INTERVAL), if is_pending => {}
+            }
+        }
+    }
+
+    async fn delete(&self, spec: &core::PersistentVolumeSpec) -> Result<(), VolumeError> {
+        self.plugin(spec).ok_or(VolumeError::NotProvisioned)?.delete(spec).await
+    }
+
+    fn plugin(&self, spec: &core::PersistentVolumeSpec) -> Option<&dyn VolumePlugin> {
+        self.plugins.iter().map(Box::as_ref).find(|plugin| plugin.supports(spec))
+    }
+
+    /// Returns the PersistentVolume that a claim is bound to, and its plugin.
+    fn resolve(
+        &self,
+        pod: &core::Pod,
+        source: &core::PersistentVolumeClaimVolumeSource,
+    ) -> Result<(&dyn VolumePlugin, BoundVolume), VolumeError> {
+        let claim = source.claim_name.clone();
+        let Some(core::PersistentVolume { metadata, spec: Some(spec), .. }) =
+            self.store.source(podspec::namespace(pod)).volume(&claim)
+        else {
+            return Err(VolumeError::Unbound(claim));
+        };
+        let read_only =
+            source.read_only == Some(true) || spec.csi.as_ref().is_some_and(|csi| csi.read_only == Some(true));
+        let bound = BoundVolume { claim, node_name: self.store.node_name.clone(), metadata, spec, read_only };
+        if bound.spec.volume_mode.as_deref() == Some("Block") {
+            return Err(bound.unusable(UnusableVolume::BlockMode));
+        }
+        if bound.spec.mount_options.as_ref().is_some_and(|options| !options.is_empty()) {
+            return Err(bound.unusable(UnusableVolume::MountOptions(self.runtime.product)));
+        }
+        match self.plugin(&bound.spec) {
+            Some(plugin) => Ok((plugin, bound)),
+            None => Err(bound.unusable(UnusableVolume::NoPlugin(self.runtime.volume_driver))),
+        }
+    }
+
+    async fn tear_down(&self, uid: &str, remove: fn(&PodDir) -> Result<(), VolumeError>) -> Result<(), VolumeError> {
+        let pod_dir = self.pod_dir(uid);
+        blocking::call(move || remove(&pod_dir)).await??;
+        for plugin in &self.plugins {
+            plugin.unpublish(uid).await?;
+        }
+        Ok(())
+    }
+
+    async fn run_blocking(
+        &self,
+        pod: &Arc<core::Pod>,
+        work: fn(&core::Pod, &PodDir, &dyn PodObjectSource) -> Result<(), VolumeError>,
+    ) -> Result<(), VolumeError> {
+        let (store, pod_dir, mut pod) = (self.store.clone(), self.pod_dir(podspec::uid(pod)), pod.clone());
+        if store.withheld_reason(&pod).is_some() {
+            withheld::require_volume_sources(Arc::make_mut(&mut pod));
+        }
+        blocking::call(move || work(&pod, &pod_dir, &store.source(podspec::namespace(&pod)))).await?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::pod::checkpoint::{CachedObject, KubeletCheckpoint};
+    use crate::runtime::RuntimeServices;
+    use crate::runtime::hollow::{HollowRuntime, PROFILE};
+    use crate::volumes::plugins;
+
+    /// Returns a manager that knows one bound claim with this source, and a pod whose volume `v` uses the claim.
+    fn fixture(dir: &tempfile::TempDir, mut source: Value, more: &[Value]) -> (VolumeManager, Arc<core::Pod>) {
+        let object = |resource: &str, namespace: &str, json: Value| CachedObject {
+            resource: resource.into(),
+            namespace: namespace.into(),
+            name: "data".into(),
+            uid: resource.into(),
+            revision: 1,
+            json: serde_json::value::to_raw_value(&json).expect("JSON").into(),
+            node_fit: None,
+        };
+        source["claimRef"] = json!({"uid": "c"});
+        let objects = vec![
+            object(
+                "persistentvolumeclaims",
+                "default",
+                json!({"metadata": {"uid": "c"}, "spec": {"volumeName": "data"}}),
+            ),
+            object("persistentvolumes", "", json!({"metadata": {}, "spec": source})),
+        ];
+        let store = KubeletStore::new(KubeletCheckpoint { objects, ..Default::default() }, "n", Default::default(), 1);
+        let services = RuntimeServices::new(Arc::new(HollowRuntime::new("c", "n")));
+        let plugins = plugins::all(dir.path(), &services, Default::default());
+        let volumes = [&[json!({"name": "v", "persistentVolumeClaim": {"claimName": "data"}})], more].concat();
+        let pod = json!({"metadata": {"uid": "u"}, "spec": {"containers": [], "volumes": volumes}});
+        let manager = VolumeManager { data_dir: dir.path().into(), store: Arc::new(store), plugins, runtime: &PROFILE };
+        (manager, Arc::new(serde_json::from_value(pod).expect("a pod")))
+    }
+
+    #[tokio::test]
+    async fn a_published_volume_outlives_its_pod_and_only_a_provisioned_one_is_deleted() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (host, local) = (dir.path().join("host"), plugins::provisioned(dir.path()).join("pvc-1"));
+        for (source, directory, is_provisioned) in [
+            (json!({"hostPath": {"path": host}}), &host, false),
+            (json!({"local": {"path": host}}), &host, false),
+            (json!({"csi": {"driver": objects::kinds::LOCAL_DRIVER, "volumeHandle": "pvc-1"}}), &local, true),
+        ] {
+            let (manager, pod) = fixture(&dir, source.clone(), &[]);
+            for _ in 0..2 {
+                assert_eq!(manager.set_up(&pod).await.expect("staged"), []);
+                assert!(manager.publish(&pod).await.expect("published").is_empty());
+            }
+            let link = manager.pod_dir("u").volume("v");
+            fs::write(link.join("file"), "").expect("written");
+            manager.release("u").await.expect("released");
+            assert!(!link.exists() && directory.join("file").exists(), "{source}");
+            let deleted = manager.delete(&serde_json::from_value(source).expect("a spec")).await;
+            assert_eq!((deleted.is_ok(), directory.exists()), (is_provisioned, !is_provisioned));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_runtime_volume_is_passed_to_the_sandbox() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let attributes = json!({"driver": "nfs", "share": "a"});
+        let csi = json!({"driver": PROFILE.volume_driver, "volumeHandle": "h", "volumeAttributes": attributes});
+        let (manager, pod) = fixture(&dir, json!({"csi": csi}), &[]);
+        let expected = RuntimeVolume {
+            name: "h".into(),
+            driver: Some("nfs".into()),
+            options: [("share".into(), "a".into())].into(),
+        };
+        assert_eq!(manager.set_up(&pod).await.expect("staged"), [expected]);
+    }
+
+    #[tokio::test]
+    async fn the_first_volume_that_fails_is_reported() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let csi = |driver: &str, handle: &str| json!({"csi": {"driver": driver, "volumeHandle": handle}});
+        for (source, expected) in [
+            (csi(objects::kinds::CLOUD_DRIVER, "disk"), "is not attached to this node yet"),
+            (csi(objects::kinds::LOCAL_DRIVER, "../x"), "is none of local, hostPath and csi of"),
+            (json!({"hostPath": {"path": "/"}, "volumeMode": "Block"}), "has volumeMode Block"),
+            (json!({"hostPath": {"path": "/"}}), "volume \"map\" : configmap \"none\" not found"),
+        ] {
+            let (manager, pod) = fixture(&dir, source, &[json!({"name": "map", "configMap": {"name": "none"}})]);
+            let message = manager.set_up(&pod).await.expect_err("unusable").to_string();
+            assert!(message.starts_with("MountVolume.SetUp failed for") && message.contains(expected), "{message}");
+        }
+    }
+}

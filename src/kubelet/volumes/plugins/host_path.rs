@@ -1,0 +1,39 @@
+//! The plugin for `hostPath` and `local` PersistentVolumes, which name a path on the node.
+
+use async_trait::async_trait;
+use k8s_openapi::api::core::v1 as core;
+
+use super::interface::{BoundVolume, PublishTarget, VolumePlugin};
+use crate::runtime::RuntimeVolume;
+use crate::util::blocking;
+use crate::volumes::error::VolumeError;
+use crate::volumes::host_files::prepare_host_path;
+
+/// Provides the paths on the node that an administrator has declared as PersistentVolumes.
+pub struct HostPathPlugin;
+
+/// Returns the path of a volume, with the type that it must have. A `local` volume is an existing directory.
+fn host_path(spec: &core::PersistentVolumeSpec) -> core::HostPathVolumeSource {
+    spec.host_path.clone().unwrap_or_else(|| core::HostPathVolumeSource {
+        path: spec.local.iter().map(|local| local.path.as_str()).collect(),
+        type_: Some("Directory".into()),
+    })
+}
+
+#[async_trait]
+impl VolumePlugin for HostPathPlugin {
+    fn supports(&self, spec: &core::PersistentVolumeSpec) -> bool {
+        spec.host_path.is_some() || spec.local.is_some()
+    }
+
+    async fn stage(&self, volume: &BoundVolume) -> Result<Option<RuntimeVolume>, VolumeError> {
+        let path = host_path(&volume.spec);
+        blocking::call(move || prepare_host_path(&path)).await?.map(|()| None)
+    }
+
+    async fn publish(&self, volume: &BoundVolume, target: PublishTarget) -> Result<(), VolumeError> {
+        // As in Kubernetes, a `hostPath` keeps its ownership.
+        let applies_fs_group = target.applies_fs_group && volume.spec.host_path.is_none();
+        PublishTarget { applies_fs_group, ..target }.link(host_path(&volume.spec).path.into(), |_| Ok(())).await
+    }
+}

@@ -1,0 +1,26 @@
+//! The plugins that provide the storage behind PersistentVolumeClaims.
+
+pub(crate) mod cloud_disk;
+mod host_path;
+mod interface;
+mod local;
+mod runtime_volume;
+
+use std::path::Path;
+
+use cloud_disk::{CloudDiskPlugin, CloudDisks};
+pub use interface::{BoundVolume, PublishTarget, VolumePlugin};
+pub use local::provisioned;
+
+use crate::runtime::RuntimeServices;
+
+/// Returns the volume plugins of a node. The first one that supports a PersistentVolume handles it.
+pub fn all(data_dir: &Path, services: &RuntimeServices, disks: CloudDisks) -> Vec<Box<dyn VolumePlugin>> {
+    let (volumes, driver) = (&services.volumes, services.runtime.profile().volume_driver);
+    vec![
+        Box::new(host_path::HostPathPlugin),
+        Box::new(local::LocalProvisionerPlugin { root: provisioned(data_dir) }),
+        Box::new(runtime_volume::RuntimeVolumePlugin { volumes: volumes.clone(), driver }),
+        Box::new(CloudDiskPlugin { volumes: volumes.clone(), disks }),
+    ]
+}
