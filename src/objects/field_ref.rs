@@ -138,6 +138,14 @@ impl<'a> FieldRef<'a> {
         self.error(FieldErrorType::TooLong, format!("may not be more than {max_bytes} bytes"))
     }
 
+    /// Validates that a list or map has at most `max` items.
+    pub fn max_items(&self, max: usize, errors: &mut FieldErrors) {
+        if self.len() > max {
+            let error = self.error(FieldErrorType::TooMany, format!("must have at most {max} items"));
+            errors.push(error.with_value(self.len().into()));
+        }
+    }
+
     /// Validates that the field is one of `supported`. An absent or empty field is an error only if `required` is true.
     pub fn one_of(&self, supported: &[&str], required: bool, errors: &mut FieldErrors) {
         match self.text() {

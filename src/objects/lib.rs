@@ -2,8 +2,8 @@
 //! table columns; label and field selectors, quantities, quota usage, cron schedules, patches and server-side apply.
 //!
 //! Objects are JSON values, so a client's fields are preserved exactly as sent. The typed structs of `k8s-openapi` are
-//! used only to check which fields and types exist ([`Kind::decode`]). Rules that involve a second object are in
-//! `control` (admission) or in `state` (apply).
+//! used to check which fields and types exist ([`Kind::decode`]), and by readers of stored objects ([`typed`]). Rules
+//! that involve a second object are in `control` (admission) or in `state` (apply).
 //!
 //! ```text
 //! decode ─▶ default ─▶ (admission) ─▶ default ─▶ prepare_create | prepare_update ─▶ validate ─▶ fields, allocations
@@ -21,11 +21,15 @@ pub mod names;
 pub mod patch;
 pub mod quantity;
 pub mod quota;
+mod registry;
 pub mod schedule;
+pub mod schema;
 pub mod schemas;
 pub mod selector;
 mod size;
+pub mod typed;
 
 pub use error::{FieldError, FieldErrorType, FieldErrors, aggregate};
 pub use field_ref::FieldRef;
-pub use kinds::{Kind, Kinds, RequestingUser, ReviewKind, ServedVersion, Subresource, TableColumn, UpdateTarget};
+pub use kinds::{Kind, RequestingUser, ReviewKind, ServedVersion, Subresource, TableColumn, UpdateTarget};
+pub use registry::{KindConflict, Kinds};

@@ -1,14 +1,15 @@
 //! The patch types of the API: JSON Patch, merge patch and strategic merge patch.
 //!
-//! Strategic merge takes the lists to merge, and their merge keys, from the schema table below. Other maps are merged
-//! and other lists are replaced. Supported directives: `$patch`, `$retainKeys`, `$setElementOrder/<list>`,
-//! `$deleteFromPrimitiveList/<list>`.
+//! Strategic merge takes the patch strategy and merge key of each field from the [schema](crate::schema). Without a
+//! strategy, maps are merged and lists are replaced. Supported directives: `$patch`, `$retainKeys`,
+//! `$setElementOrder/<list>`, `$deleteFromPrimitiveList/<list>`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use json_patch::PatchOperation;
 use serde_json::{Map, Value};
 
+use crate::schema::{self, FieldDescriptor, FieldMode, MessageDescriptor};
 use crate::{Kind, meta, size};
 
 /// Maximum number of operations in a JSON Patch.
@@ -42,108 +43,6 @@ pub enum PatchError {
 
 fn malformed(message: impl Into<String>) -> PatchError {
     PatchError::Malformed(message.into())
-}
-
-/// The way a strategic merge patch merges one field.
-enum PatchStrategy {
-    /// A nested object whose fields have their own patch strategies.
-    Object(&'static PatchSchema),
-    /// A list of objects that is merged by a merge key.
-    Merge(&'static str, &'static PatchSchema),
-    /// A list of scalars that is merged as a set.
-    Set,
-}
-
-/// The strategic merge rules of an API type: its fields that differ from the default (merge maps, replace lists).
-pub(crate) struct PatchSchema(&'static [(&'static str, PatchStrategy)]);
-
-use PatchStrategy::{Merge, Object, Set};
-
-static PLAIN: PatchSchema = PatchSchema(&[]);
-static META: PatchSchema = PatchSchema(&[("ownerReferences", Merge("uid", &PLAIN)), ("finalizers", Set)]);
-static CONTAINER: PatchSchema = PatchSchema(&[
-    ("ports", Merge("containerPort", &PLAIN)),
-    ("env", Merge("name", &PLAIN)),
-    ("volumeMounts", Merge("mountPath", &PLAIN)),
-    ("volumeDevices", Merge("devicePath", &PLAIN)),
-]);
-static POD_SPEC: PatchSchema = PatchSchema(&[
-    ("containers", Merge("name", &CONTAINER)),
-    ("initContainers", Merge("name", &CONTAINER)),
-    ("ephemeralContainers", Merge("name", &CONTAINER)),
-    ("volumes", Merge("name", &PLAIN)),
-    ("imagePullSecrets", Merge("name", &PLAIN)),
-    ("hostAliases", Merge("ip", &PLAIN)),
-    ("topologySpreadConstraints", Merge("topologyKey", &PLAIN)),
-    ("resourceClaims", Merge("name", &PLAIN)),
-    ("schedulingGates", Merge("name", &PLAIN)),
-]);
-static POD_STATUS: PatchSchema = PatchSchema(&[
-    ("conditions", Merge("type", &PLAIN)),
-    ("podIPs", Merge("ip", &PLAIN)),
-    ("hostIPs", Merge("ip", &PLAIN)),
-    ("resourceClaimStatuses", Merge("name", &PLAIN)),
-]);
-static TEMPLATE: PatchSchema = PatchSchema(&[("metadata", Object(&META)), ("spec", Object(&POD_SPEC))]);
-static TEMPLATED_SPEC: PatchSchema = PatchSchema(&[("template", Object(&TEMPLATE))]);
-static JOB_TEMPLATE: PatchSchema = PatchSchema(&[("metadata", Object(&META)), ("spec", Object(&TEMPLATED_SPEC))]);
-static CRON_JOB_SPEC: PatchSchema = PatchSchema(&[("jobTemplate", Object(&JOB_TEMPLATE))]);
-static CONDITIONS: PatchSchema = PatchSchema(&[("conditions", Merge("type", &PLAIN))]);
-static NODE_SPEC: PatchSchema = PatchSchema(&[("podCIDRs", Set)]);
-static NODE_STATUS: PatchSchema =
-    PatchSchema(&[("conditions", Merge("type", &PLAIN)), ("addresses", Merge("type", &PLAIN))]);
-static SERVICE_SPEC: PatchSchema = PatchSchema(&[("ports", Merge("port", &PLAIN))]);
-
-/// Patch schema of kinds that have mergeable lists only in `metadata`.
-pub(crate) static OBJECT: PatchSchema = PatchSchema(&[("metadata", Object(&META))]);
-pub(crate) static POD: PatchSchema =
-    PatchSchema(&[("metadata", Object(&META)), ("spec", Object(&POD_SPEC)), ("status", Object(&POD_STATUS))]);
-/// Patch schema of Deployment, ReplicaSet and other kinds with a pod template and status conditions.
-pub(crate) static WORKLOAD: PatchSchema =
-    PatchSchema(&[("metadata", Object(&META)), ("spec", Object(&TEMPLATED_SPEC)), ("status", Object(&CONDITIONS))]);
-pub(crate) static NODE: PatchSchema =
-    PatchSchema(&[("metadata", Object(&META)), ("spec", Object(&NODE_SPEC)), ("status", Object(&NODE_STATUS))]);
-pub(crate) static SERVICE: PatchSchema =
-    PatchSchema(&[("metadata", Object(&META)), ("spec", Object(&SERVICE_SPEC)), ("status", Object(&CONDITIONS))]);
-/// Patch schema of kinds whose only mergeable list outside `metadata` is `status.conditions`.
-pub(crate) static WITH_CONDITIONS: PatchSchema =
-    PatchSchema(&[("metadata", Object(&META)), ("status", Object(&CONDITIONS))]);
-pub(crate) static POD_TEMPLATE: PatchSchema =
-    PatchSchema(&[("metadata", Object(&META)), ("template", Object(&TEMPLATE))]);
-pub(crate) static CRON_JOB: PatchSchema = PatchSchema(&[("metadata", Object(&META)), ("spec", Object(&CRON_JOB_SPEC))]);
-pub(crate) static SERVICE_ACCOUNT: PatchSchema =
-    PatchSchema(&[("metadata", Object(&META)), ("secrets", Merge("name", &PLAIN))]);
-
-impl PatchSchema {
-    fn strategy(&self, name: &str) -> Option<&'static PatchStrategy> {
-        self.0.iter().find(|(member, _)| *member == name).map(|(_, member)| member)
-    }
-
-    /// Returns the merge key of the list field `name`: `None` if the list is replaced, `Some(None)` if it merges as a
-    /// set.
-    pub(crate) fn list_merge_key(&self, name: &str) -> Option<Option<&'static str>> {
-        match self.strategy(name)? {
-            Merge(key, _) => Some(Some(key)),
-            Set => Some(None),
-            Object(_) => None,
-        }
-    }
-
-    /// Returns the patch schema of the object field `name`, or of its items if it is a list.
-    pub(crate) fn child(&self, name: &str) -> &'static PatchSchema {
-        match self.strategy(name) {
-            Some(Object(schema) | Merge(_, schema)) => schema,
-            _ => &PLAIN,
-        }
-    }
-
-    /// Returns the patch schema of the object field `name`, or the default schema if the field is not listed.
-    fn object(&self, name: &str) -> &'static PatchSchema {
-        match self.strategy(name) {
-            Some(Object(schema)) => schema,
-            _ => &PLAIN,
-        }
-    }
 }
 
 /// Applies a JSON Patch (RFC 6902) atomically.
@@ -248,16 +147,18 @@ pub fn strategic(kind: &Kind, doc: &mut Value, patch: &Value) -> Result<(), Patc
     let (Value::Object(original), Value::Object(patch)) = (&*doc, patch) else {
         return Err(malformed("a strategic merge patch must be an object"));
     };
-    let merged = merge_map(original.clone(), patch, kind.patch_schema(), &mut 0)?;
+    let schema = schema::kind_or_metadata(&kind.api_version(), &kind.kind);
+    let merged = merge_map(original.clone(), patch, Some(schema), &mut 0)?;
     *doc = Value::Object(merged);
     Ok(())
 }
 
-/// Merges a strategic merge patch into a map. `remerged` accumulates the bytes limited by `MAX_REMERGED_BYTES`.
+/// Merges a strategic merge patch into a map, whose type is `schema` if it is a struct. `remerged` accumulates the
+/// bytes limited by `MAX_REMERGED_BYTES`.
 fn merge_map(
     mut doc: Map<String, Value>,
     patch: &Map<String, Value>,
-    schema: &PatchSchema,
+    schema: Option<&MessageDescriptor>,
     remerged: &mut usize,
 ) -> Result<Map<String, Value>, PatchError> {
     match patch.get(DIRECTIVE).map(|directive| directive.as_str().unwrap_or("")) {
@@ -282,23 +183,24 @@ fn merge_map(
         if key.starts_with('$') || value.is_null() || (ordered && value.is_array()) {
             continue;
         }
+        let field = schema.and_then(|schema| schema.json_field(key));
+        let inner = field.filter(|field| field.mode == FieldMode::Singular).and_then(FieldDescriptor::struct_type);
         let slot = doc.entry(key.as_str()).or_insert(Value::Null);
         *slot = match (slot.take(), value) {
-            (Value::Object(original), Value::Object(value)) => {
-                merge_map(original, value, schema.object(key), remerged)?.into()
+            (_, Value::Object(value)) if field.is_some_and(|field| field.has_patch_strategy("replace")) => {
+                without_directives(value).into()
             }
-            (_, Value::Object(value)) => merge_map(Map::new(), value, schema.object(key), remerged)?.into(),
-            (Value::Array(original), Value::Array(value)) => {
-                merge_list(&original, value, schema.strategy(key), remerged)?.into()
-            }
-            (_, Value::Array(value)) => merge_list(&[], value, schema.strategy(key), remerged)?.into(),
+            (Value::Object(original), Value::Object(value)) => merge_map(original, value, inner, remerged)?.into(),
+            (_, Value::Object(value)) => merge_map(Map::new(), value, inner, remerged)?.into(),
+            (Value::Array(original), Value::Array(value)) => merge_list(&original, value, field, remerged)?.into(),
+            (_, Value::Array(value)) => merge_list(&[], value, field, remerged)?.into(),
             (_, scalar) => scalar.clone(),
         };
     }
     Ok(doc)
 }
 
-/// Returns the replacement map of a `$patch: replace`: the patch without its directives and null fields.
+/// Returns the map that replaces the original one: the patch without its directives and null fields.
 fn without_directives(patch: &Map<String, Value>) -> Map<String, Value> {
     let keep = |(key, value): (&String, &Value)| match value {
         _ if key.starts_with('$') => None,
@@ -337,11 +239,11 @@ fn set_element_order(
     patch: &Map<String, Value>,
     key: &str,
     order: &Value,
-    schema: &PatchSchema,
+    schema: Option<&MessageDescriptor>,
     remerged: &mut usize,
 ) -> Result<(), PatchError> {
     let order = order.as_array().ok_or_else(|| malformed(format!("{ELEMENT_ORDER}{key} must be a list")))?;
-    let member = schema.strategy(key);
+    let field = schema.and_then(|schema| schema.json_field(key));
     let original = doc.get(key).and_then(Value::as_array).cloned();
     let change = patch.get(key).and_then(Value::as_array);
     if original.is_none() && change.is_none() {
@@ -349,43 +251,34 @@ fn set_element_order(
     }
     let original = original.unwrap_or_default();
     let merged = match change {
-        Some(change) => merge_list(&original, change, member, remerged)?,
+        Some(change) => merge_list(&original, change, field, remerged)?,
         None => original.clone(),
     };
-    let merged = if member.is_some() { sort_merged_list(merged, order, &original, merge_key(member)) } else { merged };
+    let merged = match field.filter(|field| field.has_patch_strategy("merge")) {
+        Some(field) => sort_merged_list(merged, order, &original, field.patch_merge_key),
+        None => merged,
+    };
     doc.insert(key.to_owned(), Value::Array(merged));
     Ok(())
 }
 
-fn merge_key(member: Option<&PatchStrategy>) -> Option<&'static str> {
-    match member {
-        Some(Merge(key, _)) => Some(*key),
-        _ => None,
-    }
-}
-
+/// Merges the patch into a list if the field's patch strategy is `merge`, and otherwise replaces the list.
 fn merge_list(
     original: &[Value],
     patch: &[Value],
-    member: Option<&PatchStrategy>,
+    field: Option<&FieldDescriptor>,
     remerged: &mut usize,
 ) -> Result<Vec<Value>, PatchError> {
-    match member {
-        Some(Merge(key, schema)) => {
-            let merged = merge_items(original, patch, key, schema, remerged)?;
-            match merged {
-                MergedList::Replaced(list) => Ok(list),
-                MergedList::Items(list, changed) => Ok(sort_merged_list(list, &changed, original, Some(key))),
-            }
-        }
-        Some(Set) => {
-            let mut seen = BTreeSet::new();
-            let merged =
-                original.iter().chain(patch).filter(|item| seen.insert(identity(item, None))).cloned().collect();
-            Ok(sort_merged_list(merged, patch, original, None))
-        }
-        _ => Ok(patch.to_vec()),
-    }
+    let Some(field) = field.filter(|field| field.has_patch_strategy("merge")) else { return Ok(patch.to_vec()) };
+    let Some(key) = field.patch_merge_key else {
+        let mut seen = BTreeSet::new();
+        let merged = original.iter().chain(patch).filter(|item| seen.insert(identity(item, None))).cloned().collect();
+        return Ok(sort_merged_list(merged, patch, original, None));
+    };
+    Ok(match merge_items(original, patch, key, field.struct_type(), remerged)? {
+        MergedList::Replaced(list) => list,
+        MergedList::Items(list, changed) => sort_merged_list(list, &changed, original, Some(key)),
+    })
 }
 
 enum MergedList {
@@ -398,7 +291,7 @@ fn merge_items(
     original: &[Value],
     patch: &[Value],
     key: &str,
-    schema: &PatchSchema,
+    schema: Option<&MessageDescriptor>,
     remerged: &mut usize,
 ) -> Result<MergedList, PatchError> {
     let mut deleted = BTreeSet::new();
@@ -515,28 +408,14 @@ mod tests {
         json!({"spec": {"containers": list}})
     }
 
-    /// Strategic merge keys agree with server-side apply's list types, except where they differ in Kubernetes too.
     #[test]
-    fn merge_keys_agree_with_list_types() {
-        const KNOWN_DIFFERENCES: &[&str] = &["Pod.status.hostIPs", "Job.status.conditions"];
-        fn check(schema: &PatchSchema, typed: crate::apply::ApplySchemaType<'_>, path: &str) {
-            for (name, member) in schema.0 {
-                let (path, typed) = (format!("{path}.{name}"), typed.descend(name));
-                let keys = typed.list_keys();
-                match member {
-                    _ if KNOWN_DIFFERENCES.contains(&path.as_str()) => assert_eq!(keys, None, "{path}"),
-                    Object(schema) => check(schema, typed, &path),
-                    Set => assert_eq!(keys, Some(vec![]), "{path}"),
-                    Merge(key, schema) => {
-                        assert_eq!(keys.and_then(|keys| keys.first().copied()), Some(*key), "{path}");
-                        typed.item_type().into_iter().for_each(|items| check(schema, items, &path));
-                    }
-                }
-            }
-        }
-        for kind in Kinds::builtin().all() {
-            check(kind.patch_schema(), crate::apply::ApplySchemaType::for_kind(kind), kind.kind);
-        }
+    fn the_selector_of_a_disruption_budget_is_replaced() {
+        let doc = json!({"spec": {"minAvailable": 1, "selector": {"matchLabels": {"a": "1"}}}});
+        let patch = json!({"spec": {"selector": {"matchLabels": {"b": "1"}}}});
+        let replaced = json!({"spec": {"minAvailable": 1, "selector": {"matchLabels": {"b": "1"}}}});
+        assert_eq!(apply("policy", "poddisruptionbudgets", doc.clone(), &patch), Ok(replaced));
+        let merged = json!({"spec": {"minAvailable": 1, "selector": {"matchLabels": {"a": "1", "b": "1"}}}});
+        assert_eq!(apply("apps", "deployments", doc, &patch), Ok(merged));
     }
 
     #[test]

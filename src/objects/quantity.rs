@@ -10,10 +10,19 @@ const NANO: i128 = 1_000_000_000;
 const MILLI: i128 = 1_000_000;
 const MAX_NANOS: i128 = i64::MAX as i128 * NANO;
 
-const WRONG_FORMAT: &str =
-    "quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'";
-const WRONG_SUFFIX: &str = "unable to parse quantity's suffix";
-const WRONG_NUMBER: &str = "unable to parse numeric part of quantity";
+/// The reason why a text is not a quantity. The messages are those of Kubernetes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum QuantityError {
+    /// The text is not a number with a suffix.
+    #[error("quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'")]
+    InvalidFormat,
+    /// The suffix is neither a known unit nor an exponent.
+    #[error("unable to parse quantity's suffix")]
+    InvalidSuffix,
+    /// The number before the suffix cannot be parsed.
+    #[error("unable to parse numeric part of quantity")]
+    InvalidNumber,
+}
 
 /// The suffix family used to print a quantity. A parsed quantity keeps the family it was written in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,19 +49,19 @@ impl Quantity {
     /// Parses a quantity such as `100m`, `1.5Gi` or `2e3`.
     ///
     /// # Errors
-    /// Returns Kubernetes' error message if the text is malformed.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    /// Fails if the text is malformed.
+    pub fn parse(text: &str) -> Result<Self, QuantityError> {
         let (negative, unsigned) = match text.as_bytes().first() {
             Some(b'-') => (true, &text[1..]),
             Some(b'+') => (false, &text[1..]),
             Some(_) => (false, text),
-            None => return Err(WRONG_FORMAT.to_owned()),
+            None => return Err(QuantityError::InvalidFormat),
         };
         let digits_end = unsigned.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(unsigned.len());
         let (number, suffix) = unsigned.split_at(digits_end);
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         if fraction.contains('.') || (whole.is_empty() && fraction.is_empty()) {
-            return Err(WRONG_FORMAT.to_owned());
+            return Err(QuantityError::InvalidFormat);
         }
         let (format, base, exponent) = parse_suffix(suffix)?;
         let magnitude = scale(whole, fraction, base, exponent)?.min(MAX_NANOS);
@@ -125,7 +134,7 @@ fn div_up(n: i128, by: i128) -> i128 {
 }
 
 /// Parses a quantity suffix into its format, base and exponent.
-fn parse_suffix(suffix: &str) -> Result<(QuantityFormat, u32, i32), String> {
+fn parse_suffix(suffix: &str) -> Result<(QuantityFormat, u32, i32), QuantityError> {
     Ok(match suffix {
         "" => (QuantityFormat::Decimal, 10, 0),
         "n" => (QuantityFormat::Decimal, 10, -9),
@@ -146,16 +155,16 @@ fn parse_suffix(suffix: &str) -> Result<(QuantityFormat, u32, i32), String> {
         _ => {
             let exponent = suffix.strip_prefix(['e', 'E']).ok_or_else(|| {
                 let known = suffix.chars().all(|c| "eEinumkKMGTP+-0123456789".contains(c));
-                if known { WRONG_SUFFIX } else { WRONG_FORMAT }.to_owned()
+                if known { QuantityError::InvalidSuffix } else { QuantityError::InvalidFormat }
             })?;
-            let exponent: i32 = exponent.parse().map_err(|_| WRONG_SUFFIX.to_owned())?;
+            let exponent: i32 = exponent.parse().map_err(|_| QuantityError::InvalidSuffix)?;
             (QuantityFormat::Exponent, 10, exponent)
         }
     })
 }
 
 /// Computes `whole.fraction × base^exponent` in nano units, rounded up and capped.
-fn scale(whole: &str, fraction: &str, base: u32, exponent: i32) -> Result<i128, String> {
+fn scale(whole: &str, fraction: &str, base: u32, exponent: i32) -> Result<i128, QuantityError> {
     let whole = whole.trim_start_matches('0');
     let fraction = fraction.trim_end_matches('0');
     // With more digits than these limits, the value is capped or rounded up anyway.
@@ -169,8 +178,8 @@ fn scale(whole: &str, fraction: &str, base: u32, exponent: i32) -> Result<i128, 
     }
     let (kept, lost) = fraction.split_at(fraction.len().min(MAX_FRACTION_DIGITS));
     // The number can have 60 digits, too many for an `i128`, so the whole and fractional parts are scaled separately.
-    let whole: i128 = if whole.is_empty() { 0 } else { whole.parse().map_err(|_| WRONG_NUMBER.to_owned())? };
-    let fraction: i128 = if kept.is_empty() { 0 } else { kept.parse().map_err(|_| WRONG_NUMBER.to_owned())? };
+    let whole: i128 = if whole.is_empty() { 0 } else { whole.parse().map_err(|_| QuantityError::InvalidNumber)? };
+    let fraction: i128 = if kept.is_empty() { 0 } else { kept.parse().map_err(|_| QuantityError::InvalidNumber)? };
     let whole = scale_to_nanos(whole, base, exponent, 0);
     let fraction = scale_to_nanos(fraction, base, exponent, kept.len() as u32);
     let (whole, fraction) = match (whole, fraction) {
@@ -218,9 +227,9 @@ fn shift10(n: i128, by: i32) -> Option<(i128, bool)> {
 }
 
 impl std::str::FromStr for Quantity {
-    type Err = String;
+    type Err = QuantityError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, QuantityError> {
         Self::parse(text)
     }
 }
@@ -372,8 +381,8 @@ mod tests {
         fn printing_keeps_the_value(whole in 0u64..1 << 40, fraction in 0u32..1000, suffix in 0usize..17) {
             let suffixes = ["", "n", "u", "m", "k", "M", "G", "T", "Ki", "Mi", "Gi", "Ti", "e3", "E3", "e-2", "P", "e0"];
             let text = format!("{whole}.{fraction:03}{}", suffixes[suffix]);
-            let once = Quantity::parse(&text).map_err(TestCaseError::fail)?;
-            let twice = Quantity::parse(&once.to_string()).map_err(TestCaseError::fail)?;
+            let once = Quantity::parse(&text)?;
+            let twice = Quantity::parse(&once.to_string())?;
             prop_assert_eq!(once, twice);
             prop_assert_eq!(once.to_string(), twice.to_string());
         }

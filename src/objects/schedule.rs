@@ -19,6 +19,28 @@ pub enum CronSchedule {
     Every(i64),
 }
 
+/// The reason why the schedule of a CronJob is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum CronScheduleError {
+    /// The duration after `@every` is malformed or not positive.
+    #[error("failed to parse duration {schedule}")]
+    InvalidInterval {
+        /// The rejected schedule.
+        schedule: String,
+    },
+    /// The cron expression does not have five fields.
+    #[error("expected exactly 5 fields, found {fields}: [{schedule}]")]
+    FieldCount {
+        /// The number of fields that the expression has.
+        fields: usize,
+        /// The rejected schedule.
+        schedule: String,
+    },
+    /// A field of the cron expression is malformed or out of range.
+    #[error("{0} (minute 0-59, hour 0-23, day 1-31, month 1-12, weekday 0-6)")]
+    InvalidField(#[from] CronError),
+}
+
 /// Looks up a time zone in the bundled database, so that all masters agree regardless of their host's data. `""` means
 /// UTC.
 pub fn zone(name: &str) -> Option<TimeZone> {
@@ -30,25 +52,22 @@ impl CronSchedule {
     /// Parses the `spec.schedule` of a CronJob.
     ///
     /// # Errors
-    /// Returns a message that describes the invalid part.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    /// Fails if the text is neither a cron expression, a macro nor an interval.
+    pub fn parse(text: &str) -> Result<Self, CronScheduleError> {
         if let Some(period) = text.strip_prefix("@every ") {
             let period = period.parse::<SignedDuration>().ok().filter(|period| period.is_positive());
             return period
                 .map(|period| Self::Every(period.as_secs().max(1)))
-                .ok_or_else(|| format!("failed to parse duration {text}"));
+                .ok_or_else(|| CronScheduleError::InvalidInterval { schedule: text.to_owned() });
         }
         let fields = text.split_whitespace().count();
         if fields != 5 && !text.starts_with('@') {
-            return Err(format!("expected exactly 5 fields, found {fields}: [{text}]"));
+            return Err(CronScheduleError::FieldCount { fields, schedule: text.to_owned() });
         }
         let parser =
             CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).sloppy_ranges(true).build();
         let text = text.replace("@midnight", "@daily").replace('?', "*");
-        parser
-            .parse(&text)
-            .map(|cron| Self::Cron(cron.into()))
-            .map_err(|error| format!("{error} (minute 0-59, hour 0-23, day 1-31, month 1-12, weekday 0-6)"))
+        Ok(Self::Cron(parser.parse(&text)?.into()))
     }
 
     /// Returns the most recent scheduled time after `since` and up to `now`, and the next scheduled time after `now`.

@@ -2,13 +2,63 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1 as metav1;
 use serde_json::Value;
 
+use crate::typed::TypedJson;
 use crate::{FieldError, FieldErrors, FieldRef, names};
 
 /// Maximum number of requirements in a request's selector. Every listed object and watch event is checked against all
 /// of them.
 const MAX_REQUIREMENTS: usize = 1_000;
+
+/// The reason why a label selector string cannot be parsed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LabelSelectorError {
+    /// The selector has a syntax error.
+    #[error("unable to parse requirement: found {found}, expected: {expected}")]
+    UnexpectedToken {
+        /// The token that was found, in quotes.
+        found: String,
+        /// The tokens that are allowed at this position.
+        expected: &'static str,
+    },
+    /// A label key is not a qualified name.
+    #[error("unable to parse requirement: key: Invalid value: {key:?}: {message}")]
+    InvalidKey {
+        /// The rejected label key.
+        key: String,
+        /// The naming rule that the key violates.
+        message: String,
+    },
+    /// A value is not a valid label value.
+    #[error("unable to parse requirement: values[0][{key}]: Invalid value: {value:?}: {message}")]
+    InvalidValue {
+        /// The label key of the requirement.
+        key: String,
+        /// The rejected label value.
+        value: String,
+        /// The rule that the value violates.
+        message: String,
+    },
+    /// The selector has more requirements than the limit.
+    #[error("unable to parse requirement: more than {max} requirements", max = MAX_REQUIREMENTS)]
+    TooManyRequirements,
+}
+
+/// The reason why a field selector string cannot be parsed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FieldSelectorError {
+    /// A term has no operator or an invalid escape.
+    #[error("invalid selector: '{term}'; can't understand '{term}'")]
+    MalformedTerm {
+        /// The rejected term.
+        term: String,
+    },
+    /// The selector has more terms than the limit.
+    #[error("invalid selector: more than {max} terms", max = MAX_REQUIREMENTS)]
+    TooManyTerms,
+}
 
 /// The operator of a label selector requirement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,9 +146,9 @@ impl LabelSelector {
     /// Parses a request's `labelSelector` parameter, such as `app=web,tier in (a,b),!old`.
     ///
     /// # Errors
-    /// Returns a message that names the unexpected token or invalid value.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        LabelSelectorParser::new(text).selector().map_err(|e| format!("unable to parse requirement: {e}"))
+    /// Fails for an unexpected token, an invalid key or value, or too many requirements.
+    pub fn parse(text: &str) -> Result<Self, LabelSelectorError> {
+        LabelSelectorParser::new(text).selector()
     }
 
     /// Converts a `metav1.LabelSelector` object. A null selector matches nothing, and an empty one matches everything.
@@ -137,6 +187,11 @@ impl LabelSelector {
     /// nothing.
     pub fn from_stored(selector: &Value) -> Self {
         Self::from_object(&FieldRef::new("selector", selector)).unwrap_or_else(|_| Self::nothing())
+    }
+
+    /// Converts the typed `metav1.LabelSelector` of a stored object. An absent or malformed selector matches nothing.
+    pub fn from_typed(selector: Option<&metav1::LabelSelector>) -> Self {
+        selector.map_or_else(Self::nothing, |selector| Self::from_stored(&selector.to_json()))
     }
 
     /// Returns whether a label map satisfies the selector.
@@ -226,6 +281,12 @@ enum SelectorToken<'a> {
     Other(char),
 }
 
+impl SelectorToken<'_> {
+    fn unexpected(&self, expected: &'static str) -> LabelSelectorError {
+        LabelSelectorError::UnexpectedToken { found: self.to_string(), expected }
+    }
+}
+
 impl std::fmt::Display for SelectorToken<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
@@ -273,7 +334,7 @@ impl<'a> LabelSelectorParser<'a> {
         LabelSelectorParser { rest: self.rest }.next()
     }
 
-    fn selector(mut self) -> Result<LabelSelector, String> {
+    fn selector(mut self) -> Result<LabelSelector, LabelSelectorError> {
         let mut requirements = Vec::new();
         if self.peek() == SelectorToken::End {
             return Ok(LabelSelector::everything());
@@ -281,32 +342,32 @@ impl<'a> LabelSelectorParser<'a> {
         loop {
             requirements.push(self.requirement()?);
             if requirements.len() > MAX_REQUIREMENTS {
-                return Err(format!("more than {MAX_REQUIREMENTS} requirements"));
+                return Err(LabelSelectorError::TooManyRequirements);
             }
             match self.next() {
                 SelectorToken::End => break,
                 SelectorToken::Comma if self.peek() == SelectorToken::End => {
-                    return Err("found '', expected: identifier after ','".to_owned());
+                    return Err(SelectorToken::End.unexpected("identifier after ','"));
                 }
                 SelectorToken::Comma => {}
-                other => return Err(format!("found {other}, expected: ',' or 'end of string'")),
+                other => return Err(other.unexpected("',' or 'end of string'")),
             }
         }
         requirements.sort_by(|a, b| a.key.cmp(&b.key));
         Ok(LabelSelector { requirements, matches_nothing: false })
     }
 
-    fn requirement(&mut self) -> Result<LabelRequirement, String> {
+    fn requirement(&mut self) -> Result<LabelRequirement, LabelSelectorError> {
         let negated = self.peek() == SelectorToken::Not;
         if negated {
             self.next();
         }
         let key = match self.next() {
             SelectorToken::Word(word) => word.to_owned(),
-            other => return Err(format!("found {other}, expected: identifier")),
+            other => return Err(other.unexpected("identifier")),
         };
         if let Some(message) = names::qualified_name(&key).into_iter().next() {
-            return Err(format!("key: Invalid value: {key:?}: {message}"));
+            return Err(LabelSelectorError::InvalidKey { key, message });
         }
         let none = BTreeSet::new();
         if negated {
@@ -331,12 +392,12 @@ impl<'a> LabelSelectorParser<'a> {
                 (LabelOperator::NotIn, self.values()?)
             }
             other => {
-                return Err(format!("found {other}, expected: in, notin, =, ==, !=, or end of string"));
+                return Err(other.unexpected("in, notin, =, ==, !=, or end of string"));
             }
         };
         for value in &values {
             if let Some(message) = names::label_value(value).into_iter().next() {
-                return Err(format!("values[0][{key}]: Invalid value: {value:?}: {message}"));
+                return Err(LabelSelectorError::InvalidValue { key, value: value.clone(), message });
             }
         }
         Ok(LabelRequirement { key, operator, values })
@@ -353,10 +414,10 @@ impl<'a> LabelSelectorParser<'a> {
         }
     }
 
-    fn values(&mut self) -> Result<BTreeSet<String>, String> {
+    fn values(&mut self) -> Result<BTreeSet<String>, LabelSelectorError> {
         match self.next() {
             SelectorToken::Open => {}
-            other => return Err(format!("found {other}, expected: '('")),
+            other => return Err(other.unexpected("'('")),
         }
         let mut values = BTreeSet::new();
         loop {
@@ -364,7 +425,7 @@ impl<'a> LabelSelectorParser<'a> {
             match self.next() {
                 SelectorToken::Comma => {}
                 SelectorToken::Close => return Ok(values),
-                other => return Err(format!("found {other}, expected: ',', or ')'")),
+                other => return Err(other.unexpected("',', or ')'")),
             }
         }
     }
@@ -393,14 +454,14 @@ impl FieldSelector {
     /// the escapes `\,`, `\=` and `\\`.
     ///
     /// # Errors
-    /// Returns a message that names the malformed term.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    /// Fails for a malformed term or too many terms.
+    pub fn parse(text: &str) -> Result<Self, FieldSelectorError> {
         let mut terms = Vec::new();
         for term in split_unescaped(text) {
             if term.is_empty() {
                 continue;
             }
-            let bad = || format!("invalid selector: '{term}'; can't understand '{term}'");
+            let bad = || FieldSelectorError::MalformedTerm { term: term.to_string() };
             let at = find_unescaped(&term, &['=', '!']).ok_or_else(bad)?;
             let (field, rest) = term.split_at(at);
             let (equal, value) = if let Some(value) = rest.strip_prefix("!=") {
@@ -412,7 +473,7 @@ impl FieldSelector {
             };
             terms.push(FieldRequirement { field: field.to_owned(), equal, value: unescape(value).ok_or_else(bad)? });
             if terms.len() > MAX_REQUIREMENTS {
-                return Err(format!("invalid selector: more than {MAX_REQUIREMENTS} terms"));
+                return Err(FieldSelectorError::TooManyTerms);
             }
         }
         Ok(Self { terms })
@@ -553,7 +614,7 @@ mod tests {
             ("-a", "Invalid value: \"-a\""),
             ("a=b_", "Invalid value: \"b_\""),
         ] {
-            let error = LabelSelector::parse(selector).expect_err(selector);
+            let error = LabelSelector::parse(selector).expect_err(selector).to_string();
             assert!(error.contains(expected), "{selector}: {error}");
         }
     }

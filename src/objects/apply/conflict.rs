@@ -1,5 +1,6 @@
 //! Errors of server-side apply, and detection of field ownership conflicts.
 
+use super::error::MalformedConfiguration;
 use super::managers::{ManagedFields, ManagedFieldsEntry};
 use super::path::{self, PathElement};
 use super::set::FieldSet;
@@ -11,8 +12,8 @@ const MAX_REPORTED_BYTES: usize = 256 << 10;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServerSideApplyError {
     /// The applied configuration is malformed (HTTP 400).
-    #[error("{0}")]
-    Malformed(String),
+    #[error(transparent)]
+    Malformed(#[from] MalformedConfiguration),
     /// Other field managers own fields that the apply would change (HTTP 409).
     #[error("{}", describe(.0))]
     Conflicts(Vec<FieldConflict>),

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
+use super::error::ManagedFieldsError;
 use super::set::FieldSet;
 use crate::meta;
 
@@ -78,18 +79,18 @@ impl ManagedFieldsEntry {
         description
     }
 
-    fn from_json(json: &Value) -> Result<ManagedFieldsEntry, String> {
+    fn from_json(json: &Value) -> Result<ManagedFieldsEntry, ManagedFieldsError> {
         let text = |name| meta::text(json, &[name]);
         let operation = match text("operation") {
             "Apply" => ManagedFieldsOperation::Apply,
             "Update" => ManagedFieldsOperation::Update,
-            _ => return Err("operation must be `Apply` or `Update`".to_owned()),
+            _ => return Err(ManagedFieldsError::UnknownOperation),
         };
         if text("apiVersion").is_empty() {
-            return Err("apiVersion must not be empty".to_owned());
+            return Err(ManagedFieldsError::MissingApiVersion);
         }
         if text("fieldsType") != "FieldsV1" {
-            return Err(format!("invalid fieldsType {:?}", text("fieldsType")));
+            return Err(ManagedFieldsError::UnknownFieldsType(text("fieldsType").to_owned()));
         }
         let fields = meta::at(json, &["fieldsV1"]).map(FieldSet::from_json).transpose()?.unwrap_or_default();
         Ok(ManagedFieldsEntry {
@@ -139,8 +140,8 @@ impl ManagedFields {
     /// Parses a `managedFields` list. A value that is not a list yields no entries.
     ///
     /// # Errors
-    /// Returns a message if an entry is malformed.
-    pub fn from_json(json: Option<&Value>) -> Result<ManagedFields, String> {
+    /// Fails if an entry is malformed.
+    pub fn from_json(json: Option<&Value>) -> Result<ManagedFields, ManagedFieldsError> {
         let listed = json.and_then(Value::as_array).into_iter().flatten();
         let mut entries: Vec<ManagedFieldsEntry> =
             listed.rev().map(ManagedFieldsEntry::from_json).collect::<Result<_, _>>()?;

@@ -5,14 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
+use super::error::MalformedConfiguration;
 use super::path::{self, PathElement};
 use super::schema::{ApplySchemaType, AssociativeList, ValueShape};
 
 /// Validates that the items of every associative list have a key and that no key repeats.
 ///
 /// # Errors
-/// Returns a message with the path of the invalid list.
-pub(super) fn validate_list_keys(schema_type: ApplySchemaType<'_>, applied: &Value) -> Result<(), String> {
+/// Fails with the path of the invalid list.
+pub(super) fn validate_list_keys(
+    schema_type: ApplySchemaType<'_>,
+    applied: &Value,
+) -> Result<(), MalformedConfiguration> {
     validate_list_keys_at(schema_type, applied, &mut Vec::new())
 }
 
@@ -20,7 +24,7 @@ fn validate_list_keys_at(
     schema_type: ApplySchemaType<'_>,
     applied: &Value,
     path: &mut Vec<PathElement>,
-) -> Result<(), String> {
+) -> Result<(), MalformedConfiguration> {
     match (schema_type.shape([Some(applied)]), applied) {
         (ValueShape::Map, Value::Object(map)) => {
             for (name, value) in map {
@@ -31,11 +35,12 @@ fn validate_list_keys_at(
         }
         (ValueShape::List(items), Value::Array(list)) => {
             let mut seen = BTreeSet::new();
-            for (at, item) in list.iter().enumerate() {
-                let wrong = |error| format!("{}: element {at}: {error}", path::display(path));
+            for (index, item) in list.iter().enumerate() {
+                let wrong = |reason| MalformedConfiguration::InvalidItem { path: path::display(path), index, reason };
                 let element = items.element(item).map_err(wrong)?;
                 if !seen.insert(element.clone()) {
-                    return Err(format!("{}: duplicate entries for key {element}", path::display(path)));
+                    let (path, key) = (path::display(path), element.to_string());
+                    return Err(MalformedConfiguration::DuplicateKey { path, key });
                 }
                 path.push(element);
                 validate_list_keys_at(items.item_type, item, path)?;

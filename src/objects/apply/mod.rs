@@ -5,7 +5,7 @@
 //! update:   live, new ─▶ compare ─▶ the writer becomes the only owner of the changed fields
 //! ```
 //!
-//! The schema comes from Kubernetes' own definitions (`types.txt`), and the behaviour follows its field manager.
+//! The types come from the [schema](crate::schema), and the behaviour follows Kubernetes' field manager.
 //!
 //! Validation and defaulting of the result are not done here. Objects are not converted: `managedFields` entries of
 //! other API versions are read as if they had the storage version.
@@ -14,6 +14,7 @@
 
 mod compare;
 mod conflict;
+mod error;
 mod managers;
 mod merge;
 mod path;
@@ -32,10 +33,10 @@ use serde_json::Value;
 use crate::{Kind, meta};
 use compare::{FieldDiff, fields};
 pub use conflict::{FieldConflict, ServerSideApplyError};
+pub use error::{ListItemKeyError, MalformedConfiguration, ManagedFieldsError};
 use managers::{ManagedFields, ManagedFieldsEntry, ManagedFieldsOperation};
 pub use path::{JsonScalar, PathElement};
-pub(crate) use schema::ListType;
-pub use schema::{ApplySchema, ApplySchemaType};
+pub use schema::ApplySchemaType;
 pub use set::FieldSet;
 pub use timestamps::preserve_timestamps_if_unchanged;
 
@@ -77,7 +78,6 @@ static STATUS_WRITABLE_FIELDS: LazyLock<FieldSet> = LazyLock::new(|| {
         &["metadata", "finalizers"],
     ])
 });
-static SCALE_WRITABLE_FIELDS: LazyLock<FieldSet> = LazyLock::new(|| FieldSet::from_paths(&[&["spec", "replicas"]]));
 const MANAGED_FIELDS: &[&str] = &["metadata", "managedFields"];
 
 /// The context of one write for field management: the object's schema, the field manager, the subresource and the time.
@@ -89,6 +89,8 @@ pub struct FieldManagerContext<'a> {
     pub api_version: String,
     /// Whether the kind has a `/status` subresource, so that a write to the main resource cannot change `status`.
     pub has_status: bool,
+    /// Path of the only field that the `/scale` subresource can change; empty if the kind cannot be scaled.
+    pub replicas_path: &'a [String],
     /// Name of the field manager that makes the write.
     pub manager: &'a str,
     /// Subresource being written, such as `status` or `scale`; empty for the main resource.
@@ -99,12 +101,13 @@ pub struct FieldManagerContext<'a> {
 
 impl<'a> FieldManagerContext<'a> {
     /// Creates the field management context for a write by `manager` to an object of `kind`.
-    pub fn new(kind: &Kind, manager: &'a str, subresource: &'a str, now: Timestamp) -> FieldManagerContext<'a> {
+    pub fn new(kind: &'a Kind, manager: &'a str, subresource: &'a str, now: Timestamp) -> FieldManagerContext<'a> {
         let api_version = kind.api_version();
         FieldManagerContext {
             schema: ApplySchemaType::for_kind(kind),
             api_version,
             has_status: kind.status,
+            replicas_path: kind.scale.as_ref().map(|paths| paths.spec_replicas.as_slice()).unwrap_or_default(),
             manager,
             subresource,
             now,
@@ -116,7 +119,10 @@ impl<'a> FieldManagerContext<'a> {
         match self.subresource {
             "" if self.has_status => fields.outside(&STATUS_FIELDS),
             "status" => fields.inside(&STATUS_WRITABLE_FIELDS),
-            "scale" => fields.inside(&SCALE_WRITABLE_FIELDS),
+            "scale" => {
+                let replicas: Vec<&str> = self.replicas_path.iter().map(String::as_str).collect();
+                fields.inside(&FieldSet::from_paths(&[&replicas]))
+            }
             _ => fields,
         }
     }
@@ -150,7 +156,7 @@ pub fn apply(
     write: &FieldManagerContext<'_>,
     force: bool,
 ) -> Result<Value, ServerSideApplyError> {
-    validate_configuration(applied, write).map_err(ServerSideApplyError::Malformed)?;
+    validate_configuration(applied, write)?;
     let managers = live_managers(live, write);
     let mut new = merge_and_update_managers(live, applied, write, managers, force)?;
     if write.manager == KUBECTL_MANAGER && !meta::annotation(&new, LAST_APPLIED).is_empty() {
@@ -162,17 +168,19 @@ pub fn apply(
     Ok(new)
 }
 
-fn validate_configuration(applied: &Value, write: &FieldManagerContext<'_>) -> Result<(), String> {
-    path::object(applied, "an applied configuration")?;
+fn validate_configuration(applied: &Value, write: &FieldManagerContext<'_>) -> Result<(), MalformedConfiguration> {
+    if !applied.is_object() {
+        return Err(MalformedConfiguration::NotAnObject);
+    }
     let version = meta::text(applied, &["apiVersion"]);
     if version != write.api_version {
-        return Err(format!(
-            "Incorrect version specified in apply patch. Specified patch version: {version}, expected: {}",
-            write.api_version
-        ));
+        return Err(MalformedConfiguration::WrongVersion {
+            given: version.to_owned(),
+            expected: write.api_version.clone(),
+        });
     }
     if meta::at(applied, MANAGED_FIELDS).is_some() {
-        return Err("metadata.managedFields must be nil".to_owned());
+        return Err(MalformedConfiguration::HasManagedFields);
     }
     merge::validate_list_keys(write.schema, applied)
 }

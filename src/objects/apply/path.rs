@@ -3,7 +3,9 @@
 
 use std::fmt;
 
-use serde_json::{Map, Value};
+use serde_json::Value;
+
+use super::error::ManagedFieldsError;
 
 /// A JSON scalar that is used as a list key or set item in a field path. Sorts in the same order as in Kubernetes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,9 +74,9 @@ impl PathElement {
     /// Parses a path element in `FieldsV1` form. Returns `None` for an unknown prefix, which the caller skips.
     ///
     /// # Errors
-    /// Returns a message if the element is malformed.
-    pub fn parse(text: &str) -> Result<Option<PathElement>, String> {
-        let bad = || format!("{text:?} is not a valid path element");
+    /// Fails if the element is malformed.
+    pub fn parse(text: &str) -> Result<Option<PathElement>, ManagedFieldsError> {
+        let bad = || ManagedFieldsError::InvalidPathElement(text.to_owned());
         let json = |text: &str| serde_json::from_str::<Value>(text).map_err(|_| bad());
         let (kind, rest) = text.split_once(':').filter(|(kind, _)| kind.len() == 1).ok_or_else(bad)?;
         Ok(Some(match kind {
@@ -133,9 +135,4 @@ pub(super) fn display(path: &[PathElement]) -> String {
 /// Builds a field path from field names.
 pub(super) fn fields(names: &[&str]) -> Vec<PathElement> {
     names.iter().map(|name| PathElement::field(name)).collect()
-}
-
-/// Returns the value as a JSON object, or an error message that calls it `what`.
-pub(super) fn object<'a>(value: &'a Value, what: &str) -> Result<&'a Map<String, Value>, String> {
-    value.as_object().ok_or_else(|| format!("{what} must be an object"))
 }

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
+use super::error::ManagedFieldsError;
 use super::path::{self, PathElement};
 
 /// `FieldsV1` key that marks a node with children as being a member of the set itself.
@@ -192,11 +193,12 @@ impl FieldSet {
     /// Parses a `FieldsV1` value. Path elements with an unknown prefix are skipped.
     ///
     /// # Errors
-    /// Returns a message if the value is malformed.
-    pub fn from_json(json: &Value) -> Result<FieldSet, String> {
+    /// Fails if the value is malformed.
+    pub fn from_json(json: &Value) -> Result<FieldSet, ManagedFieldsError> {
         let mut set = FieldSet::default();
-        for (name, value) in path::object(json, "a set of fields")?.iter().filter(|(name, _)| *name != SELF) {
-            let has_self_marker = path::object(value, name)?.contains_key(SELF);
+        let entries = json.as_object().ok_or(ManagedFieldsError::NotAnObject)?;
+        for (name, value) in entries.iter().filter(|(name, _)| *name != SELF) {
+            let has_self_marker = value.as_object().ok_or(ManagedFieldsError::NotAnObject)?.contains_key(SELF);
             let Some(element) = PathElement::parse(name)? else { continue };
             let below = FieldSet::from_json(value)?;
             set.attach(element, has_self_marker || below.is_empty(), below);

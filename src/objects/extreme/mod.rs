@@ -17,7 +17,7 @@ use jiff::Timestamp;
 use serde_json::{Map, Value};
 
 use crate::schemas::{OpenApiType, schemas};
-use crate::{Kind, Kinds, UpdateTarget, aggregate, meta};
+use crate::{FieldError, Kind, Kinds, UpdateTarget, aggregate, meta};
 use values::SplitMix64;
 
 /// The current time that tests should assume for generated objects, which were created an hour earlier.
@@ -69,7 +69,7 @@ pub struct ExtremeObject {
 
 impl std::fmt::Display for ExtremeObject {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (kind, name) = (self.kind.kind, meta::name(&self.object));
+        let (kind, name) = (&self.kind.kind, meta::name(&self.object));
         write!(f, "{SEEDS_VARIABLE}={}: {kind} {name} with [{}]", self.seed, self.changes.join(", "))
     }
 }
@@ -102,13 +102,14 @@ pub fn scene(seed: u64) -> Vec<ExtremeObject> {
 /// # Panics
 /// Panics if validation rejects an unchanged object of `scene.json`.
 pub fn scene_of(seed: u64, resources: &[&str]) -> Vec<ExtremeObject> {
-    let wanted = (0..BASE.len()).filter(|index| resources.contains(&BASE[*index].0.plural));
+    let wanted = (0..BASE.len()).filter(|index| resources.contains(&BASE[*index].0.plural.as_str()));
     wanted.map(|index| generate(seed, index, true)).collect()
 }
 
 fn generate(seed: u64, index: usize, is_extreme: bool) -> ExtremeObject {
     let (kind, base) = (BASE[index].0, &BASE[index].1);
-    let object = simulate_create(kind, base).unwrap_or_else(|error| panic!("{kind:?} {}: {error}", meta::name(base)));
+    let object = simulate_create(kind, base)
+        .unwrap_or_else(|errors| panic!("{kind:?} {}: {}", meta::name(base), aggregate(&errors)));
     let mut generator = ExtremeObjectGenerator {
         random: SplitMix64::new(seed, index),
         draft: base.clone(),
@@ -122,9 +123,9 @@ fn generate(seed: u64, index: usize, is_extreme: bool) -> ExtremeObject {
 
 /// Runs a draft object through create and, if it has a status, through a status update. Returns the object as it would
 /// be stored.
-fn simulate_create(kind: &Kind, draft: &Value) -> Result<Value, String> {
+fn simulate_create(kind: &Kind, draft: &Value) -> Result<Value, Vec<FieldError>> {
     let mut object = draft.clone();
-    kind.decode(&mut object).map_err(|error| error.to_string())?;
+    kind.decode(&mut object).map_err(|error| vec![error])?;
     kind.default(&mut object);
     let status = meta::remove(&mut object, &["status"]);
     let is_deleting = meta::is_deleting(&object);
@@ -141,7 +142,7 @@ fn simulate_create(kind: &Kind, draft: &Value) -> Result<Value, String> {
     if is_deleting && (kind.graceful_deletion || !meta::finalizers(&object).is_empty()) {
         kind.mark_deleted(&mut object, NOW, grace_seconds.filter(|_| kind.graceful_deletion));
     }
-    if errors.is_empty() { Ok(object) } else { Err(aggregate(&errors)) }
+    if errors.is_empty() { Ok(object) } else { Err(errors) }
 }
 
 /// A field that the generator can change, whether or not the object has it yet.

@@ -1,11 +1,12 @@
-//! The registry of kinds. To add a kind, add a file in the folder of its API group and an entry in `ALL`; routes,
-//! discovery, Tables and watches follow from that.
+//! The kinds of API objects. To add a built-in kind, add a file in the folder of its API group and an entry in
+//! [`builtin`]; routes, discovery, Tables and watches follow from that. [`Kinds`](crate::Kinds) lists the served kinds.
 //!
 //! [`Kind`] implements the behaviour that all kinds share (metadata, status, generation). Each kind's `KindStrategy`
 //! adds its own.
 
 pub mod apps;
 pub(crate) mod batch;
+pub mod builtin;
 pub(crate) mod cluster;
 pub(crate) mod core;
 pub(crate) mod decode;
@@ -14,7 +15,7 @@ pub(crate) mod networking;
 mod rbac;
 pub mod reviews;
 pub mod scale;
-mod served_versions;
+pub(crate) mod served_versions;
 pub(crate) mod storage;
 mod table;
 #[cfg(test)]
@@ -28,68 +29,44 @@ use serde_json::{Map, Value, json};
 
 use crate::quota::ObjectQuotaUsage;
 use crate::selector::{FieldSelector, LabelSelector};
-use crate::{FieldError, FieldErrors, FieldRef, meta, names, patch};
+use crate::{FieldError, FieldErrors, FieldRef, meta, names};
+use builtin::BuiltinKind;
 use decode::{TypedCodec, decode};
 
-pub use cluster::priorityclass::SYSTEM as SYSTEM_PRIORITIES;
+pub use apps::template::workload_fields;
+pub use batch::job::job_fields;
+pub use cluster::lease::lease_fields;
+pub use cluster::priorityclass::{SYSTEM as SYSTEM_PRIORITIES, priority_class_fields};
+pub use core::event::event_fields;
+pub use core::node::node_fields;
 pub use core::node::{EVICTABLE_SINCE, PODS_UNREACHABLE, RESTARTING};
+pub use core::pod::pod_fields;
 pub use core::pod::{PodReferences, ResourceQuantities, amounts, annotations, pod_amounts, pod_references};
+pub use core::secret::secret_fields;
+pub use core::service::service_fields;
 pub use decode::decode_error_message;
+pub use horizontalpodautoscaler::autoscaler_fields;
 pub use reviews::ReviewKind;
+pub use scale::ScalePaths;
 pub use served_versions::ServedVersion;
+pub use storage::volume::volume_fields;
 pub use storage::volume::{
     ATTACHED, CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM, class as storage_class, disk_in_use,
 };
 pub use table::{human_duration, is_default_class};
 pub use validation::address::is_endpoint_address;
 
+/// Keys of the header fields of every object. They are stored, so they never change.
+pub mod metadata_fields {
+    /// The object's name.
+    pub const NAME: &str = "metadata.name";
+    /// The object's namespace; absent if the object is cluster-scoped.
+    pub const NAMESPACE: &str = "metadata.namespace";
+}
+
 /// Values extracted from an object for its record header, keyed by field name. Field selectors and controllers read
 /// them without parsing the body.
 pub type HeaderFields = BTreeMap<String, String>;
-
-/// The built-in kinds, in the order of `kubectl api-resources`.
-static ALL: &[Kind] = &[
-    core::configmap::KIND,
-    core::endpoints::KIND,
-    core::event::KIND,
-    core::limitrange::KIND,
-    core::namespace::KIND,
-    core::node::KIND,
-    storage::persistentvolumeclaim::KIND,
-    storage::persistentvolume::KIND,
-    core::pod::KIND,
-    core::podtemplate::KIND,
-    core::replicationcontroller::KIND,
-    core::resourcequota::KIND,
-    core::secret::KIND,
-    core::serviceaccount::KIND,
-    core::service::KIND,
-    apps::controllerrevision::KIND,
-    apps::daemonset::KIND,
-    apps::deployment::KIND,
-    apps::replicaset::KIND,
-    apps::statefulset::KIND,
-    horizontalpodautoscaler::KIND,
-    batch::cronjob::KIND,
-    batch::job::KIND,
-    cluster::certificatesigningrequest::KIND,
-    cluster::lease::KIND,
-    networking::endpointslice::KIND,
-    networking::ingressclass::KIND,
-    networking::ingress::KIND,
-    networking::networkpolicy::KIND,
-    cluster::runtimeclass::KIND,
-    cluster::poddisruptionbudget::KIND,
-    rbac::CLUSTER_ROLE_BINDING,
-    rbac::CLUSTER_ROLE,
-    rbac::ROLE_BINDING,
-    rbac::ROLE,
-    cluster::priorityclass::KIND,
-    storage::storageclass::KIND,
-];
-
-/// The ComponentStatus kind. It is served but never stored, so [`Kinds::all`] does not include it.
-pub static COMPONENT_STATUS: Kind = core::componentstatus::KIND;
 
 /// The main resource or subresource that an update writes, which determines the fields it may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,7 +75,7 @@ pub enum UpdateTarget {
     Main,
     /// The `/status` subresource. The update changes only status, labels, annotations and finalizers.
     Status,
-    /// The `/scale` subresource. The update changes only `spec.replicas`.
+    /// The `/scale` subresource. The update changes only the desired number of replicas.
     Scale,
     /// The `/approval` subresource of a CertificateSigningRequest. The update changes only `status.conditions`.
     Approval,
@@ -120,17 +97,17 @@ impl UpdateTarget {
 
 /// A subresource other than `status` and `scale`, as API discovery lists it.
 #[derive(Clone, Copy, Debug)]
-pub struct Subresource {
+pub struct Subresource<'a> {
     /// Last path segment of the subresource, such as `log`.
     pub name: &'static str,
     /// API verbs that the subresource supports.
     pub verbs: &'static [&'static str],
     /// API group of the subresource's request or response type.
-    pub group: &'static str,
+    pub group: &'a str,
     /// API version of the subresource's request or response type.
-    pub version: &'static str,
+    pub version: &'a str,
     /// Kind of the subresource's request or response type, such as `Eviction`.
-    pub kind: &'static str,
+    pub kind: &'a str,
 }
 
 /// API verbs of a `proxy` subresource, whose backend accepts any HTTP method.
@@ -169,31 +146,32 @@ pub struct TableColumn {
 
 /// A resource that the API serves. Its fields drive discovery and routing; its methods default, validate and print its
 /// objects.
+#[derive(Clone)]
 pub struct Kind {
     /// API group, such as `apps`; empty for the core group.
-    pub group: &'static str,
+    pub group: String,
     /// API version in which objects are stored, such as `v1`.
-    pub version: &'static str,
+    pub version: String,
     /// Kind name, such as `Deployment`.
-    pub kind: &'static str,
+    pub kind: String,
     /// Plural resource name used in URLs, such as `deployments`.
-    pub plural: &'static str,
+    pub plural: String,
     /// Singular resource name, such as `deployment`.
-    pub singular: &'static str,
+    pub singular: String,
     /// Short names that kubectl accepts, such as `deploy`.
-    pub short_names: &'static [&'static str],
+    pub short_names: Vec<String>,
     /// Discovery categories that include the resource, such as `all`.
-    pub categories: &'static [&'static str],
+    pub categories: Vec<String>,
     /// Whether objects of this kind belong to a namespace.
     pub namespaced: bool,
     /// Whether the kind has a `/status` subresource.
     pub status: bool,
-    /// Whether the kind has a `/scale` subresource.
-    pub scale: bool,
+    /// The fields behind the `/scale` subresource, or `None` if the kind cannot be scaled.
+    pub scale: Option<ScalePaths>,
     /// Subresources other than `status` and `scale`, such as a Pod's `log` and `binding`.
-    pub subresources: &'static [Subresource],
+    pub subresources: Vec<Subresource<'static>>,
     /// Fields that field selectors may use in addition to `metadata.name` and `metadata.namespace`.
-    pub selectable_fields: &'static [&'static str],
+    pub selectable_fields: Vec<String>,
     /// Whether a PUT to a name that does not exist creates the object. Upstream: `AllowCreateOnUpdate`.
     pub create_on_update: bool,
     /// Whether a PUT must specify a `resourceVersion`. The opposite of upstream's `AllowUnconditionalUpdate`.
@@ -202,19 +180,36 @@ pub struct Kind {
     pub graceful_deletion: bool,
     /// Whether a DELETE without a propagation policy orphans the object's dependents.
     pub orphans_by_default: bool,
-    /// Kubernetes version that deprecated the kind, and its replacement: `v1.33+; use …`. Empty if it is not
-    /// deprecated.
-    deprecated: &'static str,
-    columns: &'static [TableColumn],
-    strategy: KindStrategy,
+    definition: KindDefinition,
+}
+
+/// The origin of a kind's defaulting, validation and printing rules.
+#[derive(Clone)]
+enum KindDefinition {
+    /// The kind is compiled in.
+    Builtin(&'static BuiltinKind),
+    /// The kind was defined at run time and has no schema. Only its `metadata` is validated.
+    Custom,
+}
+
+/// The error for a field selector that uses a field by which the kind cannot be selected.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("field label not supported: {field}")]
+pub struct UnsupportedFieldSelector {
+    /// Path of the unsupported field, such as `spec.hostname`.
+    pub field: String,
 }
 
 /// The kind-specific defaulting, validation and printing functions, like a REST strategy in Kubernetes. They receive
 /// objects that have passed [`Kind::decode`].
 struct KindStrategy {
+    /// The kind's `k8s-openapi` struct, which checks the types of fields and provides the OpenAPI schema.
     typed: TypedCodec,
+    /// Returns the reasons why a `metadata.name` is invalid. By default, a name must be a DNS subdomain.
     validate_name: fn(&str) -> Vec<String>,
+    /// Fills in the default values of absent fields. It must be idempotent.
     default: fn(&mut Value),
+    /// Validates the new object and, for an update, the change from the old one, which is the second argument.
     validate: fn(&FieldRef<'_>, Option<&FieldRef<'_>>, &mut FieldErrors),
     /// Validates the change from the old to the new object with rules that depend on the update target.
     validate_update: fn(&FieldRef<'_>, &FieldRef<'_>, UpdateTarget, &mut FieldErrors),
@@ -228,17 +223,19 @@ struct KindStrategy {
     generation: Option<fn(&Value, &Value) -> bool>,
     /// Returns the selector of the object's pods, for the `/scale` subresource.
     selector: fn(&Value) -> LabelSelector,
+    /// Adds the kind's header fields, which selectors and controllers read without parsing the object.
     fields: fn(&Value, &mut HeaderFields),
+    /// Returns the cluster-wide unique values that the object holds, such as `clusterip/10.96.0.7`.
     allocations: fn(&Value) -> Vec<String>,
     /// Adds the object's ResourceQuota usage.
     quota_usage: fn(&Value, &mut ObjectQuotaUsage),
+    /// Returns the object's Table cells at the given time, in the order of the kind's `columns`.
     row: fn(&Value, Timestamp) -> Vec<Value>,
-    patch_schema: &'static patch::PatchSchema,
 }
 
 impl KindStrategy {
     const DEFAULT: KindStrategy = KindStrategy {
-        typed: TypedCodec::NONE,
+        typed: TypedCodec::SCHEMALESS,
         validate_name: names::subdomain,
         default: |_| {},
         validate: |_, _, _| {},
@@ -252,8 +249,16 @@ impl KindStrategy {
         allocations: |_| Vec::new(),
         quota_usage: |_, _| {},
         row: table::name_and_created,
-        patch_schema: &patch::OBJECT,
     };
+}
+
+/// The strategy of the kinds that are defined at run time. Upstream: `customResourceStrategy`.
+static CUSTOM_STRATEGY: KindStrategy = KindStrategy { generation: Some(content_changed), ..KindStrategy::DEFAULT };
+
+/// Returns whether an update changes anything other than `metadata`.
+fn content_changed(new: &Value, old: &Value) -> bool {
+    let fields = [new, old].into_iter().filter_map(Value::as_object).flat_map(Map::keys);
+    fields.filter(|field| *field != "metadata").any(|field| new.get(field) != old.get(field))
 }
 
 /// Returns whether an update changes `spec`, which for most kinds increments the generation.
@@ -270,32 +275,46 @@ fn reset_all_except(path: &[&str], new: &mut Value, old: &Value) {
 }
 
 impl Kind {
-    /// Default values for the entries of the kind registry.
-    const BASE: Kind = Kind {
-        group: "",
-        version: "v1",
-        kind: "",
-        plural: "",
-        singular: "",
-        short_names: &[],
-        categories: &[],
-        namespaced: true,
-        status: false,
-        scale: false,
-        subresources: &[],
-        selectable_fields: &[],
-        create_on_update: false,
-        requires_resource_version: false,
-        graceful_deletion: false,
-        orphans_by_default: false,
-        deprecated: "",
-        columns: table::NAME_AND_CREATED,
-        strategy: KindStrategy::DEFAULT,
-    };
+    /// Defines a namespaced kind without a schema or subresources; the public fields can be changed afterwards. Its
+    /// objects keep every field, like those of a CustomResourceDefinition with `x-kubernetes-preserve-unknown-fields`.
+    pub fn custom(group: &str, version: &str, kind: &str, plural: &str) -> Self {
+        Self {
+            group: group.to_owned(),
+            version: version.to_owned(),
+            kind: kind.to_owned(),
+            plural: plural.to_owned(),
+            singular: kind.to_lowercase(),
+            requires_resource_version: true,
+            definition: KindDefinition::Custom,
+            ..Self::from_builtin(&BuiltinKind::BASE)
+        }
+    }
+
+    /// Returns whether the kind was defined at run time. Such a kind supports neither strategic merge patches nor
+    /// protobuf.
+    pub fn is_custom(&self) -> bool {
+        self.builtin().is_none()
+    }
+
+    fn builtin(&self) -> Option<&'static BuiltinKind> {
+        match self.definition {
+            KindDefinition::Builtin(builtin) => Some(builtin),
+            KindDefinition::Custom => None,
+        }
+    }
+
+    fn strategy(&self) -> &'static KindStrategy {
+        self.builtin().map_or(&CUSTOM_STRATEGY, |builtin| &builtin.strategy)
+    }
+
+    /// Returns the API group and the plural resource name, which together identify the kind.
+    pub fn resource(&self) -> (&str, &str) {
+        (&self.group, &self.plural)
+    }
 
     /// Returns the kind's `apiVersion`, such as `v1` or `apps/v1`.
     pub fn api_version(&self) -> String {
-        if self.group.is_empty() { self.version.to_owned() } else { format!("{}/{}", self.group, self.version) }
+        if self.group.is_empty() { self.version.clone() } else { format!("{}/{}", self.group, self.version) }
     }
 
     /// Returns the kind name of a list of these objects, such as `PodList`.
@@ -305,27 +324,27 @@ impl Kind {
 
     /// Returns the group-qualified resource name used in messages, such as `pods` or `deployments.apps`.
     pub fn qualified_plural(&self) -> String {
-        if self.group.is_empty() { self.plural.to_owned() } else { format!("{}.{}", self.plural, self.group) }
+        if self.group.is_empty() { self.plural.clone() } else { format!("{}.{}", self.plural, self.group) }
     }
 
     /// Returns the group-qualified kind name used in messages, such as `Pod` or `Deployment.apps`.
     pub fn qualified_kind(&self) -> String {
-        if self.group.is_empty() { self.kind.to_owned() } else { format!("{}.{}", self.kind, self.group) }
+        if self.group.is_empty() { self.kind.clone() } else { format!("{}.{}", self.kind, self.group) }
     }
 
     /// Returns the deprecation warning for clients of this kind, or `None` if it is not deprecated.
     pub fn deprecation(&self) -> Option<String> {
-        let since = Some(self.deprecated).filter(|since| !since.is_empty())?;
+        let since = Some(self.builtin()?.deprecated).filter(|since| !since.is_empty())?;
         Some(format!("{} {} is deprecated in {since}", self.api_version(), self.kind))
     }
 
     fn is_workload(&self) -> bool {
-        self.scale || matches!(self.plural, "daemonsets" | "jobs")
+        self.builtin().is_some_and(|builtin| builtin.scale || matches!(builtin.plural, "daemonsets" | "jobs"))
     }
 
     /// Returns whether objects of this kind track `metadata.generation`.
     pub fn has_generation(&self) -> bool {
-        self.strategy.generation.is_some()
+        self.strategy().generation.is_some()
     }
 
     /// Checks an object against its typed struct: drops nulls and unknown fields, normalizes scalar values, and keeps
@@ -334,12 +353,12 @@ impl Kind {
     /// # Errors
     /// Returns the path of a value that has the wrong type (HTTP 400).
     pub fn decode(&self, object: &mut Value) -> Result<Vec<String>, FieldError> {
-        decode(object, &self.api_version(), self.kind, self.strategy.typed)
+        decode(object, &self.api_version(), &self.kind, self.strategy().typed)
     }
 
     /// Fills in the same default values as Kubernetes. Idempotent.
     pub fn default(&self, object: &mut Value) {
-        (self.strategy.default)(object);
+        (self.strategy().default)(object);
     }
 
     /// Validates `new` and, for an update, the change from `old`. Returns at most 100 errors.
@@ -361,11 +380,12 @@ impl Kind {
         errors.ignore_spec(false);
         let (new, old) = (FieldRef::root(new), FieldRef::root(old));
         match target {
+            UpdateTarget::Status if self.is_custom() => {}
             UpdateTarget::Status => validation::status::validate(self, &new, &old, &mut errors),
-            UpdateTarget::Scale => scale::validate_replicas(&new.fields(&["spec", "replicas"]), &mut errors),
+            UpdateTarget::Scale => self.validate_replicas(&new, &mut errors),
             _ => errors.extend(decode::check_list_objects(new.value, Some(old.value))),
         }
-        (self.strategy.validate_update)(&new, &old, target, &mut errors);
+        (self.strategy().validate_update)(&new, &old, target, &mut errors);
         errors.into_vec()
     }
 
@@ -375,8 +395,8 @@ impl Kind {
         if self.is_workload() {
             apps::workload::validate(&new, errors);
         }
-        (self.strategy.validate)(&new, old.as_ref(), errors);
-        if errors.is_empty() {
+        (self.strategy().validate)(&new, old.as_ref(), errors);
+        if errors.is_empty() && !self.is_custom() {
             validation::quantities::validate(new.value, old.map(|old| old.value), errors);
         }
     }
@@ -388,13 +408,16 @@ impl Kind {
         if self.has_generation() {
             meta::set(object, &["metadata", "generation"], 1.into());
         }
-        (self.strategy.create)(object);
+        if self.is_custom() && self.status {
+            meta::remove(object, &["status"]);
+        }
+        (self.strategy().create)(object);
     }
 
     /// Writes the requesting user into a new object's spec if the kind records it. Call it after
     /// [`Self::prepare_create`].
     pub fn record_requester(&self, object: &mut Value, requester: &RequestingUser<'_>) {
-        if !self.strategy.records_requester {
+        if !self.strategy().records_requester {
             return;
         }
         meta::set(object, &["spec", "username"], requester.name.into());
@@ -412,18 +435,18 @@ impl Kind {
             UpdateTarget::Main => self.restore_server_fields(new, old),
             UpdateTarget::Status => self.reset_all_except_status(new, old),
             UpdateTarget::Scale => {
-                let replicas = meta::at(new, &["spec", "replicas"]).cloned().unwrap_or(json!(0));
+                let replicas = self.replicas(new);
                 let version = meta::resource_version(new).to_owned();
                 *new = old.clone();
-                meta::set(new, &["spec", "replicas"], replicas);
+                self.set_replicas(new, replicas);
                 meta::set(new, &["metadata", "resourceVersion"], version.into());
             }
             UpdateTarget::Approval => reset_all_except(&["status", "conditions"], new, old),
             UpdateTarget::EphemeralContainers => reset_all_except(&["spec", "ephemeralContainers"], new, old),
             UpdateTarget::Resize => core::pod::keep_all_but_resources(new, old),
         }
-        (self.strategy.update)(new, old, target);
-        if let Some(changed) = self.strategy.generation {
+        (self.strategy().update)(new, old, target);
+        if let Some(changed) = self.strategy().generation {
             let generation = meta::generation(old) + i64::from(target.writes_spec() && changed(new, old));
             meta::set(new, &["metadata", "generation"], generation.into());
         } else {
@@ -482,18 +505,18 @@ impl Kind {
 
     /// Returns whether the kind supports the `deletecollection` verb. Namespaces do not.
     pub fn supports_delete_collection(&self) -> bool {
-        !(self.group.is_empty() && self.plural == "namespaces")
+        self.resource() != ("", "namespaces")
     }
 
     /// Extracts the header fields that selectors and controllers read without parsing the body: `metadata.name`,
     /// `metadata.namespace` and kind-specific ones.
     pub fn fields(&self, object: &Value) -> HeaderFields {
         let mut fields = HeaderFields::new();
-        fields.insert("metadata.name".to_owned(), meta::name(object).to_owned());
+        fields.insert(metadata_fields::NAME.to_owned(), meta::name(object).to_owned());
         if self.namespaced {
-            fields.insert("metadata.namespace".to_owned(), meta::namespace(object).to_owned());
+            fields.insert(metadata_fields::NAMESPACE.to_owned(), meta::namespace(object).to_owned());
         }
-        (self.strategy.fields)(object, &mut fields);
+        (self.strategy().fields)(object, &mut fields);
         if self.is_workload() {
             apps::workload::fields(object, &mut fields);
         }
@@ -502,74 +525,49 @@ impl Kind {
 
     /// Returns the cluster-wide unique values that the object holds, such as `clusterip/10.96.0.7`.
     pub fn allocations(&self, object: &Value) -> Vec<String> {
-        (self.strategy.allocations)(object)
+        (self.strategy().allocations)(object)
     }
 
     /// Returns the object's ResourceQuota usage, not including its object count.
     pub fn quota_usage(&self, object: &Value) -> ObjectQuotaUsage {
         let mut uses = ObjectQuotaUsage::default();
-        (self.strategy.quota_usage)(object, &mut uses);
+        (self.strategy().quota_usage)(object, &mut uses);
         uses
     }
 
     /// Validates that a field selector uses only fields that this kind supports.
     ///
     /// # Errors
-    /// Returns Kubernetes' "field label not supported" message.
-    pub fn check_field_selector(&self, selector: &FieldSelector) -> Result<(), String> {
+    /// Returns the first field that is not supported.
+    pub fn check_field_selector(&self, selector: &FieldSelector) -> Result<(), UnsupportedFieldSelector> {
         for term in &selector.terms {
             let known = term.field == "metadata.name"
                 || (term.field == "metadata.namespace")
-                || self.selectable_fields.contains(&term.field.as_str());
+                || self.selectable_fields.contains(&term.field);
             if !known {
-                return Err(format!("field label not supported: {}", term.field));
+                return Err(UnsupportedFieldSelector { field: term.field.clone() });
             }
         }
         Ok(())
     }
 
     /// Returns the column definitions of the kind's Table output.
-    pub fn columns(&self) -> &'static [TableColumn] {
-        self.columns
+    pub fn columns(&self) -> &[TableColumn] {
+        self.builtin().map_or(table::NAME_AND_CREATED, |builtin| builtin.columns)
     }
 
     /// Returns the Table cells of one object, in the order of [`columns`](Self::columns).
     pub fn row(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        (self.strategy.row)(object, now)
-    }
-
-    /// Builds the `autoscaling/v1` Scale of an object.
-    pub fn scale(&self, object: &Value) -> Value {
-        let selector = (self.strategy.selector)(object);
-        let mut metadata = Map::new();
-        for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
-            if let Some(value) = meta::at(object, &["metadata", field]) {
-                metadata.insert(field.to_owned(), value.clone());
-            }
-        }
-        json!({
-            "kind": "Scale",
-            "apiVersion": "autoscaling/v1",
-            "metadata": metadata,
-            "spec": {"replicas": meta::int(object, &["spec", "replicas"]).unwrap_or(0)},
-            "status": {
-                "replicas": meta::int(object, &["status", "replicas"]).unwrap_or(0),
-                "selector": selector.to_string(),
-            },
-        })
+        (self.strategy().row)(object, now)
     }
 
     pub(crate) fn check_name(&self, name: &str) -> Vec<String> {
-        (self.strategy.validate_name)(name)
+        (self.strategy().validate_name)(name)
     }
 
     /// Adds the kind's OpenAPI schema to `generator` and returns the schema's name.
     pub(crate) fn register_schema(&self, generator: &mut schemars::SchemaGenerator) -> Option<String> {
-        (self.strategy.typed.schema)(generator)
-    }
-
-    pub(crate) fn patch_schema(&self) -> &'static patch::PatchSchema {
-        self.strategy.patch_schema
+        (self.strategy().typed.schema)(generator)
     }
 }
 
@@ -581,75 +579,6 @@ impl std::fmt::Debug for Kind {
 
 impl PartialEq for Kind {
     fn eq(&self, other: &Self) -> bool {
-        (self.group, self.plural) == (other.group, other.plural)
-    }
-}
-
-/// The registry of resources that the API serves. It contains only built-in kinds.
-#[derive(Debug)]
-pub struct Kinds {
-    kinds: &'static [Kind],
-}
-
-static BUILTIN: Kinds = Kinds { kinds: ALL };
-
-impl Kinds {
-    /// Returns the registry of built-in kinds.
-    pub fn builtin() -> &'static Kinds {
-        &BUILTIN
-    }
-
-    /// Looks up a kind by API group and plural resource name.
-    pub fn by_resource(&self, group: &str, plural: &str) -> Option<&Kind> {
-        self.kinds.iter().find(|kind| kind.group == group && kind.plural == plural)
-    }
-
-    /// Looks up a kind by API group and kind name.
-    pub fn by_kind(&self, group: &str, kind: &str) -> Option<&Kind> {
-        self.kinds.iter().find(|entry| entry.group == group && entry.kind == kind)
-    }
-
-    /// Looks up a kind by group, version and resource. Also returns the conversion if the version is not the storage
-    /// version.
-    pub fn by_version(
-        &self,
-        group: &str,
-        version: &str,
-        plural: &str,
-    ) -> Option<(&Kind, Option<&'static ServedVersion>)> {
-        let mut versions = self.kinds.iter().chain([&COMPONENT_STATUS]);
-        let found = versions.find(|kind| (kind.group, kind.version, kind.plural) == (group, version, plural));
-        if let Some(kind) = found {
-            return Some((kind, None));
-        }
-        let view =
-            self.served_versions().find(|view| (view.group, view.version, view.plural) == (group, version, plural))?;
-        Some((self.by_resource(view.storage_group, plural)?, Some(view)))
-    }
-
-    /// Iterates over all served versions that are not storage versions.
-    pub fn served_versions(&self) -> impl Iterator<Item = &'static ServedVersion> {
-        served_versions::ALL.iter()
-    }
-
-    /// Iterates over the request-only kinds, such as TokenReview, that have their own URL path.
-    pub fn reviews(&self) -> impl Iterator<Item = &'static ReviewKind> {
-        reviews::ALL.iter()
-    }
-
-    /// Looks up a request-only kind, such as TokenReview, by group, version and resource.
-    pub fn review(&self, group: &str, version: &str, plural: &str) -> Option<&'static ReviewKind> {
-        self.reviews().find(|review| (review.group, review.version, review.plural) == (group, version, plural))
-    }
-
-    /// Looks up a kind by the `apiVersion` and `kind` of an object or owner reference. The version is ignored.
-    pub fn by_api_version(&self, api_version: &str, kind: &str) -> Option<&Kind> {
-        let group = api_version.split_once('/').map_or("", |(group, _)| group);
-        self.by_kind(group, kind)
-    }
-
-    /// Iterates over all stored kinds.
-    pub fn all(&self) -> impl Iterator<Item = &Kind> {
-        self.kinds.iter()
+        self.resource() == other.resource()
     }
 }

@@ -37,10 +37,10 @@ const BASE: ReviewKind = ReviewKind {
     plural: "",
     singular: "",
     namespaced: false,
-    typed: TypedCodec::NONE,
+    typed: TypedCodec::SCHEMALESS,
 };
 
-pub(super) static ALL: &[ReviewKind] = &[
+pub(crate) static ALL: &[ReviewKind] = &[
     ReviewKind {
         kind: "Binding",
         plural: "bindings",

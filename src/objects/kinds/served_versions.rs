@@ -29,7 +29,7 @@ pub struct ServedVersion {
     to_storage: fn(&mut Value),
 }
 
-pub(super) static ALL: &[ServedVersion] = &[
+pub(crate) static ALL: &[ServedVersion] = &[
     ServedVersion {
         group: "autoscaling",
         version: "v1",

@@ -1,5 +1,5 @@
 //! OpenAPI v3 schemas of the served kinds. Fields, types and descriptions come from the typed structs; merge behaviour
-//! comes from the tables that strategic merge and server-side apply use.
+//! comes from the [schema](crate::schema) that strategic merge and server-side apply read.
 //!
 //! OpenAPI paths and operations are not here. **Invariant:** the published merge behaviour of a list is the one this
 //! server implements.
@@ -12,28 +12,25 @@ use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
-use crate::apply::{ApplySchemaType, ListType};
-use crate::{Kind, ReviewKind, ServedVersion, meta, patch};
-
-/// List fields whose patch strategy includes `retainKeys`.
-const RETAIN_KEYS_FIELDS: &[&str] = &["volumes"];
+use crate::schema::{FieldMode, FieldOwnership, MessageDescriptor, kind_or_metadata};
+use crate::{Kind, ReviewKind, ServedVersion, meta};
 
 /// An API type for which an OpenAPI schema is published.
 #[derive(Clone, Copy, Debug)]
-pub enum OpenApiType {
+pub enum OpenApiType<'a> {
     /// A stored kind in its storage version.
-    Kind(&'static Kind),
+    Kind(&'a Kind),
     /// An additional served version of a stored kind.
     View(&'static ServedVersion),
     /// A request-only kind that is never stored, such as TokenReview.
     Review(&'static ReviewKind),
 }
 
-impl OpenApiType {
+impl<'a> OpenApiType<'a> {
     /// Returns the API group, version and kind.
-    pub fn gvk(self) -> (&'static str, &'static str, &'static str) {
+    pub fn gvk(self) -> (&'a str, &'a str, &'a str) {
         match self {
-            OpenApiType::Kind(kind) => (kind.group, kind.version, kind.kind),
+            OpenApiType::Kind(kind) => (&kind.group, &kind.version, &kind.kind),
             OpenApiType::View(view) => (view.group, view.version, view.kind),
             OpenApiType::Review(review) => (review.group, review.version, review.kind),
         }
@@ -46,30 +43,21 @@ impl OpenApiType {
             OpenApiType::Review(review) => review.register_schema(generator),
         }
     }
-
-    /// Returns the server-side apply and strategic merge schemas. Types that are not stored get only those of
-    /// `metadata`.
-    fn merge_schemas(self) -> (ApplySchemaType<'static>, &'static patch::PatchSchema) {
-        match self {
-            OpenApiType::Kind(kind) => (ApplySchemaType::for_kind(kind), kind.patch_schema()),
-            OpenApiType::View(_) | OpenApiType::Review(_) => (ApplySchemaType::object(), &patch::OBJECT),
-        }
-    }
 }
 
 /// Returns the OpenAPI schemas of the given types and of all types they refer to, keyed by names like
 /// `io.k8s.api.apps.v1.Deployment`.
-pub fn schemas(all: impl IntoIterator<Item = OpenApiType>) -> Map<String, Value> {
+pub fn schemas<'a>(all: impl IntoIterator<Item = OpenApiType<'a>>) -> Map<String, Value> {
     let mut generator = SchemaSettings::openapi3().into_generator();
-    let named: Vec<(OpenApiType, String)> =
+    let named: Vec<(OpenApiType<'a>, String)> =
         all.into_iter().filter_map(|of| Some((of, of.define(&mut generator)?))).collect();
     let mut definitions = generator.take_definitions(true);
+    let mut annotated = BTreeSet::new();
     for (of, name) in named {
-        let mut done = BTreeSet::new();
-        let (merging, lists) = of.merge_schemas();
-        annotate(&mut definitions, &name, merging, lists, &mut done);
+        let (group, version, kind) = of.gvk();
+        let message = kind_or_metadata(format!("{group}/{version}").trim_start_matches('/'), kind);
+        annotate(&mut definitions, &name, message, &mut annotated);
         if let Some(schema) = definitions.get_mut(&name) {
-            let (group, version, kind) = of.gvk();
             let gvk = json!([{ "group": group, "version": version, "kind": kind }]);
             meta::set(schema, &["x-kubernetes-group-version-kind"], gvk);
             // The structs always have `metadata`, but a client need not send it.
@@ -88,53 +76,52 @@ pub fn schemas(all: impl IntoIterator<Item = OpenApiType>) -> Map<String, Value>
 fn annotate(
     definitions: &mut Map<String, Value>,
     name: &str,
-    of: ApplySchemaType<'_>,
-    lists: &'static patch::PatchSchema,
-    done: &mut BTreeSet<String>,
+    message: &MessageDescriptor,
+    annotated: &mut BTreeSet<String>,
 ) {
-    // A definition has the same merge behaviour wherever it is referenced, so it is visited once.
-    if !done.insert(name.to_owned()) {
+    if !annotated.insert(name.to_owned()) {
         return;
     }
     let mut children = Vec::new();
     let properties = definitions.get_mut(name).and_then(|schema| schema.get_mut("properties"));
     for (member, schema) in properties.and_then(Value::as_object_mut).into_iter().flatten() {
-        let (of, merges) = (of.field_type(member), lists.list_merge_key(member));
-        if schema["type"] == "array" {
-            let kind = match of.list_type() {
-                ListType::Atomic => "atomic",
-                ListType::Set => "set",
-                ListType::Map(keys) => {
-                    schema["x-kubernetes-list-map-keys"] = json!(keys);
-                    "map"
-                }
-            };
-            schema["x-kubernetes-list-type"] = kind.into();
-            if let Some(key) = merges {
-                let strategy = if RETAIN_KEYS_FIELDS.contains(&member.as_str()) { "merge,retainKeys" } else { "merge" };
-                schema["x-kubernetes-patch-strategy"] = strategy.into();
-                if let Some(key) = key {
-                    schema["x-kubernetes-patch-merge-key"] = key.into();
-                }
+        let Some(field) = message.json_field(member) else { continue };
+        let is_list = field.mode == FieldMode::Repeated;
+        match &field.ownership {
+            FieldOwnership::Default if is_list => schema["x-kubernetes-list-type"] = "atomic".into(),
+            FieldOwnership::Default => {}
+            FieldOwnership::Atomic => schema["x-kubernetes-map-type"] = "atomic".into(),
+            FieldOwnership::Set => schema["x-kubernetes-list-type"] = "set".into(),
+            FieldOwnership::ListMap(keys) => {
+                schema["x-kubernetes-list-map-keys"] = keys.iter().map(|key| key.name).collect();
+                schema["x-kubernetes-list-type"] = "map".into();
             }
-        } else if of.is_atomic() {
-            schema["x-kubernetes-map-type"] = "atomic".into();
         }
-        let items = schema["type"] == "array";
-        if let Some(name) = reference(if items { &schema["items"] } else { schema }) {
-            let of = if items { of.items().map_or(ApplySchemaType::deduced(), |items| items.item_type) } else { of };
-            children.push((name, of, lists.child(member)));
+        if let Some(strategy) = field.patch_strategy {
+            schema["x-kubernetes-patch-strategy"] = strategy.into();
         }
+        if let Some(key) = field.patch_merge_key {
+            schema["x-kubernetes-patch-merge-key"] = key.into();
+        }
+        children.extend(reference(if is_list { &schema["items"] } else { &*schema }).zip(field.struct_type()));
     }
-    for (name, of, lists) in children {
-        annotate(definitions, &name, of, lists, done);
+    for (name, message) in children {
+        annotate(definitions, &name, message, annotated);
     }
 }
 
 /// Returns the name of the definition that a schema refers to with `$ref`.
-fn reference(schema: &Value) -> Option<String> {
+pub(crate) fn reference(schema: &Value) -> Option<String> {
     let wrapped = schema.pointer("/allOf/0/$ref").or_else(|| schema.get("$ref"));
     wrapped?.as_str()?.rsplit('/').next().map(str::to_owned)
+}
+
+/// Returns every built-in type for which a schema is published.
+#[cfg(test)]
+pub(crate) fn all_builtin_types() -> Vec<OpenApiType<'static>> {
+    let kinds = crate::Kinds::builtin();
+    let stored = kinds.all().map(OpenApiType::Kind).chain(kinds.served_versions().map(OpenApiType::View));
+    stored.chain(kinds.reviews().chain([&crate::kinds::reviews::TOKEN_REQUEST]).map(OpenApiType::Review)).collect()
 }
 
 #[cfg(test)]
@@ -144,14 +131,7 @@ mod tests {
 
     #[test]
     fn every_kind_is_described() {
-        let kinds = Kinds::builtin();
-        let all: Vec<OpenApiType> = kinds
-            .all()
-            .map(OpenApiType::Kind)
-            .chain(kinds.served_versions().map(OpenApiType::View))
-            .chain(kinds.reviews().map(OpenApiType::Review))
-            .chain([OpenApiType::Review(&crate::kinds::reviews::TOKEN_REQUEST)])
-            .collect();
+        let all = all_builtin_types();
         let schemas = schemas(all.iter().copied());
         for of in all {
             let (group, version, kind) = of.gvk();
@@ -195,5 +175,8 @@ mod tests {
         assert_eq!(finalizers["x-kubernetes-patch-strategy"], "merge");
         let selector = &schemas["io.k8s.api.core.v1.ServiceSpec"]["properties"]["selector"];
         assert_eq!(selector["x-kubernetes-map-type"], "atomic");
+        // kubectl sends the whole selector only if it is told that a patch replaces it.
+        let selector = &schemas["io.k8s.api.policy.v1.PodDisruptionBudgetSpec"]["properties"]["selector"];
+        assert_eq!(selector["x-kubernetes-patch-strategy"], "replace");
     }
 }

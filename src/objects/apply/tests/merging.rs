@@ -124,7 +124,8 @@ fn missing_or_duplicate_list_keys_are_rejected() {
         (service("m"), json!({"metadata": {"managedFields": []}}), "metadata.managedFields must be nil"),
     ];
     for (by, config, message) in cases {
-        assert_eq!(by.try_apply(None, config), Err(ServerSideApplyError::Malformed(message.to_owned())));
+        let Err(ServerSideApplyError::Malformed(error)) = by.try_apply(None, config) else { panic!("{message}") };
+        assert_eq!(error.to_string(), message);
     }
     assert!(matches!(apply(None, &json!([]), &service("m").write(), false), Err(ServerSideApplyError::Malformed(_))));
 }

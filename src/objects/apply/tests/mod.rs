@@ -29,12 +29,16 @@ struct TestFieldManager {
     second: i64,
 }
 
+static REPLICAS_PATH: std::sync::LazyLock<Vec<String>> =
+    std::sync::LazyLock::new(|| crate::kinds::ScalePaths::default().spec_replicas);
+
 impl TestFieldManager {
     fn write(&self) -> FieldManagerContext<'static> {
         FieldManagerContext {
-            schema: ApplySchema::kind(self.api_version, self.kind),
+            schema: ApplySchemaType::of(self.api_version, self.kind),
             api_version: self.api_version.to_owned(),
             has_status: !matches!(self.kind, "ConfigMap" | "Secret" | "ServiceAccount"),
+            replicas_path: &REPLICAS_PATH,
             manager: self.manager,
             subresource: self.subresource,
             now: at(self.second),

@@ -4,9 +4,9 @@ use super::*;
 
 /// Returns the schema type at a field path, in which `[]` selects the items of a list.
 fn at_path(api_version: &str, kind: &str, path: &str) -> ApplySchemaType<'static> {
-    path.split('.').fold(ApplySchema::kind(api_version, kind), |of, step| match step.strip_suffix("[]") {
-        Some(list) => of.descend(list).item_type().unwrap_or_else(|| panic!("{path}: {list} has no items")),
-        None => of.descend(step),
+    path.split('.').fold(ApplySchemaType::of(api_version, kind), |of, step| match step.strip_suffix("[]") {
+        Some(list) => of.field_type(list).items().unwrap_or_else(|| panic!("{path}: {list} has no items")).item_type,
+        None => of.field_type(step),
     })
 }
 
@@ -117,15 +117,14 @@ fn lists_and_maps_are_as_documented() {
     }
 }
 
-/// A kind that is missing from `types.txt` would have all its lists treated as atomic.
+/// A kind that is missing from the schema would have all its lists treated as atomic.
 #[test]
 fn every_served_kind_has_its_types() {
-    let unknown = format!("{:?}", ApplySchema::kind("", "").descend("spec"));
     for kind in crate::Kinds::builtin().all() {
         let of = ApplySchemaType::for_kind(kind);
-        assert_eq!(of.descend("metadata").descend("finalizers").list_keys(), Some(vec![]), "{kind:?}");
+        assert_eq!(of.field_type("metadata").field_type("finalizers").list_keys(), Some(vec![]), "{kind:?}");
         if kind.status && kind.kind != "Namespace" {
-            assert!(of.descend("spec").is_struct(), "{kind:?}: {unknown}");
+            assert!(of.field_type("spec").is_struct(), "{kind:?}");
         }
     }
 }

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use super::template;
 use crate::kinds::validation::amount;
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
-use crate::{FieldErrors, FieldRef, meta, patch};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
+use crate::{FieldErrors, FieldRef, meta};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -48,7 +48,7 @@ static COLUMNS: &[TableColumn] = &[
     template::SELECTOR,
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     group: "apps",
     kind: "DaemonSet",
     plural: "daemonsets",
@@ -68,10 +68,9 @@ pub(crate) const KIND: Kind = Kind {
         generation: Some(spec_changed),
         fields: |object, fields| template::add_selector_field(object, &["spec", "selector", "matchLabels"], fields),
         row,
-        patch_schema: &patch::WORKLOAD,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn default(object: &mut Value) {

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use super::template;
 use crate::kinds::validation::amount;
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, UpdateTarget, spec_changed, table};
-use crate::{FieldErrors, FieldRef, meta, patch};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, UpdateTarget, spec_changed, table};
+use crate::{FieldErrors, FieldRef, meta};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -30,7 +30,7 @@ static COLUMNS: &[TableColumn] = &[
     template::SELECTOR,
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     group: "apps",
     kind: "Deployment",
     plural: "deployments",
@@ -54,10 +54,9 @@ pub(crate) const KIND: Kind = Kind {
         generation: Some(|new, old| spec_changed(new, old) || meta::annotations(new) != meta::annotations(old)),
         fields: template::fields,
         row,
-        patch_schema: &patch::WORKLOAD,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn default(object: &mut Value) {

@@ -5,8 +5,8 @@ use k8s_openapi::api::apps::v1::ReplicaSet;
 use serde_json::{Value, json};
 
 use super::template;
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
-use crate::{meta, patch};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
+use crate::meta;
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -24,7 +24,7 @@ static COLUMNS: &[TableColumn] = &[
     template::SELECTOR,
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     group: "apps",
     kind: "ReplicaSet",
     plural: "replicasets",
@@ -33,7 +33,7 @@ pub(crate) const KIND: Kind = Kind {
     categories: &["all"],
     status: true,
     scale: true,
-    selectable_fields: &["status.replicas"],
+    selectable_fields: &[template::workload_fields::REPLICAS],
     columns: COLUMNS,
     strategy: KindStrategy {
         typed: TypedCodec::of::<ReplicaSet>(),
@@ -43,10 +43,9 @@ pub(crate) const KIND: Kind = Kind {
         generation: Some(spec_changed),
         fields: template::fields,
         row,
-        patch_schema: &patch::WORKLOAD,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn row(object: &Value, now: Timestamp) -> Vec<Value> {

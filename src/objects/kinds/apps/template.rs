@@ -81,6 +81,14 @@ pub(crate) fn validate_template(template: &FieldRef<'_>, errors: &mut FieldError
     pod::forbid_ephemeral(&template.field("spec"), "ephemeral containers not allowed in pod template", errors);
 }
 
+/// Keys of the header fields of an object that selects pods. They are stored, so they never change.
+pub mod workload_fields {
+    /// The number of a workload's replicas according to its status.
+    pub const REPLICAS: &str = "status.replicas";
+    /// The first `name=value` label that the selector requires, or `""`. The `state` crate indexes this field.
+    pub const SELECTOR: &str = "selector";
+}
+
 pub(crate) fn fields(object: &Value, fields: &mut HeaderFields) {
     add_replicas_field(object, fields);
     add_selector_field(object, &["spec", "selector", "matchLabels"], fields);
@@ -89,14 +97,14 @@ pub(crate) fn fields(object: &Value, fields: &mut HeaderFields) {
 /// Adds the selectable header field `status.replicas`.
 pub(crate) fn add_replicas_field(object: &Value, fields: &mut HeaderFields) {
     let replicas = meta::int(object, &["status", "replicas"]).unwrap_or(0);
-    fields.insert("status.replicas".into(), replicas.to_string());
+    fields.insert(workload_fields::REPLICAS.into(), replicas.to_string());
 }
 
 /// Adds the header field `selector`: the first `name=value` label that the selector at `path` requires, or `""`. Its
 /// index finds the objects that may select a given pod.
 pub(crate) fn add_selector_field(object: &Value, path: &[&str], fields: &mut HeaderFields) {
     let pair = meta::strings(object, path).into_iter().next().map(|(name, value)| format!("{name}={value}"));
-    fields.insert("selector".into(), pair.unwrap_or_default());
+    fields.insert(workload_fields::SELECTOR.into(), pair.unwrap_or_default());
 }
 
 /// Returns the `-o wide` Table cells of a workload: containers, images and selector.

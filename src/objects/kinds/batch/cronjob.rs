@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 
 use super::job;
 use crate::kinds::apps::template;
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
 use crate::schedule::CronSchedule;
-use crate::{FieldErrors, FieldRef, meta, names, patch};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 /// Maximum length of a CronJob's name. The names of its Jobs are eleven characters longer.
 const MAX_NAME_BYTES: usize = 52;
@@ -31,7 +31,7 @@ static COLUMNS: &[TableColumn] = &[
     template::SELECTOR,
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     group: "batch",
     kind: "CronJob",
     plural: "cronjobs",
@@ -47,10 +47,9 @@ pub(crate) const KIND: Kind = Kind {
         create: |object| meta::set(object, &["status"], json!({})),
         generation: Some(spec_changed),
         row,
-        patch_schema: &patch::CRON_JOB,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn default(object: &mut Value) {
@@ -98,8 +97,8 @@ fn validate_schedule(at: &FieldRef<'_>, errors: &mut FieldErrors) {
         errors.push(at.required(""));
     } else if at.text().contains("TZ") {
         errors.push(at.invalid("cannot use TZ or CRON_TZ in schedule, use timeZone field instead"));
-    } else if let Err(message) = CronSchedule::parse(at.text()) {
-        errors.push(at.invalid(message));
+    } else if let Err(error) = CronSchedule::parse(at.text()) {
+        errors.push(at.invalid(error.to_string()));
     }
 }
 

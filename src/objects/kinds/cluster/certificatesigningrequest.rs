@@ -1,6 +1,6 @@
 //! CertificateSigningRequest: a request for a certificate from a signer, which an approver approves or denies.
 //!
-//! [`Kind::prepare_create`] drops the `username`, `uid`, `groups` and `extra` that the client sent, and the caller
+//! `Kind::prepare_create` drops the `username`, `uid`, `groups` and `extra` that the client sent, and the caller
 //! fills them in from the authenticated user. The spec is immutable after creation.
 
 use std::collections::BTreeSet;
@@ -11,7 +11,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use serde_json::{Value, json};
 
-use crate::kinds::{HeaderFields, Kind, KindStrategy, Subresource, TableColumn, TypedCodec, UpdateTarget, table};
+use crate::kinds::{
+    BuiltinKind, HeaderFields, KindStrategy, Subresource, TableColumn, TypedCodec, UpdateTarget, table,
+};
 use crate::{FieldErrorType, FieldErrors, FieldRef, meta, names};
 
 const MIN_EXPIRATION_SECONDS: i64 = 600;
@@ -65,7 +67,7 @@ static COLUMNS: &[TableColumn] = &[
     table::column("Condition", "string", 0, "conditions applied to the request."),
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     group: "certificates.k8s.io",
     kind: "CertificateSigningRequest",
     plural: "certificatesigningrequests",
@@ -92,7 +94,7 @@ pub(crate) const KIND: Kind = Kind {
         row,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn create(object: &mut Value) {
@@ -164,9 +166,7 @@ fn validate_status_transition(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &m
 
 fn validate_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let request = spec.field("request");
-    if let Err(message) = check_request(request.text()) {
-        errors.push(request.invalid(message));
-    }
+    validate_pem(&request, errors);
     let usages = spec.field("usages");
     if usages.is_empty() {
         errors.push(usages.required(""));
@@ -185,17 +185,19 @@ fn validate_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-/// Checks that the request is a PEM block with DER content. The signer validates the content itself.
-fn check_request(request: &str) -> Result<(), &'static str> {
-    let pem = STANDARD.decode(request).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+/// Validates that the request is a PEM block with DER content. The signer validates the content itself.
+fn validate_pem(request: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let pem = STANDARD.decode(request.text()).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     let block =
         pem.as_deref().and_then(|text| text.split_once(PEM_BEGIN)).and_then(|(_, rest)| rest.split_once(PEM_END));
-    let Some((body, _)) = block else { return Err("PEM block type must be CERTIFICATE REQUEST") };
+    let Some((body, _)) = block else {
+        return errors.push(request.invalid("PEM block type must be CERTIFICATE REQUEST"));
+    };
     let der: String = body.split_whitespace().collect();
     match STANDARD.decode(der) {
         // 0x30 is the DER tag of a SEQUENCE.
-        Ok(bytes) if bytes.first() == Some(&0x30) => Ok(()),
-        _ => Err("the PEM block holds no certificate request"),
+        Ok(bytes) if bytes.first() == Some(&0x30) => {}
+        _ => errors.push(request.invalid("the PEM block holds no certificate request")),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::coordination::v1::Lease;
 
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
 use crate::{FieldErrors, FieldRef, meta};
 
 static COLUMNS: &[TableColumn] = &[
@@ -11,7 +11,13 @@ static COLUMNS: &[TableColumn] = &[
     table::AGE,
 ];
 
-pub(crate) const KIND: Kind = Kind {
+/// Keys of the header fields of a Lease. They are stored, so they never change.
+pub mod lease_fields {
+    /// The Lease's `renewTime` in milliseconds since the Unix epoch.
+    pub const RENEWED: &str = "renewed";
+}
+
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     group: "coordination.k8s.io",
     kind: "Lease",
     plural: "leases",
@@ -24,7 +30,7 @@ pub(crate) const KIND: Kind = Kind {
         validate,
         fields: |lease, fields| {
             if let Some(renewed) = meta::time(lease, &["spec", "renewTime"]) {
-                fields.insert("renewed".into(), renewed.as_millisecond().to_string());
+                fields.insert(lease_fields::RENEWED.into(), renewed.as_millisecond().to_string());
             }
         },
         row: |object, now| {
@@ -33,7 +39,7 @@ pub(crate) const KIND: Kind = Kind {
         },
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use crate::kinds::apps::template;
 use crate::kinds::validation::amount;
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
-use crate::{FieldErrors, FieldRef, meta, patch, selector};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
+use crate::{FieldErrors, FieldRef, meta, selector};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -17,7 +17,7 @@ static COLUMNS: &[TableColumn] = &[
     table::AGE,
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     group: "policy",
     kind: "PodDisruptionBudget",
     plural: "poddisruptionbudgets",
@@ -36,10 +36,9 @@ pub(crate) const KIND: Kind = Kind {
         generation: Some(spec_changed),
         fields: |object, fields| template::add_selector_field(object, &["spec", "selector", "matchLabels"], fields),
         row,
-        patch_schema: &patch::WITH_CONDITIONS,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 use serde_json::{Value, json};
 
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
 use crate::{FieldErrors, FieldRef, meta};
 
 const SYSTEM_PREFIX: &str = "system-";
@@ -31,7 +31,13 @@ static COLUMNS: &[TableColumn] = &[
     ),
 ];
 
-pub(crate) const KIND: Kind = Kind {
+/// Keys of the header fields of a PriorityClass. They are stored, so they never change.
+pub mod priority_class_fields {
+    /// `true` if the class is the default for pods that name none, otherwise `false`.
+    pub const GLOBAL_DEFAULT: &str = "global-default";
+}
+
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     group: "scheduling.k8s.io",
     kind: "PriorityClass",
     plural: "priorityclasses",
@@ -49,19 +55,22 @@ pub(crate) const KIND: Kind = Kind {
         // The value and preemption policy are immutable, so the generation never changes.
         generation: Some(|_, _| false),
         fields: |class, fields| {
-            fields.insert("global-default".into(), meta::flag(class, &["globalDefault"]).to_string());
+            fields.insert(
+                priority_class_fields::GLOBAL_DEFAULT.into(),
+                meta::flag(class, &["globalDefault"]).to_string(),
+            );
         },
         row,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let (name, value, policy) = (new.fields(&["metadata", "name"]), new.field("value"), new.field("preemptionPolicy"));
     if name.text().starts_with(SYSTEM_PREFIX) {
-        if let Err(message) =
-            check_system_class(name.text(), value.int().unwrap_or(0), new.field("globalDefault").bool())
+        if let Some(message) =
+            system_class_violation(name.text(), value.int().unwrap_or(0), new.field("globalDefault").bool())
         {
             errors.push(name.forbidden(format!(
                 "priority class names with '{SYSTEM_PREFIX}' prefix are reserved for system use only. error: {message}"
@@ -80,13 +89,14 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
     }
 }
 
-/// Checks that a `system-` PriorityClass is a built-in one with the expected value, and is not the global default.
-fn check_system_class(name: &str, value: i64, default: bool) -> Result<(), String> {
+/// Returns the validation message for a `system-` PriorityClass that is not a built-in one with the expected value, or
+/// that is the global default.
+fn system_class_violation(name: &str, value: i64, default: bool) -> Option<String> {
     match SYSTEM.iter().find(|(known, _)| *known == name) {
-        None => Err(format!("{name} is not a known system priority class")),
-        Some((_, known)) if *known != value => Err(format!("value of {name} PriorityClass must be {known}")),
-        Some(_) if default => Err(format!("globalDefault of {name} PriorityClass must be false")),
-        Some(_) => Ok(()),
+        None => Some(format!("{name} is not a known system priority class")),
+        Some((_, known)) if *known != value => Some(format!("value of {name} PriorityClass must be {known}")),
+        Some(_) if default => Some(format!("globalDefault of {name} PriorityClass must be false")),
+        Some(_) => None,
     }
 }
 

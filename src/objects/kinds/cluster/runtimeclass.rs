@@ -3,7 +3,7 @@
 use k8s_openapi::api::node::v1::RuntimeClass;
 
 use crate::kinds::validation::amount;
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
 use crate::{FieldErrors, FieldRef, meta, names};
 
 static COLUMNS: &[TableColumn] = &[
@@ -17,7 +17,7 @@ static COLUMNS: &[TableColumn] = &[
     table::AGE,
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     group: "node.k8s.io",
     kind: "RuntimeClass",
     plural: "runtimeclasses",
@@ -32,7 +32,7 @@ pub(crate) const KIND: Kind = Kind {
         row: |object, now| vec![table::name(object), meta::text(object, &["handler"]).into(), table::age(object, now)],
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ComponentStatus;
 use serde_json::Value;
 
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
 use crate::meta;
 
 static COLUMNS: &[TableColumn] = &[
@@ -14,7 +14,7 @@ static COLUMNS: &[TableColumn] = &[
     table::column("Error", "string", 0, "Error of the component conditions"),
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     kind: "ComponentStatus",
     plural: "componentstatuses",
     singular: "componentstatus",
@@ -23,7 +23,7 @@ pub(crate) const KIND: Kind = Kind {
     deprecated: "v1.19+",
     columns: COLUMNS,
     strategy: KindStrategy { typed: TypedCodec::of::<ComponentStatus>(), row, ..KindStrategy::DEFAULT },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn row(object: &Value, _now: Timestamp) -> Vec<Value> {

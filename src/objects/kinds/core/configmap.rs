@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::Value;
 
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
 use crate::{FieldErrorType, FieldErrors, FieldRef, meta, names};
 
 /// Maximum total size of the values of a ConfigMap or Secret, in bytes.
@@ -12,7 +12,7 @@ pub(crate) const MAX_DATA_BYTES: usize = 1024 * 1024;
 static COLUMNS: &[TableColumn] =
     &[table::NAME, table::column("Data", "string", 0, "Number of keys in data and binaryData."), table::AGE];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     kind: "ConfigMap",
     plural: "configmaps",
     singular: "configmap",
@@ -27,7 +27,7 @@ pub(crate) const KIND: Kind = Kind {
         },
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {

@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::Endpoints;
 use serde_json::{Value, json};
 
 use crate::kinds::validation::address;
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
 use crate::{FieldErrors, FieldRef, meta, names};
 
 static COLUMNS: &[TableColumn] = &[
@@ -14,7 +14,7 @@ static COLUMNS: &[TableColumn] = &[
     table::AGE,
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     kind: "Endpoints",
     plural: "endpoints",
     singular: "endpoints",
@@ -23,7 +23,7 @@ pub(crate) const KIND: Kind = Kind {
     deprecated: "v1.33+; use discovery.k8s.io/v1 EndpointSlice",
     columns: COLUMNS,
     strategy: KindStrategy { typed: TypedCodec::of::<Endpoints>(), default, validate, row, ..KindStrategy::DEFAULT },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn default(object: &mut Value) {

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Event;
 use serde_json::Value;
 
-use crate::kinds::{HeaderFields, Kind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::kinds::{BuiltinKind, HeaderFields, KindStrategy, TableColumn, TypedCodec, table};
 use crate::{FieldErrors, FieldRef, meta};
 
 static COLUMNS: &[TableColumn] = &[
@@ -30,7 +30,7 @@ static COLUMNS: &[TableColumn] = &[
     TableColumn { priority: 1, ..table::NAME },
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     kind: "Event",
     plural: "events",
     singular: "event",
@@ -40,34 +40,46 @@ pub(crate) const KIND: Kind = Kind {
         "involvedObject.kind",
         "involvedObject.namespace",
         "involvedObject.name",
-        "involvedObject.uid",
+        event_fields::INVOLVED_UID,
         "involvedObject.apiVersion",
         "involvedObject.resourceVersion",
         "involvedObject.fieldPath",
-        "reason",
+        event_fields::REASON,
         "reportingComponent",
         "source",
         "type",
     ],
     columns: COLUMNS,
     strategy: KindStrategy { typed: TypedCodec::of::<Event>(), validate, fields, row, ..KindStrategy::DEFAULT },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
+/// Keys of the header fields of an Event that controllers read. They are stored, so they never change.
+pub mod event_fields {
+    /// The Event's reason.
+    pub const REASON: &str = "reason";
+    /// The UID of the object that the Event is about.
+    pub const INVOLVED_UID: &str = "involvedObject.uid";
+    /// The time at which the Event last occurred, in milliseconds since the Unix epoch; 0 if unknown.
+    pub const LAST_SEEN: &str = "last-seen";
+}
+
 fn fields(object: &Value, fields: &mut HeaderFields) {
-    for field in ["kind", "namespace", "name", "uid", "apiVersion", "resourceVersion", "fieldPath"] {
+    for field in ["kind", "namespace", "name", "apiVersion", "resourceVersion", "fieldPath"] {
         fields.insert(format!("involvedObject.{field}"), meta::text(object, &["involvedObject", field]).into());
     }
+    fields.insert(event_fields::INVOLVED_UID.into(), meta::text(object, &["involvedObject", "uid"]).into());
+    fields.insert(event_fields::REASON.into(), meta::text(object, &["reason"]).into());
     let source = match meta::text(object, &["source", "component"]) {
         "" => meta::text(object, &["reportingComponent"]),
         source => source,
     };
     fields.insert("source".into(), source.into());
-    for field in ["reason", "reportingComponent", "type"] {
+    for field in ["reportingComponent", "type"] {
         fields.insert(field.into(), meta::text(object, &[field]).into());
     }
     let seen = last_seen(object).map_or(0, |time| time.as_millisecond());
-    fields.insert("last-seen".into(), seen.to_string());
+    fields.insert(event_fields::LAST_SEEN.into(), seen.to_string());
 }
 
 fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {

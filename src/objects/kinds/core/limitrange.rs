@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::LimitRange;
 use serde_json::Value;
 
 use crate::kinds::validation::amount;
-use crate::kinds::{Kind, KindStrategy, TypedCodec};
+use crate::kinds::{BuiltinKind, KindStrategy, TypedCodec};
 use crate::quantity::Quantity;
 use crate::{FieldErrors, FieldRef, meta, names};
 
@@ -23,14 +23,14 @@ const ORDERING_RULES: &[(&str, &str, &str, &str)] = &[
     ("default", "max", "default", "max value"),
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     kind: "LimitRange",
     plural: "limitranges",
     singular: "limitrange",
     short_names: &["limits"],
     create_on_update: true,
     strategy: KindStrategy { typed: TypedCodec::of::<LimitRange>(), default, validate, ..KindStrategy::DEFAULT },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn default(object: &mut Value) {

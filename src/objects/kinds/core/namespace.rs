@@ -3,13 +3,13 @@
 use k8s_openapi::api::core::v1::Namespace;
 use serde_json::json;
 
-use crate::kinds::{Kind, KindStrategy, Subresource, TableColumn, TypedCodec, UpdateTarget, table};
-use crate::{meta, names, patch};
+use crate::kinds::{BuiltinKind, KindStrategy, Subresource, TableColumn, TypedCodec, UpdateTarget, table};
+use crate::{meta, names};
 
 static COLUMNS: &[TableColumn] =
     &[table::NAME, table::column("Status", "string", 0, "The status of the namespace"), table::AGE];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     kind: "Namespace",
     plural: "namespaces",
     singular: "namespace",
@@ -36,8 +36,7 @@ pub(crate) const KIND: Kind = Kind {
             let phase = meta::text(object, &["status", "phase"]);
             vec![table::name(object), phase.into(), table::age(object, now)]
         },
-        patch_schema: &patch::WITH_CONDITIONS,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };

@@ -6,14 +6,15 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
 
-use crate::kinds::{HeaderFields, Kind, KindStrategy, PROXY_VERBS, Subresource, TableColumn, TypedCodec, table};
-use crate::{FieldErrors, FieldRef, meta, names, patch, quantity};
+use crate::kinds::{BuiltinKind, HeaderFields, KindStrategy, PROXY_VERBS, Subresource, TableColumn, TypedCodec, table};
+use crate::{FieldErrors, FieldRef, meta, names, quantity};
 
 /// Node annotation: the time (RFC 3339) since which the pods of this failed node may be evicted.
 pub const EVICTABLE_SINCE: &str = "hactl.io/given-up";
 /// Node annotation: the time (RFC 3339) since which other nodes get no response from this node's pods.
 pub const PODS_UNREACHABLE: &str = "hactl.io/pods-unreachable";
-/// Node annotation and `NoSchedule` taint: the kubelet announced a restart. The annotation's value identifies that kubelet process.
+/// Node annotation and `NoSchedule` taint: the kubelet announced a restart. The annotation's value identifies that
+/// kubelet process.
 pub const RESTARTING: &str = "hactl.io/restarting";
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
 const ROLE_LABEL: &str = "kubernetes.io/role";
@@ -36,7 +37,7 @@ static COLUMNS: &[TableColumn] = &[
     ),
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     kind: "Node",
     plural: "nodes",
     singular: "node",
@@ -50,7 +51,7 @@ pub(crate) const KIND: Kind = Kind {
         version: "v1",
         kind: "NodeProxyOptions",
     }],
-    selectable_fields: &["spec.unschedulable"],
+    selectable_fields: &[node_fields::UNSCHEDULABLE],
     columns: COLUMNS,
     strategy: KindStrategy {
         typed: TypedCodec::of::<Node>(),
@@ -59,10 +60,9 @@ pub(crate) const KIND: Kind = Kind {
         fields,
         allocations: pod_cidr_allocations,
         row,
-        patch_schema: &patch::NODE,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn default(object: &mut Value) {
@@ -101,8 +101,8 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
     }
     for list in ["capacity", "allocatable"] {
         for (_, amount) in new.fields(&["status", list]).entries() {
-            if let Err(message) = quantity::Quantity::parse(amount.text()) {
-                errors.push(amount.invalid(message));
+            if let Err(error) = quantity::Quantity::parse(amount.text()) {
+                errors.push(amount.invalid(error.to_string()));
             }
         }
     }
@@ -124,28 +124,50 @@ fn condition_status<'a>(object: &'a Value, kind: &str) -> &'a str {
     conditions.iter().find(|c| meta::text(c, &["type"]) == kind).map_or("", |c| meta::text(c, &["status"]))
 }
 
+/// Keys of the header fields of a Node. They are stored, so they never change.
+pub mod node_fields {
+    /// `true` if the Node is cordoned, otherwise `false`.
+    pub const UNSCHEDULABLE: &str = "spec.unschedulable";
+    /// The cloud provider's identifier of the Node's machine.
+    pub const PROVIDER_ID: &str = "spec.providerID";
+    /// The Node's pod CIDR.
+    pub const POD_CIDR: &str = "spec.podCIDR";
+    /// The status of the Node's Ready condition: `true`, `false` or `unknown`.
+    pub const READY: &str = "ready";
+    /// The Node's taints as a JSON array.
+    pub const TAINTS: &str = "taints";
+    /// The time since which the Node's pods may be evicted, in milliseconds since the Unix epoch.
+    pub const EVICTABLE_SINCE: &str = "given-up";
+    /// The time since which the Node's pods are unreachable, in milliseconds since the Unix epoch.
+    pub const PODS_UNREACHABLE_SINCE: &str = "pods-unreachable";
+    /// The kubelet instance that announced its restart.
+    pub const RESTARTING: &str = "restarting";
+}
+
 fn fields(object: &Value, fields: &mut HeaderFields) {
-    fields.insert("spec.unschedulable".into(), meta::flag(object, &["spec", "unschedulable"]).to_string());
+    fields.insert(node_fields::UNSCHEDULABLE.into(), meta::flag(object, &["spec", "unschedulable"]).to_string());
     let ready = match condition_status(object, "Ready") {
         "True" => "true",
         "False" => "false",
         _ => "unknown",
     };
-    fields.insert("ready".into(), ready.into());
-    fields.insert("taints".into(), meta::canonical(meta::list(object, &["spec", "taints"]).into()));
-    for (field, annotation) in [("given-up", EVICTABLE_SINCE), ("pods-unreachable", PODS_UNREACHABLE)] {
+    fields.insert(node_fields::READY.into(), ready.into());
+    fields.insert(node_fields::TAINTS.into(), meta::canonical(meta::list(object, &["spec", "taints"]).into()));
+    for (field, annotation) in
+        [(node_fields::EVICTABLE_SINCE, EVICTABLE_SINCE), (node_fields::PODS_UNREACHABLE_SINCE, PODS_UNREACHABLE)]
+    {
         if let Some(since) = meta::time(object, &["metadata", "annotations", annotation]) {
             fields.insert(field.into(), since.as_millisecond().to_string());
         }
     }
     let restarting = meta::annotation(object, RESTARTING);
     if !restarting.is_empty() {
-        fields.insert("restarting".into(), restarting.into());
+        fields.insert(node_fields::RESTARTING.into(), restarting.into());
     }
     if let Some(id) = meta::at(object, &["spec", "providerID"]).and_then(Value::as_str) {
-        fields.insert("spec.providerID".into(), id.into());
+        fields.insert(node_fields::PROVIDER_ID.into(), id.into());
     }
-    fields.insert("spec.podCIDR".into(), meta::text(object, &["spec", "podCIDR"]).into());
+    fields.insert(node_fields::POD_CIDR.into(), meta::text(object, &["spec", "podCIDR"]).into());
 }
 
 fn pod_cidr_allocations(object: &Value) -> Vec<String> {

@@ -5,8 +5,8 @@ use k8s_openapi::api::core::v1::PodTemplate;
 use serde_json::Value;
 
 use crate::kinds::apps::template;
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, table};
-use crate::{meta, patch};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::meta;
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -15,7 +15,7 @@ static COLUMNS: &[TableColumn] = &[
     table::column("Pod Labels", "string", 0, "The labels for the pod template."),
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     kind: "PodTemplate",
     plural: "podtemplates",
     singular: "podtemplate",
@@ -28,10 +28,9 @@ pub(crate) const KIND: Kind = Kind {
             !meta::semantic_eq(new.get("template").unwrap_or(&Value::Null), old.get("template").unwrap_or(&Value::Null))
         }),
         row,
-        patch_schema: &patch::POD_TEMPLATE,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn row(object: &Value, _now: Timestamp) -> Vec<Value> {

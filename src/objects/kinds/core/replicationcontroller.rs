@@ -5,9 +5,9 @@ use k8s_openapi::api::core::v1::ReplicationController;
 use serde_json::{Value, json};
 
 use crate::kinds::apps::template;
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
 use crate::selector::LabelSelector;
-use crate::{FieldErrors, FieldRef, meta, names, patch};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -20,7 +20,7 @@ static COLUMNS: &[TableColumn] = &[
     template::SELECTOR,
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     kind: "ReplicationController",
     plural: "replicationcontrollers",
     singular: "replicationcontroller",
@@ -28,7 +28,7 @@ pub(crate) const KIND: Kind = Kind {
     categories: &["all"],
     status: true,
     scale: true,
-    selectable_fields: &["status.replicas"],
+    selectable_fields: &[template::workload_fields::REPLICAS],
     orphans_by_default: true,
     columns: COLUMNS,
     strategy: KindStrategy {
@@ -43,10 +43,9 @@ pub(crate) const KIND: Kind = Kind {
             template::add_selector_field(object, &["spec", "selector"], fields);
         },
         row,
-        patch_schema: &patch::WORKLOAD,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn default(object: &mut Value) {

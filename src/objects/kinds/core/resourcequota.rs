@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::ResourceQuota;
 use serde_json::{Value, json};
 
 use crate::kinds::validation::amount;
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
 use crate::{FieldErrors, FieldRef, meta, names, quantity};
 
 /// Quota resources that count objects and must therefore be integers.
@@ -54,7 +54,7 @@ static COLUMNS: &[TableColumn] = &[
     table::AGE,
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     kind: "ResourceQuota",
     plural: "resourcequotas",
     singular: "resourcequota",
@@ -69,7 +69,7 @@ pub(crate) const KIND: Kind = Kind {
         row,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn is_standard(resource: &str) -> bool {

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::Secret;
 use serde_json::{Value, json};
 
 use super::configmap::{MAX_DATA_BYTES, decoded_length, validate_immutable_data};
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
 use crate::{FieldErrorType, FieldErrors, FieldRef, meta, names};
 
 static COLUMNS: &[TableColumn] = &[
@@ -16,11 +16,17 @@ static COLUMNS: &[TableColumn] = &[
     table::AGE,
 ];
 
-pub(crate) const KIND: Kind = Kind {
+/// Keys of the header fields of a Secret. They are stored, so they never change.
+pub mod secret_fields {
+    /// The Secret's type.
+    pub const TYPE: &str = "type";
+}
+
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     kind: "Secret",
     plural: "secrets",
     singular: "secret",
-    selectable_fields: &["type"],
+    selectable_fields: &[secret_fields::TYPE],
     columns: COLUMNS,
     strategy: KindStrategy {
         typed: TypedCodec::of::<Secret>(),
@@ -32,7 +38,7 @@ pub(crate) const KIND: Kind = Kind {
             }
         },
         fields: |object, fields| {
-            fields.insert("type".into(), meta::text(object, &["type"]).into());
+            fields.insert(secret_fields::TYPE.into(), meta::text(object, &["type"]).into());
         },
         row: |object, now| {
             let keys = meta::at(object, &["data"]).and_then(Value::as_object).map_or(0, serde_json::Map::len);
@@ -40,7 +46,7 @@ pub(crate) const KIND: Kind = Kind {
         },
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn default(object: &mut Value) {

@@ -2,12 +2,11 @@
 
 use k8s_openapi::api::core::v1::ServiceAccount;
 
-use crate::kinds::{Kind, KindStrategy, Subresource, TableColumn, TypedCodec, table};
-use crate::patch;
+use crate::kinds::{BuiltinKind, KindStrategy, Subresource, TableColumn, TypedCodec, table};
 
 static COLUMNS: &[TableColumn] = &[table::NAME, table::AGE];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     kind: "ServiceAccount",
     plural: "serviceaccounts",
     singular: "serviceaccount",
@@ -23,8 +22,7 @@ pub(crate) const KIND: Kind = Kind {
     strategy: KindStrategy {
         typed: TypedCodec::of::<ServiceAccount>(),
         row: |object, now| vec![table::name(object), table::age(object, now)],
-        patch_schema: &patch::SERVICE_ACCOUNT,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };

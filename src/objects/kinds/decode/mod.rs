@@ -2,11 +2,11 @@
 
 pub(crate) mod lenient;
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use super::decode::lenient::LenientDeserializer;
 use crate::{FieldError, FieldErrorType, meta, size};
 
 /// Maximum number of list items that are objects, summed over all lists of an object. The two bytes of `{}` become
@@ -26,8 +26,8 @@ pub(super) struct TypedCodec {
 }
 
 impl TypedCodec {
-    /// The codec of a kind without a typed struct. It accepts any object and has no schema.
-    pub const NONE: TypedCodec = TypedCodec { round_trip: |value| Ok(value.clone()), schema: |_| None };
+    /// The codec of a kind without a typed struct. It checks only `metadata` and has no schema.
+    pub const SCHEMALESS: TypedCodec = TypedCodec { round_trip: round_trip_metadata, schema: |_| None };
 
     /// Creates the codec for the `k8s-openapi` struct `T`.
     pub const fn of<T: DeserializeOwned + Serialize + JsonSchema>() -> Self {
@@ -42,15 +42,21 @@ fn register_schema<T: JsonSchema>(generator: &mut SchemaGenerator) -> Option<Str
 
 /// Deserializes a value into `T` and serializes it again. The error has the path of the value that does not fit.
 fn round_trip_through<T: DeserializeOwned + Serialize>(value: &Value) -> Result<Value, FieldError> {
-    // Tracking the path costs more than decoding, so it is done in a second pass and only after a failure.
-    let object = T::deserialize(LenientDeserializer(value)).or_else(|_| {
-        serde_path_to_error::deserialize(LenientDeserializer(value)).map_err(|error| {
-            let path = error.path().to_string();
-            let path = if path == "." { String::new() } else { path };
-            FieldError::new(path, FieldErrorType::TypeInvalid, error.inner().to_string())
-        })
-    })?;
-    serde_json::to_value(object).map_err(|error| FieldError::new("", FieldErrorType::TypeInvalid, error.to_string()))
+    let object: T = lenient::from_value(value)
+        .map_err(|error| FieldError::new(error.path, FieldErrorType::TypeInvalid, error.reason.to_string()))?;
+    serde_json::to_value(&object).map_err(|error| FieldError::new("", FieldErrorType::TypeInvalid, error.to_string()))
+}
+
+/// Returns a copy of an object in which only `metadata` has passed through its typed struct.
+fn round_trip_metadata(object: &Value) -> Result<Value, FieldError> {
+    let mut known = object.clone();
+    if let Some(metadata) = known.get_mut("metadata").filter(|metadata| !metadata.is_null()) {
+        *metadata = round_trip_through::<ObjectMeta>(metadata).map_err(|mut error| {
+            error.field = if error.field.is_empty() { "metadata".into() } else { format!("metadata.{}", error.field) };
+            error
+        })?;
+    }
+    Ok(known)
 }
 
 /// Implements [`Kind::decode`](crate::Kind::decode) for one version of a kind.

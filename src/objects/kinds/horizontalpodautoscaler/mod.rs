@@ -8,8 +8,8 @@ pub(super) mod v1;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use serde_json::{Value, json};
 
-use super::{Kind, KindStrategy, TableColumn, TypedCodec, table};
-use crate::{FieldErrors, FieldRef, meta, names, patch};
+use super::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 const DEFAULT_CPU_UTILIZATION_PERCENT: i64 = 80;
 
@@ -38,7 +38,7 @@ static COLUMNS: &[TableColumn] = &[
     table::AGE,
 ];
 
-pub(super) const KIND: Kind = Kind {
+pub(super) const KIND: BuiltinKind = BuiltinKind {
     group: "autoscaling",
     version: "v2",
     kind: "HorizontalPodAutoscaler",
@@ -55,21 +55,28 @@ pub(super) const KIND: Kind = Kind {
         create: |object| meta::set(object, &["status"], json!({"desiredReplicas": 0})),
         fields,
         row: cells::row,
-        patch_schema: &patch::WITH_CONDITIONS,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
+
+/// Keys of the header fields of a HorizontalPodAutoscaler. They are stored, so they never change.
+pub mod autoscaler_fields {
+    /// The autoscaler's scale target as `kind/name`.
+    pub const TARGET: &str = "target";
+    /// `true` if the autoscaler has a Resource or ContainerResource metric, otherwise `false`.
+    pub const USES_RESOURCE_METRICS: &str = "usage";
+}
 
 /// Adds the header fields `target` (`kind/name`) and `usage`, which is true if the autoscaler needs resource metrics
 /// from kubelets.
 fn fields(object: &Value, fields: &mut super::HeaderFields) {
     let target = ["kind", "name"].map(|field| meta::text(object, &["spec", "scaleTargetRef", field]));
-    fields.insert("target".into(), target.join("/"));
+    fields.insert(autoscaler_fields::TARGET.into(), target.join("/"));
     let usage = meta::list(object, &["spec", "metrics"])
         .iter()
         .any(|metric| meta::text(metric, &["type"]).ends_with("Resource"));
-    fields.insert("usage".into(), usage.to_string());
+    fields.insert(autoscaler_fields::USES_RESOURCE_METRICS.into(), usage.to_string());
 }
 
 fn default(object: &mut Value) {

@@ -6,8 +6,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::Value;
 
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, table};
-use crate::{FieldErrorType, FieldErrors, FieldRef, meta, names};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 const MAX_ENDPOINTS: usize = 1000;
 const MAX_ADDRESSES: usize = 100;
@@ -31,7 +31,7 @@ static COLUMNS: &[TableColumn] = &[
     table::AGE,
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     group: "discovery.k8s.io",
     kind: "EndpointSlice",
     plural: "endpointslices",
@@ -48,7 +48,7 @@ pub(crate) const KIND: Kind = Kind {
         row,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn default(object: &mut Value) {
@@ -66,13 +66,13 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
     let kind = new.field("addressType");
     kind.one_of(&["FQDN", "IPv4", "IPv6"], true, errors);
     let endpoints = new.field("endpoints");
-    validate_max_items(&endpoints, MAX_ENDPOINTS, errors);
+    endpoints.max_items(MAX_ENDPOINTS, errors);
     for endpoint in endpoints.items() {
         let addresses = endpoint.field("addresses");
         if addresses.is_empty() {
             errors.push(addresses.required("must contain at least 1 address"));
         }
-        validate_max_items(&addresses, MAX_ADDRESSES, errors);
+        addresses.max_items(MAX_ADDRESSES, errors);
         for address in addresses.items() {
             check_address(kind.text(), &address, errors);
         }
@@ -82,7 +82,7 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
         }
     }
     let ports = new.field("ports");
-    validate_max_items(&ports, MAX_PORTS, errors);
+    ports.max_items(MAX_PORTS, errors);
     let mut seen = BTreeSet::new();
     for port in ports.items() {
         let name = port.field("name");
@@ -100,14 +100,6 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
     }
     if let Some(old) = old {
         kind.immutable(&old.field("addressType"), errors);
-    }
-}
-
-fn validate_max_items(at: &FieldRef<'_>, max: usize, errors: &mut FieldErrors) {
-    if at.len() > max {
-        errors.push(
-            at.error(FieldErrorType::TooMany, format!("must have at most {max} items")).with_value(at.len().into()),
-        );
     }
 }
 

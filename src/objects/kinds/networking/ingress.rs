@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::Ingress;
 use serde_json::{Value, json};
 
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
 use crate::{FieldErrors, FieldRef, meta, names};
 
 /// Legacy annotation that names the IngressClass, superseded by `spec.ingressClassName`.
@@ -27,7 +27,7 @@ static COLUMNS: &[TableColumn] = &[
     table::AGE,
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     group: "networking.k8s.io",
     kind: "Ingress",
     plural: "ingresses",
@@ -43,7 +43,7 @@ pub(crate) const KIND: Kind = Kind {
         row,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::kinds::apps::template;
 use crate::kinds::validation::address;
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
 use crate::{FieldErrors, FieldRef, meta, names, selector};
 
 static COLUMNS: &[TableColumn] = &[
@@ -22,7 +22,7 @@ static COLUMNS: &[TableColumn] = &[
     table::AGE,
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     group: "networking.k8s.io",
     kind: "NetworkPolicy",
     plural: "networkpolicies",
@@ -41,7 +41,7 @@ pub(crate) const KIND: Kind = Kind {
         },
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn default(object: &mut Value) {

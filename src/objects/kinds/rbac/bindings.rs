@@ -6,7 +6,7 @@ use k8s_openapi::api::rbac::v1 as api;
 use serde_json::{Value, json};
 
 use super::{BASE, BASE_STRATEGY, GROUP};
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
 use crate::{FieldErrors, FieldRef, meta, names};
 
 const fn wide(name: &'static str, description: &'static str) -> TableColumn {
@@ -31,7 +31,7 @@ static CLUSTER_COLUMNS: &[TableColumn] = &[
     wide("ServiceAccounts", "ServiceAccounts in the clusterRoleBinding"),
 ];
 
-pub(crate) const ROLE_BINDING: Kind = Kind {
+pub(crate) const ROLE_BINDING: BuiltinKind = BuiltinKind {
     kind: "RoleBinding",
     plural: "rolebindings",
     singular: "rolebinding",
@@ -46,7 +46,7 @@ pub(crate) const ROLE_BINDING: Kind = Kind {
     ..BASE
 };
 
-pub(crate) const CLUSTER_ROLE_BINDING: Kind = Kind {
+pub(crate) const CLUSTER_ROLE_BINDING: BuiltinKind = BuiltinKind {
     kind: "ClusterRoleBinding",
     plural: "clusterrolebindings",
     singular: "clusterrolebinding",

@@ -3,10 +3,10 @@
 use k8s_openapi::api::rbac::v1 as api;
 
 use super::{BASE, BASE_STRATEGY};
-use crate::kinds::{Kind, KindStrategy, TypedCodec};
+use crate::kinds::{BuiltinKind, KindStrategy, TypedCodec};
 use crate::{FieldErrors, FieldRef, selector};
 
-pub(crate) const ROLE: Kind = Kind {
+pub(crate) const ROLE: BuiltinKind = BuiltinKind {
     kind: "Role",
     plural: "roles",
     singular: "role",
@@ -18,7 +18,7 @@ pub(crate) const ROLE: Kind = Kind {
     ..BASE
 };
 
-pub(crate) const CLUSTER_ROLE: Kind = Kind {
+pub(crate) const CLUSTER_ROLE: BuiltinKind = BuiltinKind {
     kind: "ClusterRole",
     plural: "clusterroles",
     singular: "clusterrole",

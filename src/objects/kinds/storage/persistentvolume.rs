@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::volume;
 use crate::kinds::validation::amount;
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
 use crate::{FieldErrorType, FieldErrors, FieldRef, meta};
 
 static COLUMNS: &[TableColumn] = &[
@@ -79,7 +79,7 @@ const SOURCES: &[&str] = &[
     "vsphereVolume",
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     kind: "PersistentVolume",
     plural: "persistentvolumes",
     singular: "persistentvolume",
@@ -96,7 +96,7 @@ pub(crate) const KIND: Kind = Kind {
         row,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn default(object: &mut Value) {

@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 
 use super::volume;
 use crate::kinds::validation::amount;
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
 use crate::quantity::Quantity;
 use crate::quota::{self, ObjectQuotaUsage};
-use crate::{FieldErrors, FieldRef, meta, names, patch, selector};
+use crate::{FieldErrors, FieldRef, meta, names, selector};
 
 const IMMUTABLE_SPEC_MESSAGE: &str =
     "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims";
@@ -40,7 +40,7 @@ static COLUMNS: &[TableColumn] = &[
     table::column("VolumeMode", "string", 1, "volumeMode defines what type of volume is required by the claim."),
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     kind: "PersistentVolumeClaim",
     plural: "persistentvolumeclaims",
     singular: "persistentvolumeclaim",
@@ -55,10 +55,9 @@ pub(crate) const KIND: Kind = Kind {
         fields: volume::fields,
         quota_usage: add_quota_usage,
         row,
-        patch_schema: &patch::WITH_CONDITIONS,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 /// Applies the defaults that a PersistentVolumeClaim shares with a volume claim template.

@@ -54,17 +54,31 @@ pub(crate) fn validate(spec: &FieldRef<'_>, none: &str, errors: &mut FieldErrors
     spec.field("volumeMode").one_of(&["Block", "Filesystem"], false, errors);
 }
 
+/// Keys of the header fields of a PersistentVolume or PersistentVolumeClaim. They are stored, so they never change.
+pub mod volume_fields {
+    /// The phase of the volume or claim.
+    pub const PHASE: &str = "phase";
+    /// The name of the StorageClass of the volume or claim.
+    pub const CLASS: &str = "class";
+    /// A claim's `spec.volumeName`.
+    pub const VOLUME: &str = "volume";
+    /// A volume's `spec.claimRef` as `namespace/name`.
+    pub const CLAIM: &str = "claim";
+}
+
 /// Adds the header fields that volume binding reads: `phase`, `class`, a claim's `volume`, and a volume's `claim`
 /// (`namespace/name`).
 pub(crate) fn fields(object: &Value, fields: &mut crate::kinds::HeaderFields) {
-    fields.insert("phase".into(), meta::text(object, &["status", "phase"]).into());
-    fields.insert("class".into(), class(object).into());
+    fields.insert(volume_fields::PHASE.into(), meta::text(object, &["status", "phase"]).into());
+    fields.insert(volume_fields::CLASS.into(), class(object).into());
     if let Some(Value::String(volume)) = meta::at(object, &["spec", "volumeName"]) {
-        fields.insert("volume".into(), volume.clone());
+        fields.insert(volume_fields::VOLUME.into(), volume.clone());
     }
     if let Some(claim) = meta::at(object, &["spec", "claimRef"]) {
-        fields
-            .insert("claim".into(), format!("{}/{}", meta::text(claim, &["namespace"]), meta::text(claim, &["name"])));
+        fields.insert(
+            volume_fields::CLAIM.into(),
+            format!("{}/{}", meta::text(claim, &["namespace"]), meta::text(claim, &["name"])),
+        );
     }
 }
 

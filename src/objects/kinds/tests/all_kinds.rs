@@ -10,13 +10,13 @@ use super::{Kinds, created, minimal};
 #[test]
 fn names_are_distinct() {
     let kinds = || Kinds::builtin().all();
-    assert_eq!(kinds().map(|kind| (kind.group, kind.plural)).collect::<BTreeSet<_>>().len(), kinds().count());
-    assert_eq!(kinds().map(|kind| (kind.group, kind.kind)).collect::<BTreeSet<_>>().len(), kinds().count());
+    assert_eq!(kinds().map(crate::Kind::resource).collect::<BTreeSet<_>>().len(), kinds().count());
+    assert_eq!(kinds().map(|kind| (&kind.group, &kind.kind)).collect::<BTreeSet<_>>().len(), kinds().count());
     let mut words = BTreeSet::new();
     for kind in kinds() {
         assert_eq!(kind.singular, kind.kind.to_lowercase());
         for word in kind.short_names.iter().chain([&kind.plural]) {
-            assert!(words.insert(*word), "{word} names two kinds");
+            assert!(words.insert(word), "{word} names two kinds");
         }
     }
 }
@@ -74,8 +74,8 @@ fn minimal_object_survives_create_and_update() {
         }
         assert_eq!(kind.status, object.get("status").is_some() || kind.plural == "nodes", "{kind:?}");
         let fields = kind.fields(&object);
-        for field in kind.selectable_fields {
-            assert!(fields.contains_key(*field), "{kind:?} offers {field}");
+        for field in &kind.selectable_fields {
+            assert!(fields.contains_key(field), "{kind:?} offers {field}");
         }
         let generation = object["metadata"].get("generation").cloned();
         assert_eq!(generation, kind.has_generation().then(|| json!(1)), "{kind:?}");

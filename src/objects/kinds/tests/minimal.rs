@@ -13,7 +13,7 @@ pub(super) fn object_of_kind(kind: &Kind) -> Value {
     if kind.namespaced {
         object["metadata"]["namespace"] = "n".into();
     }
-    patch::merge(&mut object, &required_fields(kind.plural)).expect("an object");
+    patch::merge(&mut object, &required_fields(&kind.plural)).expect("an object");
     object
 }
 

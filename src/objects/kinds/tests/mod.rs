@@ -17,7 +17,8 @@ mod storage;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::{Kind, Kinds, UpdateTarget};
+use super::{Kind, UpdateTarget};
+use crate::Kinds;
 use crate::meta;
 
 fn kind(group: &str, plural: &str) -> &'static Kind {
@@ -807,7 +808,7 @@ fn allocations_and_header_fields() {
     let selector = crate::selector::FieldSelector::parse("status.phase=Running").expect("parses");
     assert_eq!(pods().check_field_selector(&selector), Ok(()));
     assert_eq!(
-        kind("", "nodes").check_field_selector(&selector),
+        kind("", "nodes").check_field_selector(&selector).map_err(|error| error.to_string()),
         Err("field label not supported: status.phase".to_owned())
     );
 }

@@ -20,8 +20,8 @@ pub(crate) fn canonicalize(object: &mut Value, path: &[&str]) {
 pub(crate) fn validate_quantity(at: &FieldRef<'_>, errors: &mut FieldErrors) -> Option<Quantity> {
     match Quantity::parse(at.text()) {
         Ok(quantity) => Some(quantity),
-        Err(message) => {
-            errors.push(at.invalid(message));
+        Err(error) => {
+            errors.push(at.invalid(error.to_string()));
             None
         }
     }

@@ -76,7 +76,7 @@ fn first_malformed(name: &str, value: &Value) -> Option<FieldError> {
 fn check(text: &str, path: impl Fn() -> String) -> Option<FieldError> {
     let exponent = text.rsplit_once(['e', 'E']).and_then(|(_, digits)| digits.parse::<i32>().ok()).unwrap_or(0);
     let message = match Quantity::parse(text) {
-        Err(message) => message,
+        Err(error) => error.to_string(),
         Ok(_) if text.len().max(exponent.unsigned_abs() as usize) <= MAX_DIGITS => return None,
         Ok(_) => format!("must have at most {MAX_DIGITS} digits, and an exponent of at most {MAX_DIGITS}"),
     };

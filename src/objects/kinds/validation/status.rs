@@ -39,7 +39,7 @@ fn status_errors(kind: &Kind, object: &FieldRef<'_>) -> FieldErrors {
             }
         }
     }
-    match kind.plural {
+    match kind.plural.as_str() {
         "deployments" | "replicasets" | "replicationcontrollers" | "statefulsets" => {
             validate_replica_counts(&status, &mut errors)
         }

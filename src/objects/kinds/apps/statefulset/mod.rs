@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::template;
 use crate::kinds::storage::persistentvolumeclaim;
-use crate::kinds::{Kind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
-use crate::{meta, names, patch};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
+use crate::{meta, names};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -19,7 +19,7 @@ static COLUMNS: &[TableColumn] = &[
     template::IMAGES,
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     group: "apps",
     kind: "StatefulSet",
     plural: "statefulsets",
@@ -39,10 +39,9 @@ pub(crate) const KIND: Kind = Kind {
         generation: Some(spec_changed),
         fields: template::fields,
         row,
-        patch_schema: &patch::WORKLOAD,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn default(object: &mut Value) {

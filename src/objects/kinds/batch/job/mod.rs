@@ -9,9 +9,9 @@ use k8s_openapi::api::batch::v1::Job;
 use serde_json::{Value, json};
 
 use crate::kinds::apps::template;
-use crate::kinds::{HeaderFields, Kind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
+use crate::kinds::{BuiltinKind, HeaderFields, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
 use crate::selector::{self, LabelSelector};
-use crate::{FieldErrors, FieldRef, meta, names, patch};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 pub(crate) use policy::{default as default_policy, number_of_indexes};
 pub(crate) use spec::validate as validate_spec;
@@ -30,14 +30,14 @@ static COLUMNS: &[TableColumn] = &[
     template::SELECTOR,
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     group: "batch",
     kind: "Job",
     plural: "jobs",
     singular: "job",
     categories: &["all"],
     status: true,
-    selectable_fields: &["status.successful"],
+    selectable_fields: &[job_fields::SUCCESSFUL],
     columns: COLUMNS,
     orphans_by_default: true,
     strategy: KindStrategy {
@@ -52,10 +52,9 @@ pub(crate) const KIND: Kind = Kind {
         generation: Some(spec_changed),
         fields,
         row,
-        patch_schema: &patch::WORKLOAD,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn default(object: &mut Value) {
@@ -163,14 +162,22 @@ fn validate_selector(job: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
+/// Keys of the header fields of a Job. They are stored, so they never change.
+pub mod job_fields {
+    /// The number of the Job's pods that succeeded.
+    pub const SUCCESSFUL: &str = "status.successful";
+    /// The type of the Job's terminal condition, `Complete` or `Failed`; absent until it finishes.
+    pub const FINISHED: &str = "finished";
+}
+
 fn fields(object: &Value, fields: &mut HeaderFields) {
     let succeeded = meta::int(object, &["status", "succeeded"]).unwrap_or(0);
-    fields.insert("status.successful".into(), succeeded.to_string());
+    fields.insert(job_fields::SUCCESSFUL.into(), succeeded.to_string());
     let true_conditions = meta::list(object, &["status", "conditions"]).iter().filter(|one| one["status"] == "True");
     if let Some(end) =
         true_conditions.map(|one| meta::text(one, &["type"])).find(|kind| matches!(*kind, "Complete" | "Failed"))
     {
-        fields.insert("finished".into(), end.into());
+        fields.insert(job_fields::FINISHED.into(), end.into());
     }
     template::add_selector_field(object, &["spec", "selector", "matchLabels"], fields);
 }

@@ -23,7 +23,7 @@ pub(crate) fn default(object: &mut Value, rules: &[&str]) {
 pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let failure = spec.field("podFailurePolicy");
     let rules = failure.field("rules");
-    validate_max_items(&rules, MAX_RULES, errors);
+    rules.max_items(MAX_RULES, errors);
     // Each rule is compared with all containers, so rules beyond the limit are not validated.
     for rule in rules.items().take(MAX_RULES) {
         validate_failure_rule(spec, &rule, errors);
@@ -37,18 +37,10 @@ pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
         if rules.is_empty() {
             errors.push(rules.required("at least one rules must be specified when the successPolicy is specified"));
         }
-        validate_max_items(&rules, MAX_RULES, errors);
+        rules.max_items(MAX_RULES, errors);
         for rule in rules.items() {
             validate_success_rule(spec, &rule, errors);
         }
-    }
-}
-
-fn validate_max_items(at: &FieldRef<'_>, max: usize, errors: &mut FieldErrors) {
-    if at.len() > max {
-        errors.push(
-            at.error(FieldErrorType::TooMany, format!("must have at most {max} items")).with_value(at.len().into()),
-        );
     }
 }
 
@@ -90,7 +82,7 @@ fn validate_exit_codes(spec: &FieldRef<'_>, codes: &FieldRef<'_>, errors: &mut F
     if values.is_empty() {
         errors.push(values.invalid("at least one value is required"));
     }
-    validate_max_items(&values, MAX_EXIT_CODES, errors);
+    values.max_items(MAX_EXIT_CODES, errors);
     let mut seen = BTreeSet::new();
     for value in values.items() {
         if operator.text() == "In" && value.int() == Some(0) {
@@ -106,7 +98,7 @@ fn validate_exit_codes(spec: &FieldRef<'_>, codes: &FieldRef<'_>, errors: &mut F
 }
 
 fn validate_pod_conditions(conditions: &FieldRef<'_>, errors: &mut FieldErrors) {
-    validate_max_items(conditions, MAX_PATTERNS, errors);
+    conditions.max_items(MAX_PATTERNS, errors);
     for pattern in conditions.items() {
         let kind = pattern.field("type");
         errors.extend(names::qualified_name(kind.text()).into_iter().map(|message| kind.invalid(message)));
@@ -142,24 +134,41 @@ fn validate_success_rule(spec: &FieldRef<'_>, rule: &FieldRef<'_>, errors: &mut 
     }
 }
 
+/// The reason why a list of a Job's completion indexes is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum IndexListError {
+    /// This index is not below the number of completions.
+    #[error("too large index: {0:?}")]
+    TooLarge(String),
+    /// This index is not a number.
+    #[error("cannot convert string to integer for index: {0:?}")]
+    NotANumber(String),
+    /// This interval has more than two parts.
+    #[error(
+        "the fragment {0:?} violates the requirement that an index interval can have at most two parts separated by '-'"
+    )]
+    MalformedInterval(String),
+    /// The indexes are not in ascending order.
+    #[error("non-increasing order, previous: {previous}, current: {current}")]
+    NotIncreasing { previous: i64, current: i64 },
+}
+
 /// Counts the indexes in an interval list such as `0,2-4`. Fails unless they are ascending and below `completions`.
-pub(crate) fn number_of_indexes(text: &str, completions: i64) -> Result<i64, String> {
+pub(crate) fn number_of_indexes(text: &str, completions: i64) -> Result<i64, IndexListError> {
     let index = |text: &str| match text.parse::<u32>().map(i64::from) {
-        Ok(index) if index >= completions => Err(format!("too large index: {text:?}")),
+        Ok(index) if index >= completions => Err(IndexListError::TooLarge(text.to_owned())),
         Ok(index) => Ok(index),
-        Err(_) => Err(format!("cannot convert string to integer for index: {text:?}")),
+        Err(_) => Err(IndexListError::NotANumber(text.to_owned())),
     };
     let (mut total, mut last) = (0, -1);
     for interval in text.split(',').filter(|_| !text.is_empty()) {
         let ends: Vec<i64> = interval.split('-').map(index).collect::<Result<_, _>>()?;
         if ends.len() > 2 {
-            return Err(format!(
-                "the fragment {interval:?} violates the requirement that an index interval can have at most two parts separated by '-'"
-            ));
+            return Err(IndexListError::MalformedInterval(interval.to_owned()));
         }
         for end in &ends {
             if *end <= last {
-                return Err(format!("non-increasing order, previous: {last}, current: {end}"));
+                return Err(IndexListError::NotIncreasing { previous: last, current: *end });
             }
             last = *end;
         }

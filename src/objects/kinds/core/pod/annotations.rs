@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 
 use serde_json::Value;
 
+use super::pod_fields;
 use super::{HeaderFields, pod_references};
 use crate::{FieldErrors, FieldRef, meta};
 
@@ -34,11 +35,11 @@ const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 /// Copies the pod annotations that controllers read into header fields.
 pub(super) fn add_header_fields(pod: &Value, fields: &mut HeaderFields) {
     for (field, annotation) in [
-        ("at-most-once", AT_MOST_ONCE),
-        ("grant-seconds", FENCING_LEASE_SECONDS),
-        ("mirror", MIRROR),
-        ("deschedule", DESCHEDULE),
-        ("deletion-cost", DELETION_COST),
+        (pod_fields::AT_MOST_ONCE, AT_MOST_ONCE),
+        (pod_fields::FENCING_LEASE_SECONDS, FENCING_LEASE_SECONDS),
+        (pod_fields::MIRROR, MIRROR),
+        (pod_fields::DESCHEDULE, DESCHEDULE),
+        (pod_fields::DELETION_COST, DELETION_COST),
     ] {
         let value = meta::annotation(pod, annotation);
         if !value.is_empty() {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::validate::{names_of, report_invalid, validate_container, validate_unique_host_ports, validate_unique_name};
-use crate::{FieldErrorType, FieldErrors, FieldRef, meta, names};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 const ONLY_SIDECARS: &str = "may not be set for init containers without restartPolicy=Always";
 /// Maximum value of a pod's `activeDeadlineSeconds`.
@@ -174,24 +174,16 @@ fn validate_restart_policy(container: &FieldRef<'_>, errors: &mut FieldErrors) {
     if !rules.is_empty() && !policy.is_set() {
         errors.push(policy.required("must specify restartPolicy when restart rules are used"));
     }
-    validate_max_items(&rules, MAX_RESTART_RULES, errors);
+    rules.max_items(MAX_RESTART_RULES, errors);
     for rule in rules.items() {
         rule.field("action").one_of(&["Restart", "RestartAllContainers"], true, errors);
         let codes = rule.field("exitCodes");
         if codes.is_set() {
             codes.field("operator").one_of(&["In", "NotIn"], true, errors);
-            validate_max_items(&codes.field("values"), MAX_EXIT_CODES, errors);
+            codes.field("values").max_items(MAX_EXIT_CODES, errors);
         } else {
             errors.push(codes.required("must be specified"));
         }
-    }
-}
-
-fn validate_max_items(at: &FieldRef<'_>, max: usize, errors: &mut FieldErrors) {
-    if at.len() > max {
-        errors.push(
-            at.error(FieldErrorType::TooMany, format!("must have at most {max} items")).with_value(at.len().into()),
-        );
     }
 }
 

@@ -21,12 +21,12 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 
 use crate::kinds::{
-    HeaderFields, Kind, KindStrategy, PROXY_VERBS, Subresource, TypedCodec, UPDATE_SUBRESOURCE_VERBS, UpdateTarget,
-    spec_changed,
+    BuiltinKind, HeaderFields, KindStrategy, PROXY_VERBS, Subresource, TypedCodec, UPDATE_SUBRESOURCE_VERBS,
+    UpdateTarget, spec_changed,
 };
 use crate::quantity::Quantity;
 use crate::quota::{self, ObjectQuotaUsage};
-use crate::{FieldErrors, FieldRef, meta, patch};
+use crate::{FieldErrors, FieldRef, meta};
 
 pub(crate) use defaults::default_spec;
 pub(crate) use ephemeral::forbid as forbid_ephemeral;
@@ -38,7 +38,7 @@ pub(crate) use validate::validate_spec;
 /// API verbs of streaming subresources. WebSocket clients use GET and SPDY clients use POST.
 const STREAM_VERBS: &[&str] = &["create", "get"];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     kind: "Pod",
     plural: "pods",
     singular: "pod",
@@ -70,15 +70,15 @@ pub(crate) const KIND: Kind = Kind {
         Subresource { name: "why", verbs: &["get"], group: "", version: "v1", kind: "Pod" },
     ],
     selectable_fields: &[
-        "spec.nodeName",
-        "spec.restartPolicy",
-        "spec.schedulerName",
-        "spec.serviceAccountName",
-        "spec.hostNetwork",
-        "status.phase",
-        "status.podIP",
-        "status.podIPs",
-        "status.nominatedNodeName",
+        pod_fields::NODE_NAME,
+        pod_fields::RESTART_POLICY,
+        pod_fields::SCHEDULER_NAME,
+        pod_fields::SERVICE_ACCOUNT_NAME,
+        pod_fields::HOST_NETWORK,
+        pod_fields::PHASE,
+        pod_fields::POD_IP,
+        pod_fields::POD_IPS,
+        pod_fields::NOMINATED_NODE_NAME,
     ],
     graceful_deletion: true,
     columns: cells::COLUMNS,
@@ -101,10 +101,9 @@ pub(crate) const KIND: Kind = Kind {
         fields,
         quota_usage: add_quota_usage,
         row: cells::row,
-        patch_schema: &patch::POD,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
@@ -130,32 +129,86 @@ fn condition<'a>(pod: &'a Value, kind: &str) -> Option<&'a Value> {
     meta::list(pod, &["status", "conditions"]).iter().find(|condition| meta::text(condition, &["type"]) == kind)
 }
 
+/// Keys of the header fields of a pod. They are stored, so they never change.
+pub mod pod_fields {
+    /// The name of the node that the pod is bound to.
+    pub const NODE_NAME: &str = "spec.nodeName";
+    /// The pod's restart policy.
+    pub const RESTART_POLICY: &str = "spec.restartPolicy";
+    /// The name of the pod's scheduler.
+    pub const SCHEDULER_NAME: &str = "spec.schedulerName";
+    /// The name of the pod's ServiceAccount.
+    pub const SERVICE_ACCOUNT_NAME: &str = "spec.serviceAccountName";
+    /// `true` if the pod uses the node's network namespace, otherwise `false`.
+    pub const HOST_NETWORK: &str = "spec.hostNetwork";
+    /// The pod's phase.
+    pub const PHASE: &str = "status.phase";
+    /// The pod's primary IP address.
+    pub const POD_IP: &str = "status.podIP";
+    /// The pod's IP addresses, separated by commas.
+    pub const POD_IPS: &str = "status.podIPs";
+    /// The node on which the pod has preempted other pods.
+    pub const NOMINATED_NODE_NAME: &str = "status.nominatedNodeName";
+    /// `true` if the pod's Ready condition is true, otherwise `false`.
+    pub const READY: &str = "ready";
+    /// The time at which a ready pod became ready, in milliseconds since the Unix epoch.
+    pub const READY_SINCE: &str = "ready-since";
+    /// The sum of the restart counts of the pod's containers; absent if 0.
+    pub const RESTARTS: &str = "restarts";
+    /// The number of the pod's scheduling gates; absent if 0.
+    pub const SCHEDULING_GATES: &str = "scheduling-gates";
+    /// The pod's priority; absent if 0.
+    pub const PRIORITY: &str = "priority";
+    /// The names of the pod's PersistentVolumeClaims, separated by commas.
+    pub const VOLUME_CLAIMS: &str = "volume-claims";
+    /// The pod's CPU request in millicores; absent if 0.
+    pub const CPU_REQUEST: &str = "requests.cpu";
+    /// The pod's memory request in bytes; absent if 0.
+    pub const MEMORY_REQUEST: &str = "requests.memory";
+    /// The pod's other resource requests as `name=amount`, separated by commas.
+    pub const OTHER_REQUESTS: &str = "requests.other";
+    /// The pod's host ports in the form `TCP/0.0.0.0/80`, separated by commas.
+    pub const HOST_PORTS: &str = "host-ports";
+    /// The pod's `podAffinity` and `podAntiAffinity` as a JSON array; absent if both are empty.
+    pub const POD_AFFINITY: &str = "pod-affinity";
+    /// The value of the annotation with which a pod opts in to running at most once.
+    pub const AT_MOST_ONCE: &str = "at-most-once";
+    /// The duration of the pod's fencing lease in seconds.
+    pub const FENCING_LEASE_SECONDS: &str = "grant-seconds";
+    /// The UID of the static pod that a mirror pod represents.
+    pub const MIRROR: &str = "mirror";
+    /// The value of the annotation with which a pod opts in to descheduling.
+    pub const DESCHEDULE: &str = "deschedule";
+    /// The value of the pod's deletion cost annotation.
+    pub const DELETION_COST: &str = "deletion-cost";
+}
+
 fn fields(pod: &Value, fields: &mut HeaderFields) {
     for (field, path) in [
-        ("spec.nodeName", ["spec", "nodeName"]),
-        ("spec.restartPolicy", ["spec", "restartPolicy"]),
-        ("spec.schedulerName", ["spec", "schedulerName"]),
-        ("spec.serviceAccountName", ["spec", "serviceAccountName"]),
-        ("status.phase", ["status", "phase"]),
-        ("status.podIP", ["status", "podIP"]),
-        ("status.nominatedNodeName", ["status", "nominatedNodeName"]),
+        (pod_fields::NODE_NAME, ["spec", "nodeName"]),
+        (pod_fields::RESTART_POLICY, ["spec", "restartPolicy"]),
+        (pod_fields::SCHEDULER_NAME, ["spec", "schedulerName"]),
+        (pod_fields::SERVICE_ACCOUNT_NAME, ["spec", "serviceAccountName"]),
+        (pod_fields::PHASE, ["status", "phase"]),
+        (pod_fields::POD_IP, ["status", "podIP"]),
+        (pod_fields::NOMINATED_NODE_NAME, ["status", "nominatedNodeName"]),
     ] {
         fields.insert(field.into(), meta::text(pod, &path).into());
     }
-    fields.insert("spec.hostNetwork".into(), meta::flag(pod, &["spec", "hostNetwork"]).to_string());
+    fields.insert(pod_fields::HOST_NETWORK.into(), meta::flag(pod, &["spec", "hostNetwork"]).to_string());
     let ips: Vec<&str> = meta::list(pod, &["status", "podIPs"]).iter().map(|ip| meta::text(ip, &["ip"])).collect();
-    fields.insert("status.podIPs".into(), ips.join(","));
+    fields.insert(pod_fields::POD_IPS.into(), ips.join(","));
     let ready = condition(pod, "Ready").filter(|condition| meta::text(condition, &["status"]) == "True");
-    fields.insert("ready".into(), ready.is_some().to_string());
+    fields.insert(pod_fields::READY.into(), ready.is_some().to_string());
     if let Some(since) = ready.and_then(|condition| meta::time(condition, &["lastTransitionTime"])) {
-        fields.insert("ready-since".into(), since.as_millisecond().to_string());
+        fields.insert(pod_fields::READY_SINCE.into(), since.as_millisecond().to_string());
     }
     let gates = meta::list(pod, &["spec", "schedulingGates"]).len();
     if gates > 0 {
-        fields.insert("scheduling-gates".into(), gates.to_string());
+        fields.insert(pod_fields::SCHEDULING_GATES.into(), gates.to_string());
     }
     if let Some(priority) = meta::int(pod, &["spec", "priority"]).filter(|priority| *priority != 0) {
-        fields.insert("priority".into(), priority.to_string());
+        fields.insert(pod_fields::PRIORITY.into(), priority.to_string());
     }
     requests::add_header_fields(pod, fields);
     annotations::add_header_fields(pod, fields);
@@ -164,11 +217,11 @@ fn fields(pod: &Value, fields: &mut HeaderFields) {
         ["initContainerStatuses", "containerStatuses"].into_iter().flat_map(|list| meta::list(pod, &["status", list]));
     let restarts = statuses.filter_map(|status| meta::int(status, &["restartCount"])).fold(0, i64::saturating_add);
     if restarts > 0 {
-        fields.insert("restarts".into(), restarts.to_string());
+        fields.insert(pod_fields::RESTARTS.into(), restarts.to_string());
     }
     let claims = Vec::from_iter(references::claims(pod));
     if !claims.is_empty() {
-        fields.insert("volume-claims".into(), claims.join(","));
+        fields.insert(pod_fields::VOLUME_CLAIMS.into(), claims.join(","));
     }
 }
 

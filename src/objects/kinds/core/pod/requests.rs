@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::HeaderFields;
 use super::lifecycle::is_sidecar;
+use super::pod_fields;
 use crate::meta;
 use crate::quantity::Quantity;
 
@@ -17,8 +18,8 @@ pub type ResourceQuantities = BTreeMap<String, Quantity>;
 pub(super) fn add_header_fields(pod: &Value, fields: &mut HeaderFields) {
     let requests = reserved_resources(pod);
     for (field, resource, amount) in [
-        ("requests.cpu", "cpu", Quantity::milli as fn(&Quantity) -> i128),
-        ("requests.memory", "memory", Quantity::value),
+        (pod_fields::CPU_REQUEST, "cpu", Quantity::milli as fn(&Quantity) -> i128),
+        (pod_fields::MEMORY_REQUEST, "memory", Quantity::value),
     ] {
         let amount = requests.get(resource).map_or(0, amount);
         if amount > 0 {
@@ -30,11 +31,11 @@ pub(super) fn add_header_fields(pod: &Value, fields: &mut HeaderFields) {
         .filter(|(resource, amount)| !matches!(resource.as_str(), "cpu" | "memory") && !amount.is_zero());
     let other: Vec<String> = other.map(|(resource, amount)| format!("{resource}={}", amount.value())).collect();
     if !other.is_empty() {
-        fields.insert("requests.other".into(), other.join(","));
+        fields.insert(pod_fields::OTHER_REQUESTS.into(), other.join(","));
     }
     let ports = host_ports(pod);
     if !ports.is_empty() {
-        fields.insert("host-ports".into(), ports.join(","));
+        fields.insert(pod_fields::HOST_PORTS.into(), ports.join(","));
     }
 }
 

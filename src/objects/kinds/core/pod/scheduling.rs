@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::HeaderFields;
+use super::pod_fields;
 use super::validate::report_invalid;
 use crate::{FieldErrors, FieldRef, meta, names, selector};
 
@@ -192,6 +193,6 @@ pub(super) fn prepare(pod: &mut Value) {
 pub(super) fn add_header_fields(pod: &Value, fields: &mut HeaderFields) {
     let both = POD_AFFINITY_FIELDS.map(|kind| &pod["spec"]["affinity"][kind]);
     if both.iter().any(|kind| !meta::is_empty(kind)) {
-        fields.insert("pod-affinity".into(), meta::canonical(json!(both)));
+        fields.insert(pod_fields::POD_AFFINITY.into(), meta::canonical(json!(both)));
     }
 }

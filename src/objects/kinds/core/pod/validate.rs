@@ -119,8 +119,8 @@ pub(super) fn validate_non_negative_quantity(at: &FieldRef<'_>, errors: &mut Fie
             None
         }
         Ok(quantity) => Some(quantity),
-        Err(message) => {
-            errors.push(at.invalid(message));
+        Err(error) => {
+            errors.push(at.invalid(error.to_string()));
             None
         }
     }

@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 
 use crate::kinds::apps::template;
 use crate::kinds::{
-    HeaderFields, Kind, KindStrategy, PROXY_VERBS, Subresource, TableColumn, TypedCodec, UpdateTarget, table,
+    BuiltinKind, HeaderFields, KindStrategy, PROXY_VERBS, Subresource, TableColumn, TypedCodec, UpdateTarget, table,
 };
 use crate::quota::ObjectQuotaUsage;
-use crate::{meta, names, patch};
+use crate::{meta, names};
 
 const DEFAULT_AFFINITY_TIMEOUT_SECONDS: i64 = 10_800;
 
@@ -36,7 +36,7 @@ static COLUMNS: &[TableColumn] = &[
     ),
 ];
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const KIND: BuiltinKind = BuiltinKind {
     kind: "Service",
     plural: "services",
     singular: "service",
@@ -51,7 +51,7 @@ pub(crate) const KIND: Kind = Kind {
         kind: "ServiceProxyOptions",
     }],
     create_on_update: true,
-    selectable_fields: &["spec.clusterIP", "spec.type"],
+    selectable_fields: &[service_fields::CLUSTER_IP, service_fields::TYPE],
     columns: COLUMNS,
     strategy: KindStrategy {
         typed: TypedCodec::of::<Service>(),
@@ -64,10 +64,9 @@ pub(crate) const KIND: Kind = Kind {
         allocations: allocated_addresses,
         quota_usage: add_quota_usage,
         row,
-        patch_schema: &patch::SERVICE,
         ..KindStrategy::DEFAULT
     },
-    ..Kind::BASE
+    ..BuiltinKind::BASE
 };
 
 fn service_type(service: &Value) -> &str {
@@ -172,10 +171,17 @@ fn update(new: &mut Value, old: &Value, part: UpdateTarget) {
     }
 }
 
+/// Keys of the header fields of a Service. They are stored, so they never change.
+pub mod service_fields {
+    /// The Service's primary cluster IP.
+    pub const CLUSTER_IP: &str = "spec.clusterIP";
+    /// The Service's type.
+    pub const TYPE: &str = "spec.type";
+}
+
 fn fields(object: &Value, fields: &mut HeaderFields) {
-    for field in ["clusterIP", "type"] {
-        fields.insert(format!("spec.{field}"), meta::text(object, &["spec", field]).into());
-    }
+    fields.insert(service_fields::CLUSTER_IP.into(), meta::text(object, &["spec", "clusterIP"]).into());
+    fields.insert(service_fields::TYPE.into(), meta::text(object, &["spec", "type"]).into());
     if meta::at(object, &["spec", "selector"]).is_some_and(|selector| !meta::is_empty(selector)) {
         template::add_selector_field(object, &["spec", "selector"], fields);
     }

@@ -1,0 +1,261 @@
+//! The schema of the Kubernetes API types: every field with its protobuf tag, its JSON name and the way it is merged.
+//! Strategic merge patches, server-side apply, the protobuf codec and the OpenAPI extensions all read it.
+//!
+//! It is parsed once from `schema.txt`. `generate.py` generates that file and documents its format; a test fails if
+//! the file is out of date. Descriptions and JSON types are not here: they come from the `k8s-openapi` structs.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use serde_json::Value;
+
+static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
+    Schema::parse(include_str!("schema.txt")).unwrap_or_else(|word| panic!("schema.txt is malformed at {word:?}"))
+});
+
+/// Returns the message of a built-in kind. The `meta/v1` kinds, such as DeleteOptions and Status, are found under any
+/// built-in API version.
+pub fn find_kind(api_version: &str, kind: &str) -> Option<&'static MessageDescriptor> {
+    let package = *SCHEMA.packages.get(api_version)?;
+    let kind = kind.to_lowercase();
+    let by_package = SCHEMA.kinds.get(&kind)?;
+    by_package.get(package).or_else(|| by_package.get("meta/v1")).map(|id| id.descriptor())
+}
+
+/// Returns the message of a built-in kind. Any other kind gets a message that describes only `metadata`.
+pub(crate) fn kind_or_metadata(api_version: &str, kind: &str) -> &'static MessageDescriptor {
+    find_kind(api_version, kind).unwrap_or_else(|| SCHEMA.partial_object.descriptor())
+}
+
+/// Describes an API type: a Go struct, which is a protobuf message and usually a JSON object.
+#[derive(Debug)]
+pub struct MessageDescriptor {
+    /// The package-qualified name of the message, such as `core/v1.Pod`.
+    pub name: &'static str,
+    /// The fields of the message, sorted by tag.
+    pub fields: Vec<FieldDescriptor>,
+    /// Whether the JSON form is something other than an object with these fields, as for Quantity and RawExtension.
+    pub is_opaque: bool,
+}
+
+impl MessageDescriptor {
+    /// Returns the field with the given protobuf tag.
+    pub fn field(&self, tag: u32) -> Option<&FieldDescriptor> {
+        self.fields.binary_search_by_key(&tag, |field| field.tag).ok().map(|index| &self.fields[index])
+    }
+
+    /// Returns the field with the given JSON name, which may belong to an inlined message.
+    pub fn json_field(&self, name: &str) -> Option<&FieldDescriptor> {
+        self.fields.iter().find_map(|field| match field.mode {
+            FieldMode::Inline => field.struct_type()?.json_field(name),
+            _ => (field.name == name).then_some(field),
+        })
+    }
+}
+
+/// Describes one field of an API type.
+#[derive(Debug)]
+pub struct FieldDescriptor {
+    /// The protobuf field number.
+    pub tag: u32,
+    /// The name of the field in JSON.
+    pub name: &'static str,
+    /// The type of the field, or of its items if it is a list or map.
+    pub kind: FieldType,
+    /// The cardinality of the field and its mapping to JSON.
+    pub mode: FieldMode,
+    /// The parts of the field that server-side apply tracks separately.
+    pub(crate) ownership: FieldOwnership,
+    /// Whether Go serializes the field even when it is empty.
+    pub(crate) always_present: bool,
+    /// The comma-separated `x-kubernetes-patch-strategy`: `merge`, `replace` or `retainKeys`.
+    pub(crate) patch_strategy: Option<&'static str>,
+    /// The `x-kubernetes-patch-merge-key`. A merged list without one is a set of scalars.
+    pub(crate) patch_merge_key: Option<&'static str>,
+}
+
+impl FieldDescriptor {
+    /// Returns the type of the field, or of its items, if that is a JSON object with fixed fields.
+    pub(crate) fn struct_type(&self) -> Option<&'static MessageDescriptor> {
+        match self.kind {
+            FieldType::Message(id) => Some(id.descriptor()).filter(|message| !message.is_opaque),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the field's patch strategy includes `strategy`.
+    pub(crate) fn has_patch_strategy(&self, strategy: &str) -> bool {
+        self.patch_strategy.is_some_and(|all| all.split(',').any(|one| one == strategy))
+    }
+}
+
+/// The value type of a field.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FieldType {
+    /// A UTF-8 string.
+    String,
+    /// A 32-bit or 64-bit integer, encoded as a varint.
+    Integer,
+    /// A boolean, encoded as a varint.
+    Bool,
+    /// A 64-bit floating-point number.
+    Double,
+    /// Raw bytes, which are base64 in JSON.
+    Bytes,
+    /// A nested message.
+    Message(MessageId),
+}
+
+/// A reference to a message of the schema.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MessageId(usize);
+
+impl MessageId {
+    /// Returns the descriptor of the referenced message.
+    pub fn descriptor(self) -> &'static MessageDescriptor {
+        &SCHEMA.messages[self.0]
+    }
+}
+
+/// The cardinality of a field, and how it maps between protobuf and JSON.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FieldMode {
+    /// A single value. An empty string means unset.
+    Singular,
+    /// A repeated field, which is a list in JSON.
+    Repeated,
+    /// A map with string keys.
+    Map,
+    /// A message whose fields JSON inlines into the parent object.
+    Inline,
+    /// A single value for which zero or false on the wire means unset.
+    ZeroIsUnset,
+    /// A string whose empty value is meaningful and must be kept.
+    KeepEmpty,
+}
+
+/// The parts of a field that have their own owners in server-side apply (`x-kubernetes-list-type` and
+/// `x-kubernetes-map-type`).
+#[derive(Debug, PartialEq)]
+pub(crate) enum FieldOwnership {
+    /// The fields of a struct and the entries of a map are owned separately; a list is owned as a whole.
+    Default,
+    /// The struct or map is owned as a whole.
+    Atomic,
+    /// The list is a set of scalars that are owned separately.
+    Set,
+    /// The list's items are owned separately and identified by these key fields.
+    ListMap(Vec<ListMapKey>),
+}
+
+/// A key field of an associative list (`x-kubernetes-list-map-keys`).
+#[derive(Debug, PartialEq)]
+pub(crate) struct ListMapKey {
+    /// The JSON name of the key field.
+    pub name: &'static str,
+    /// The key value assumed for a list item that omits the field.
+    pub default: Option<Value>,
+}
+
+/// The messages of all built-in API types.
+struct Schema {
+    messages: Vec<MessageDescriptor>,
+    /// The messages by unqualified name and package. The name is in lower case, because `k8s-pb` capitalizes some
+    /// acronyms differently from the API.
+    kinds: BTreeMap<String, BTreeMap<&'static str, MessageId>>,
+    /// The package of each API version, such as `rbac/v1` for `rbac.authorization.k8s.io/v1`.
+    packages: BTreeMap<&'static str, &'static str>,
+    /// PartialObjectMetadata, whose only field is `metadata`.
+    partial_object: MessageId,
+}
+
+/// The part of `schema.txt` that could not be parsed.
+type MalformedText = &'static str;
+
+impl Schema {
+    fn parse(text: &'static str) -> Result<Schema, MalformedText> {
+        let (mut packages, mut ids, mut lines) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+        for line in text.lines().filter(|line| !line.starts_with('#')) {
+            let (head, rest) = line.split_once(' ').unwrap_or((line, ""));
+            if head == "group" {
+                let (api_version, package) = rest.split_once(' ').ok_or(line)?;
+                packages.insert(api_version, package);
+            } else {
+                let name = head.trim_end_matches(";opaque");
+                ids.insert(name, MessageId(lines.len()));
+                lines.push((MessageDescriptor { name, fields: Vec::new(), is_opaque: name != head }, rest));
+            }
+        }
+        let partial_object = *ids.get("meta/v1.PartialObjectMetadata").ok_or("PartialObjectMetadata")?;
+        let mut schema = Schema { messages: Vec::new(), kinds: BTreeMap::new(), packages, partial_object };
+        for (mut message, fields) in lines {
+            for word in fields.split_whitespace() {
+                message.fields.push(parse_field(word, &ids).ok_or(word)?);
+            }
+            let (package, kind) = message.name.split_once('.').ok_or(message.name)?;
+            schema.kinds.entry(kind.to_lowercase()).or_default().insert(package, MessageId(schema.messages.len()));
+            schema.messages.push(message);
+        }
+        Ok(schema)
+    }
+}
+
+/// Parses `<tag>:<name>:<type>[<mode>][;<marker>]...`.
+fn parse_field(word: &'static str, ids: &BTreeMap<&str, MessageId>) -> Option<FieldDescriptor> {
+    let mut markers = word.split(';');
+    let mut parts = markers.next()?.split(':');
+    let (tag, name, kind) = (parts.next()?.parse().ok()?, parts.next()?, parts.next()?);
+    let bare = kind.trim_end_matches(['*', '%', '~', '?', '!']);
+    let mode = match &kind[bare.len()..] {
+        "" => FieldMode::Singular,
+        "*" => FieldMode::Repeated,
+        "%" => FieldMode::Map,
+        "~" => FieldMode::Inline,
+        "?" => FieldMode::ZeroIsUnset,
+        "!" => FieldMode::KeepEmpty,
+        _ => return None,
+    };
+    let kind = match bare {
+        "s" => FieldType::String,
+        "i" => FieldType::Integer,
+        "b" => FieldType::Bool,
+        "d" => FieldType::Double,
+        "y" => FieldType::Bytes,
+        message => FieldType::Message(*ids.get(message)?),
+    };
+    let mut field = FieldDescriptor {
+        tag,
+        name,
+        kind,
+        mode,
+        ownership: FieldOwnership::Default,
+        always_present: false,
+        patch_strategy: None,
+        patch_merge_key: None,
+    };
+    for marker in markers {
+        match marker.split_once('=').unwrap_or((marker, "")) {
+            ("atomic", "") => field.ownership = FieldOwnership::Atomic,
+            ("set", "") => field.ownership = FieldOwnership::Set,
+            ("keys", keys) => {
+                field.ownership = FieldOwnership::ListMap(keys.split(',').map(parse_key).collect::<Option<_>>()?);
+            }
+            ("always", "") => field.always_present = true,
+            ("patch", strategy) => field.patch_strategy = Some(strategy),
+            ("mergeKey", key) => field.patch_merge_key = Some(key),
+            _ => return None,
+        }
+    }
+    Some(field)
+}
+
+/// Parses `<name>[=<default as JSON>]`.
+fn parse_key(text: &'static str) -> Option<ListMapKey> {
+    Some(match text.split_once('=') {
+        Some((name, default)) => ListMapKey { name, default: Some(serde_json::from_str(default).ok()?) },
+        None => ListMapKey { name: text, default: None },
+    })
+}

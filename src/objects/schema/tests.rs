@@ -1,0 +1,100 @@
+//! Checks that `schema.txt` is what its generator prints, and that it agrees with the `k8s-openapi` structs.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+
+use serde_json::Map;
+
+use super::*;
+use crate::schemas::{all_builtin_types, reference, schemas};
+
+/// Fields that `k8s-pb` still has but Kubernetes has removed. They are decoded, and then reported as unknown.
+const REMOVED_FIELDS: &[&str] = &["core/v1.PodSpec.workloadRef"];
+
+#[test]
+fn the_committed_schema_is_up_to_date() {
+    let mut generator = Command::new("python3");
+    generator.arg("schema/generate.py");
+    // The tests may run as another user than the build, whose home has the crates' sources.
+    generator.envs(option_env!("CARGO_HOME").map(|home| ("CARGO_HOME", home)));
+    let output = generator.output().expect("python3 is installed");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let (generated, committed) = (String::from_utf8_lossy(&output.stdout), include_str!("schema.txt"));
+    let difference = generated.lines().zip(committed.lines()).find(|(generated, committed)| generated != committed);
+    assert!(generated == committed, "schema.txt is out of date; see generate.py. First difference: {difference:#?}");
+}
+
+#[test]
+fn kinds_are_found_by_api_version() {
+    let name = |api_version, kind| find_kind(api_version, kind).map(|message| message.name);
+    assert_eq!(name("apps/v1", "Deployment"), Some("apps/v1.Deployment"));
+    assert_eq!(name("events.k8s.io/v1", "Event"), Some("events/v1.Event"));
+    assert_eq!(name("policy/v1", "DeleteOptions"), Some("meta/v1.DeleteOptions"));
+    assert_eq!(name("v1", "Deployment"), None);
+    assert_eq!(kind_or_metadata("example.com/v1", "Deployment").name, "meta/v1.PartialObjectMetadata");
+}
+
+#[test]
+fn the_fields_of_every_served_type_are_those_of_k8s_openapi() {
+    let definitions = schemas(all_builtin_types());
+    let mut checked = BTreeSet::new();
+    for definition in definitions.values() {
+        let Some(gvk) = definition["x-kubernetes-group-version-kind"].get(0) else { continue };
+        let [group, version, kind] = ["group", "version", "kind"].map(|key| gvk[key].as_str().expect("a string"));
+        let message = find_kind(format!("{group}/{version}").trim_start_matches('/'), kind);
+        compare(message.unwrap_or_else(|| panic!("{kind} is in the schema")), definition, &definitions, &mut checked);
+    }
+    assert!(checked.len() > 200, "only {} types were reached", checked.len());
+}
+
+/// Asserts that a message and the messages in it have the same fields and types as their OpenAPI definitions.
+fn compare(
+    message: &'static MessageDescriptor,
+    definition: &Value,
+    definitions: &Map<String, Value>,
+    checked: &mut BTreeSet<&'static str>,
+) {
+    if !checked.insert(message.name) {
+        return;
+    }
+    let properties = definition["properties"].as_object().cloned().unwrap_or_default();
+    for name in json_names(message) {
+        let path = format!("{}.{name}", message.name);
+        assert_eq!(properties.contains_key(name), !REMOVED_FIELDS.contains(&path.as_str()), "{path}");
+    }
+    for (name, property) in &properties {
+        let path = format!("{}.{name}", message.name);
+        let Some(field) = message.json_field(name) else {
+            // The protobuf envelope carries the type metadata.
+            assert!(matches!(name.as_str(), "apiVersion" | "kind"), "the schema lacks {path}");
+            continue;
+        };
+        let item = match field.mode {
+            FieldMode::Repeated => &property["items"],
+            FieldMode::Map => &property["additionalProperties"],
+            _ => property,
+        };
+        let json_type = match field.kind {
+            FieldType::String | FieldType::Bytes => "string",
+            FieldType::Integer => "integer",
+            FieldType::Bool => "boolean",
+            FieldType::Double => "number",
+            FieldType::Message(_) => {
+                if let Some(inner) = field.struct_type() {
+                    let name = reference(item).unwrap_or_else(|| panic!("{path} is a struct"));
+                    compare(inner, &definitions[&name], definitions, checked);
+                }
+                continue;
+            }
+        };
+        assert_eq!(item["type"], json_type, "{path}");
+    }
+}
+
+fn json_names(message: &MessageDescriptor) -> Vec<&'static str> {
+    let names = |field: &FieldDescriptor| match (field.mode, field.struct_type()) {
+        (FieldMode::Inline, Some(inner)) => json_names(inner),
+        _ => vec![field.name],
+    };
+    message.fields.iter().flat_map(names).collect()
+}
